@@ -23,7 +23,7 @@ from dkv.redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
 
 
-class Deferred(click.Command):
+class LazyCommand(click.Command):
     """A command whose module is imported only when the command runs or shows its help."""
 
     def __init__(self, name: str, message: str, module: str, attribute: str = "") -> None:
@@ -127,7 +127,7 @@ def run(program: Callable[[], None]) -> None:
         os._exit(error.code if isinstance(error.code, int) else error.code is not None)
 
 
-def end_at_once() -> None:
+def restore_default_signals() -> None:
     """Let a signal end the process directly, until the program handles signals itself.
 
     A node has nothing to clean up before that, and supervisors accept an end by a signal as

@@ -18,7 +18,7 @@ _ORDER: tuple[ParameterSource | None, ...] = (
 SourceOf = Callable[[str], ParameterSource | None]
 
 
-def settle(
+def resolve_exclusive_options(
     values: dict[str, Any], source_of: SourceOf, one: tuple[str, ...], other: tuple[str, ...]
 ) -> None:
     """Resolve a conflict between the options `one` and the options `other`, which exclude each

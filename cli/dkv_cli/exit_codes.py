@@ -14,6 +14,7 @@ from enum import IntEnum
 
 import click
 
+from dkv import tool_errors
 from dkv.errors import (
     Code,
     ConditionFailed,
@@ -25,6 +26,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.formatting.text import join_sentences
 
 
 class Exit(IntEnum):
@@ -57,6 +59,15 @@ _BY_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
     (Invalid, Exit.USAGE),
     (Uncertain, Exit.UNKNOWN),
     (LeaseLost, Exit.UNKNOWN),
+    (tool_errors.NotFoundError, Exit.NOT_FOUND),
+    (tool_errors.PreconditionError, Exit.UNMET),
+    (tool_errors.UnreachableError, Exit.UNAVAILABLE),
+    (tool_errors.OutcomeUnknownError, Exit.UNKNOWN),
+    (tool_errors.AccessDeniedError, Exit.DENIED),
+    (tool_errors.UnhealthyError, Exit.UNHEALTHY),
+    (tool_errors.ProgramStartError, Exit.NOT_STARTED),
+    (tool_errors.ProgramNotFoundError, Exit.NO_PROGRAM),
+    (tool_errors.AbortedError, Exit.INTERRUPTED),
 )
 _BY_CODE = {
     Code.COMPACTED: Exit.UNMET,
@@ -75,15 +86,7 @@ _BY_CODE = {
 }
 
 
-def sentences(*parts: str) -> str:
-    """Join texts as sentences. An error's text may or may not end with a full stop."""
-    *first, last = (part.strip() for part in parts)
-    return " ".join(
-        [part if part.endswith((".", "?", "!")) else f"{part}." for part in first] + [last]
-    )
-
-
-def exit_of(error: DkvError) -> Exit:
+def exit_code_for(error: DkvError) -> Exit:
     """The exit code for a refused request, or for a problem with settings, files or certificates
     on this machine."""
     code = getattr(error, "code", None)
@@ -95,13 +98,13 @@ def exit_of(error: DkvError) -> Exit:
     return Exit.UNAVAILABLE if isinstance(error, RequestError) else Exit.USAGE
 
 
-def ended(error: DkvError) -> CommandError:
+def to_command_error(error: DkvError) -> CommandError:
     """The sentence and exit code with which an error ends the run."""
     message = str(error)
     if isinstance(error, ConditionFailed):
         at = f"is at revision {error.key_revision}" if error.key_revision else "does not exist"
-        message = sentences(f"nothing was changed: the key {at}", message)
+        message = join_sentences(f"nothing was changed: the key {at}", message)
     if isinstance(error, Uncertain):
         advice = "Read before you decide, or repeat the command if doing it twice does no harm."
-        message = sentences(message, advice)
-    return CommandError(message, exit_of(error))
+        message = join_sentences(message, advice)
+    return CommandError(message, exit_code_for(error))

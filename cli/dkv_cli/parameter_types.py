@@ -49,7 +49,7 @@ class Bytes(click.ParamType[bytes]):
         return typed
 
 
-class Word(click.ParamType[str]):
+class Identifier(click.ParamType[str]):
     """A name or another short text that must be the same in several places."""
 
     name = "text"
@@ -79,12 +79,12 @@ class _Path(click.Path):
 
 BYTES = Bytes()
 KEY = Bytes(least=1)
-WORD = Word()
+IDENTIFIER = Identifier()
 FILE = _Path(
     dir_okay=False, readable=False, allow_dash=True, path_type=Path
 )  # see dkv/host/files.py
 DIRECTORY = _Path(file_okay=False, readable=False, path_type=Path)
-PLACE = _Path(readable=False, allow_dash=True, path_type=Path)  # a file or a folder
+FILE_OR_DIRECTORY = _Path(readable=False, allow_dash=True, path_type=Path)  # a file or a folder
 
 
 # -- numbers with units --------------------------------------------------------------------------

@@ -8,20 +8,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from dkv.host.text import printable
-from dkv_cli.output import note
+from dkv_cli.output import print_note
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
 
-class Bar:
+class ProgressBar:
     """A progress bar as a context. It disappears when the context ends."""
 
     def __init__(self) -> None:
         self.is_shown = sys.stderr.isatty()
         self._progress: Progress | None = None
 
-    def __enter__(self) -> "Bar":
+    def __enter__(self) -> "ProgressBar":
         if self.is_shown:
             from rich.console import Console
             from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
@@ -49,7 +49,7 @@ class Bar:
     def note(self, message: str) -> None:
         """Print a line that stays."""
         if self._progress is None:
-            note(printable(message))
+            print_note(printable(message))
         else:
             self._progress.console.print(
                 printable(message), markup=False, highlight=False, soft_wrap=True

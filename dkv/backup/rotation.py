@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from dkv.host.files import FileError
-from dkv_cli.files import remove_abandoned
+from dkv.host.output_files import remove_abandoned_temp_files
 
 _TIME = r"\d{8}T\d{6}\.\d{3}Z"
 
@@ -28,7 +28,7 @@ class Rotation:
     def remove_unfinished(self) -> None:
         """Delete what killed runs have left behind. It may take the room of the next backup."""
         try:
-            remove_abandoned(str(self.path.parent), self._is_own)
+            remove_abandoned_temp_files(str(self.path.parent), self._is_own)
         except OSError as error:
             raise FileError(f"{self.path.parent} cannot be read: {error.strerror}") from error
 

@@ -10,7 +10,7 @@ ZeroMQ's threads, where frames are encrypted, and those that write to the disk.
 from typing import NamedTuple
 
 from dkv.messages.address import ACTOR_NAMES
-from dkv.monitoring.rates import Status, growth, ratio
+from dkv.monitoring.rates import Status, counter_delta, ratio
 
 STAGES = ("event_loop", "io")
 
@@ -33,18 +33,23 @@ def cost_of(before: Status | None, after: Status | None, operations: int) -> Cos
     """Return the cost, or None if a status is missing or the node was restarted in between."""
     if not before or not after or before["node"]["pid"] != after["node"]["pid"]:
         return None
-    entries = growth(before, after, "log", "counters", "entries")
-    turns = {actor: growth(before, after, actor, "counters", "turns") for actor in ACTOR_NAMES}
-    applied = growth(before, after, "machine", "counters", "entries")
+    entries = counter_delta(before, after, "log", "counters", "entries")
+    turns = {
+        actor: counter_delta(before, after, actor, "counters", "turns") for actor in ACTOR_NAMES
+    }
+    applied = counter_delta(before, after, "machine", "counters", "entries")
     return Cost(
         after["node"]["name"],
         after["consensus"]["role"],
         _cpu(before["node"].get("cpu"), after["node"].get("cpu"), operations),
         entries,
-        ratio(growth(before, after, "machine", "counters", "commands"), applied),
+        ratio(counter_delta(before, after, "machine", "counters", "commands"), applied),
         {a: t / entries for a, t in turns.items() if t is not None} if entries else None,
-        ratio(growth(before, after, "log", "syncs"), entries),
-        ratio(growth(before, after, "log", "sync_us"), growth(before, after, "log", "syncs")),
+        ratio(counter_delta(before, after, "log", "syncs"), entries),
+        ratio(
+            counter_delta(before, after, "log", "sync_us"),
+            counter_delta(before, after, "log", "syncs"),
+        ),
     )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from dkv.client import AsyncClient, Invalid, RequestError
 from dkv.dashboard.model import ClusterModel
-from dkv_cli.output import Record, as_json
+from dkv.formatting.json_values import JsonObject, to_json_value
 
 ROWS_SHOWN = 200  # of each table
 _ROUND_S = 1.0
@@ -23,7 +23,7 @@ async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
         await asyncio.sleep(_ROUND_S + rows * _ROW_S)
 
 
-async def read_access(kv: AsyncClient) -> Record:
+async def read_access(kv: AsyncClient) -> JsonObject:
     """Return what pages are told: the grants and users by name, and the newest revocations."""
     try:
         facts = await kv.ask("access")
@@ -45,13 +45,13 @@ async def read_access(kv: AsyncClient) -> Record:
     }
 
 
-def _grant(prefix: bytes, write: bool, author: str, wall: int, *_more: Any) -> Record:
-    return {"prefix": as_json(prefix), "write": write, "author": author, "wall": wall}
+def _grant(prefix: bytes, write: bool, author: str, wall: int, *_more: Any) -> JsonObject:
+    return {"prefix": to_json_value(prefix), "write": write, "author": author, "wall": wall}
 
 
 def _user(
     name: str, role: str, password: str, _serial: int, author: str, wall: int, *_more: Any
-) -> Record:
+) -> JsonObject:
     return {
         "name": name,
         "role": role,
@@ -63,5 +63,5 @@ def _user(
 
 def _revocation(
     name: str, serial: int, _until: int, key: bytes | None, author: str, wall: int, *_more: Any
-) -> Record:
+) -> JsonObject:
     return {"name": name, "serial": serial, "has_key": bool(key), "author": author, "wall": wall}

@@ -11,8 +11,8 @@ from typing import Any
 from dkv.client import AsyncClient, Denied, Item, Page, RequestError
 from dkv.client.lock_contenders import lock_of, queue_of
 from dkv.dashboard.model import ClusterModel
-from dkv_cli.ctl.item_output import lease_text
-from dkv_cli.output import Record, as_json
+from dkv.formatting.json_values import JsonObject, to_json_value
+from dkv.formatting.text import format_lease_id
 
 LEASES_SHOWN = 100
 LOCKS_SHOWN = 50
@@ -28,14 +28,14 @@ class LeasePoller:
         self._has_pages = False  # the leases do not fit into one page
         self._token = b""  # of the next further page
         # By name, the one that is read next first. None: it was not read yet.
-        self._locks: dict[bytes, Record | None] = {}
+        self._locks: dict[bytes, JsonObject | None] = {}
 
     async def run(self, model: ClusterModel) -> None:
         while True:
             model.leases = await self.read() if model.pages else self._forget("")
             await asyncio.sleep(_ROUND_S)
 
-    async def read(self) -> Record:
+    async def read(self) -> JsonObject:
         """Do one round, and return what pages are told."""
         try:
             rows = await self._read_leases()
@@ -51,7 +51,7 @@ class LeasePoller:
             "more_locks": is_full or self._has_pages,
         }
 
-    def _forget(self, why: str) -> Record:
+    def _forget(self, why: str) -> JsonObject:
         """Forget the holders, so that no page shows an earlier one as the present one. Forget the
         token too, because it may be of an earlier cluster."""
         self._locks = dict.fromkeys(self._locks)
@@ -88,20 +88,20 @@ class LeasePoller:
                 return
 
 
-def _lock(name: bytes, page: Page) -> Record | None:
+def _lock(name: bytes, page: Page) -> JsonObject | None:
     """None if the lock is free. Its `queue` is empty if the holder may be beyond this page."""
     queue = queue_of(name, page.items)
     first = [] if page.token else queue[: 1 + WAITERS_SHOWN]
-    lock = {"name": as_json(name), "queue": [*map(_contender, first)], "count": len(queue)}
+    lock = {"name": to_json_value(name), "queue": [*map(_contender, first)], "count": len(queue)}
     return lock if queue else None
 
 
-def _contender(item: Item) -> Record:
-    return {"key": as_json(item.key), "author": item.author, "token": item.created}
+def _contender(item: Item) -> JsonObject:
+    return {"key": to_json_value(item.key), "author": item.author, "token": item.created}
 
 
 def _lease(
     lease: int, ttl_ms: int, left_ms: int, owner: str, count: int, keys: Any, *_more: Any
-) -> Record:
+) -> JsonObject:
     facts = {"ttl_ms": ttl_ms, "left_ms": left_ms, "owner": owner, "count": count}
-    return {"lease": lease_text(lease), **facts, "keys": as_json(keys[:1])}
+    return {"lease": format_lease_id(lease), **facts, "keys": to_json_value(keys[:1])}

@@ -16,7 +16,7 @@ from dkv.client import AsyncClient, Denied, RequestError
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryView, Sight
 from dkv.errors import Code
-from dkv_cli.output import now_ms
+from dkv.host.clock import now_ms
 
 _WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout
 _PACE_S = 0.05  # between two requests, so that a busy node sends many entries in each answer

@@ -14,10 +14,10 @@ from dkv.dashboard.access_poller import poll_access
 from dkv.dashboard.lease_poller import LeasePoller
 from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import ClusterModel, NodeView
-from dkv.monitoring.health_rules import own_problem, seen_by_leader
+from dkv.host.clock import now_ms
+from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
 from dkv.monitoring.node_set import NodeSet
-from dkv.monitoring.rates import Sample, rates
-from dkv_cli.output import now_ms
+from dkv.monitoring.rates import Sample, compute_rates
 
 _STATUS_S = 1.0
 _TIMEOUT_S = 2.0
@@ -41,10 +41,10 @@ async def poll(model: ClusterModel, cluster: AsyncClient, options: dict[str, Any
         for address, node in model.nodes.items():
             if node.name == address:  # an endpoint that has never answered
                 node.name = node_set.names.get(address) or address
-        members = node_set.survey.items()
+        members = node_set.member_reports.items()
         model.surveyed(
             lags={name: _lag(member) for name, member in members},
-            problems={name: seen_by_leader(member) for name, member in members},
+            problems={name: problem_seen_by_leader(member) for name, member in members},
         )
 
     async with node_set, asyncio.TaskGroup() as tasks:
@@ -69,7 +69,7 @@ async def _poll_status(
             model.silent(node, str(error), now_ms())
         else:
             now = Sample(time.monotonic(), status)
-            load = rates(before, now)
+            load = compute_rates(before, now)
             before = now
             consensus = status["consensus"]
             machine = status["machine"]
@@ -77,7 +77,7 @@ async def _poll_status(
                 node,
                 now_ms(),
                 name=status["node"]["name"],
-                why=own_problem(status),
+                why=self_reported_problem(status),
                 role=consensus["role"],
                 term=consensus["term"],
                 leader=consensus["leader"],

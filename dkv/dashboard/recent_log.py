@@ -10,7 +10,7 @@ wall, latency, refused, detail]. It is made once, and shared by all pages.
 from collections import deque
 from typing import Any, NamedTuple
 
-from dkv_cli.output import as_json
+from dkv.formatting.json_values import to_json_value
 
 COMMANDS_MAX = 50_000
 BYTES_MAX = 32 * 1024 * 1024  # of keys and authors
@@ -65,14 +65,14 @@ class EntryView:
                 term,
                 i,
                 c.op,
-                as_json(c.key),
+                to_json_value(c.key),
                 c.author,
                 c.revision,
                 c.size,
                 wall,
                 latency,
                 c.refused,
-                as_json(c.detail),
+                to_json_value(c.detail),
             ]
             for i, c in enumerate(commands)
         ]

@@ -37,10 +37,10 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.formatting.text import format_lease_id
+from dkv.host.clock import now_ms
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX
-from dkv_cli.ctl.item_output import lease_text
-from dkv_cli.output import now_ms
 
 PAGES_MAX = 32
 _BODY_BYTES_MAX = 10 * 1024 * 1024  # values are in base64; the nodes' default limit is 1.5 MiB
@@ -245,7 +245,7 @@ class Routes:
 
     async def _lease(self, lease: int) -> dict[str, Any]:
         """A lease's id; and its owner and TTL, unless it has ended or may not be seen."""
-        facts = {"id": lease_text(lease)}
+        facts = {"id": format_lease_id(lease)}
         with suppress(Denied):
             rows, *_more = await self._cluster.ask("leases", lease)
             for _id, ttl_ms, _left_ms, owner, *_keys in rows:
@@ -297,7 +297,7 @@ class Routes:
         except Rejected as error:
             if not lease or error.code not in (Code.DENIED, Code.NO_SUCH_LEASE):
                 raise
-            message = f"that version had the lease {lease_text(lease)}, and nothing was done"
+            message = f"that version had the lease {format_lease_id(lease)}, and nothing was done"
             raise NotServed(f"{message}: {error}", _status_of(error)) from None
         return {"revision": done.key_revision}
 
@@ -305,7 +305,7 @@ class Routes:
 def _version(event: Event) -> dict[str, Any]:
     size = None if event.value is None else len(event.value)
     facts = {name: getattr(event, name) for name in ("revision", "author", "wall")}
-    return facts | {"size": size, "lease": lease_text(event.lease)}
+    return facts | {"size": size, "lease": format_lease_id(event.lease)}
 
 
 def _asked(answer: _Facts) -> Handler:

@@ -6,14 +6,11 @@ Owns: the order in which they start and stop, and the link that is printed.
 import asyncio
 import ipaddress
 import signal
-import stat
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
-
-import click
 
 from dkv.client import AsyncClient
 from dkv.dashboard.auth import Auth
@@ -21,11 +18,9 @@ from dkv.dashboard.listener import Listener
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.poller import poll
 from dkv.dashboard.routes import Routes
+from dkv.errors import Misconfigured
 from dkv.host.resolver import look_up_with_timeout
 from dkv.ids import Address
-from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.files import writing
-from dkv_cli.output import note
 
 
 class Orders(NamedTuple):
@@ -43,8 +38,9 @@ class Orders(NamedTuple):
         return f"<Orders for {self.listen}>"  # without the secret
 
 
-async def serve(options: dict[str, Any], orders: Orders) -> None:
-    """Run until Ctrl-C or SIGTERM. `options` are those of a client."""
+async def serve(options: dict[str, Any], orders: Orders, on_ready: Callable[[str], None]) -> None:
+    """Run until Ctrl-C or SIGTERM. `options` are those of a client. `on_ready` receives the
+    login link once the server is listening."""
     auth = Auth(orders.secret, (orders.listen.host, *orders.names))
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -55,7 +51,7 @@ async def serve(options: dict[str, Any], orders: Orders) -> None:
         listener = Listener(routes.answer)
         await _listen(listener, orders.listen)
         try:
-            _greet(orders, auth)
+            on_ready(login_link(orders.listen, auth))
             await _run_until(ended, poll(model, cluster, options))
         finally:
             routes.close()
@@ -73,9 +69,7 @@ async def _listen(listener: Listener, address: Address) -> None:
         await listener.open(host, address.port)
     except OSError as error:
         message = f"--listen {address}: {error.strerror or error}"
-        raise CommandError(
-            f"{message}: choose another, as in --listen 127.0.0.1:8081", Exit.USAGE
-        ) from None
+        raise Misconfigured(f"{message}: choose another, as in --listen 127.0.0.1:8081") from None
 
 
 async def _run_until(ended: asyncio.Event, polling: Coroutine[Any, Any, None]) -> None:
@@ -90,27 +84,11 @@ async def _run_until(ended: asyncio.Event, polling: Coroutine[Any, Any, None]) -
         await watch
 
 
-def _greet(orders: Orders, auth: Auth) -> None:
-    address = orders.listen
+def login_link(address: Address, auth: Auth) -> str:
+    """Return the URL, including the secret, for a dashboard that listens on `address`."""
     if _is_everywhere(address.host):
         address = address._replace(host="localhost")
-    link = f"http://{address}/?secret={quote(auth.secret)}"
-    if orders.link_file is None:
-        click.echo(link)
-    else:
-        # Replacing an old file would keep its mode and owner. `writing` reports one that stays.
-        with suppress(OSError):
-            if stat.S_ISREG(orders.link_file.lstat().st_mode):
-                orders.link_file.unlink()
-        with writing(orders.link_file) as stream:
-            stream.write(f"{link}\n".encode())
-        note(f"The link is in {orders.link_file}.")
-    note("Ctrl-C ends the dashboard." + (" Its pages may change keys." if orders.writes else ""))
-    if not _is_here(orders.listen.host):
-        note(
-            "warning: other machines can reach this dashboard, and HTTP is not encrypted: whoever "
-            "can read the network can read the secret, keys and values. See docs/dashboard.md."
-        )
+    return f"http://{address}/?secret={quote(auth.secret)}"
 
 
 def _is_everywhere(host: str) -> bool:
@@ -119,9 +97,3 @@ def _is_everywhere(host: str) -> bool:
     with suppress(ValueError):
         return ipaddress.ip_address(host).is_unspecified
     return False
-
-
-def _is_here(host: str) -> bool:
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"

@@ -18,8 +18,9 @@ from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 from dkv.etcd.call import Message
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.protobuf_codec import decode, encode
+from dkv.formatting.text import join_sentences
 from dkv.protocol.operations import end_of_prefix
-from dkv_cli.exit_codes import CommandError, Exit, sentences
+from dkv_cli.exit_codes import CommandError, Exit
 
 PAGE_KEYS = 500  # as in Kubernetes' lists. etcd puts a page into one message, whatever its size
 _PORT = 2379
@@ -139,24 +140,24 @@ def _refused(source: EtcdSource, error: GRPCError, revision: int) -> CommandErro
     if said.endswith("required revision has been compacted"):
         message = f"etcd compacted revision {revision} while its keys were being read"
         advice = "Import again, or pause etcd's compaction first"
-        return CommandError(sentences(message, _NOTHING, advice), Exit.UNMET)
+        return CommandError(join_sentences(message, _NOTHING, advice), Exit.UNMET)
     message = f"{source.url} answered: {said}"
     if error.status in _REFUSALS:
         advice = "Name a user who may read these keys, with --etcd-user or --etcd-cert"
-        return CommandError(sentences(message, _NOTHING, advice), Exit.DENIED)
-    return CommandError(sentences(message, _NOTHING), Exit.UNAVAILABLE)
+        return CommandError(join_sentences(message, _NOTHING, advice), Exit.DENIED)
+    return CommandError(join_sentences(message, _NOTHING), Exit.UNAVAILABLE)
 
 
 def _unreachable(source: EtcdSource, error: Exception) -> CommandError:
     if isinstance(error, ssl.SSLCertVerificationError):
         message = f"the certificate of {source.url} is not trusted: {error.verify_message}"
         advice = "Give its authority with --etcd-cacert, and use a host that it names"
-        return CommandError(sentences(message, _NOTHING, advice), Exit.USAGE)
+        return CommandError(join_sentences(message, _NOTHING, advice), Exit.USAGE)
     if isinstance(error, TimeoutError):
         message = f"{source.url} did not answer within {source.timeout:g} s"
         return CommandError(
-            sentences(message, _NOTHING, "Try a longer --timeout"), Exit.UNAVAILABLE
+            join_sentences(message, _NOTHING, "Try a longer --timeout"), Exit.UNAVAILABLE
         )
     advice = "Check the address, http or https, and whether etcd demands --etcd-cert"
     message = f"{source.url} cannot be read: {str(error) or 'the connection was closed'}"
-    return CommandError(sentences(message, _NOTHING, advice), Exit.UNAVAILABLE)
+    return CommandError(join_sentences(message, _NOTHING, advice), Exit.UNAVAILABLE)

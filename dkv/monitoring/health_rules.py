@@ -8,8 +8,8 @@ They add to the definitions in `dkv.health` what an operator should know besides
 
 from typing import Any
 
+from dkv.formatting.text import format_count
 from dkv.health import MemberHealth, read_problem, space_problem, stalled_parts
-from dkv_cli.output import counted
 
 _DIFFERS = (
     "differs in its data from another member, and no majority agrees: "
@@ -17,7 +17,7 @@ _DIFFERS = (
 )
 
 
-def seen_by_leader(member: dict[str, Any]) -> str:
+def problem_seen_by_leader(member: dict[str, Any]) -> str:
     """The problem that the leader reports for a member, as given by `member_list`."""
     lag = member["lag_entries"] or 0
     if member["role"] == "invited":
@@ -31,12 +31,12 @@ def seen_by_leader(member: dict[str, Any]) -> str:
     health = MemberHealth.from_response(member)
     has_fault = health.stalled or health.space_level
     if member["role"] == "learner" and member["promote"] and not has_fault:
-        left = f": it still lacks {counted(lag, 'log entry', 'log entries')}" if lag else ""
+        left = f": it still lacks {format_count(lag, 'log entry', 'log entries')}" if lag else ""
         return f"does not vote yet{left}"
     return health.write_problem
 
 
-def own_problem(status: dict[str, Any]) -> str:
+def self_reported_problem(status: dict[str, Any]) -> str:
     """The problem that a node's own `status` shows. An older node does not report all fields."""
     consensus = status["consensus"]
     machine = status["machine"]

@@ -1,9 +1,10 @@
 """The nodes of the cluster, for commands that ask each of them separately.
 
-`ask_each` asks once. `NodeSet` is for commands that keep running while members join and leave.
+`query_nodes` asks once. `NodeSet` is for commands that keep running while members join and leave.
 """
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
@@ -14,8 +15,9 @@ from dkv.client import AsyncClient, Denied, RequestError
 from dkv.errors import Code, Misconfigured
 from dkv.host.resolver import LookUp, Resolver, look_up
 from dkv.ids import parse_address
-from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import note
+from dkv.tool_errors import NotFoundError
+
+logger = logging.getLogger(__name__)
 
 _REFRESH_S = 1.0
 _POLL_S = 0.01
@@ -23,14 +25,16 @@ T = TypeVar("T")
 
 
 # -- asking once ---------------------------------------------------------------------------------
-def client_of(options: dict[str, Any], address: str, timeout_s: float | None = None) -> AsyncClient:
+def create_pinned_client(
+    options: dict[str, Any], address: str, timeout_s: float | None = None
+) -> AsyncClient:
     """A client that talks to one node only. `timeout_s` can only shorten the timeout of `options`,
     so that a silent node is given up earlier."""
     timeout = min(options["timeout"], timeout_s or options["timeout"])
     return AsyncClient(**{**options, "endpoints": [address], "pin": True, "timeout": timeout})
 
 
-async def ask_each(
+async def query_nodes(
     options: dict[str, Any],
     addresses: Iterable[str],
     ask: Callable[[AsyncClient], Awaitable[T]],
@@ -40,7 +44,7 @@ async def ask_each(
     it gave none. Raises `Denied` if a node refuses this client's rights."""
 
     async def ask_one(address: str) -> T | RequestError:
-        async with client_of(options, address, timeout_s) as kv:
+        async with create_pinned_client(options, address, timeout_s) as kv:
             try:
                 return await ask(kv)
             except Denied as error:
@@ -54,7 +58,7 @@ async def ask_each(
     return dict(zip(found, await asyncio.gather(*map(ask_one, found)), strict=True))
 
 
-async def out_of_reach(
+async def find_unreachable(
     addresses: Iterable[str], timeout_s: float, look_up: LookUp = look_up
 ) -> dict[str, str]:
     """The addresses to which this machine gets no TCP connection, each with the reason. It tries
@@ -80,7 +84,7 @@ async def survey_of(kv: AsyncClient) -> dict[str, dict[str, Any]]:
 
 
 # -- where the nodes are -------------------------------------------------------------------------
-async def names_of(options: dict[str, Any]) -> dict[str, str]:
+async def discover_nodes(options: dict[str, Any]) -> dict[str, str]:
     """The members' names by client address. With --pin, or if no member has a known address, the
     addresses are those of `options`, with empty names."""
     if options["pin"]:
@@ -108,21 +112,23 @@ def _readable(name: str, text: str) -> str:
     try:
         return str(parse_address(text, f"client address of {name}"))
     except Misconfigured as error:
-        note(f"warning: {error}. Correct it with `dkvctl member update {name} --client-address …`")
+        logger.warning(
+            "warning: %s. Correct it with `dkvctl member update %s --client-address …`", error, name
+        )
         return ""
 
 
 # -- while members come and go -------------------------------------------------------------------
-async def find_nodes(options: dict[str, Any], only: tuple[str, ...]) -> dict[str, str]:
-    """Like `names_of`, but only the members with these names, if there are any. Raises `Ended` for
+async def select_nodes(options: dict[str, Any], only: tuple[str, ...]) -> dict[str, str]:
+    """Like `discover_nodes`, but only the members with these names, if there are any. Raises `Ended` for
     a name that no member has."""
     if not only:
-        return await names_of(options)
-    found = await names_of({**options, "pin": False})
+        return await discover_nodes(options)
+    found = await discover_nodes({**options, "pin": False})
     if strangers := sorted(set(only) - set(found.values())):
         names = ", ".join(sorted(found.values()))
         message = f"there is no node named {', '.join(strangers)} with a known client address"
-        raise CommandError(f"{message}; there are: {names}", Exit.NOT_FOUND)
+        raise NotFoundError(f"{message}; there are: {names}")
     return {address: name for address, name in found.items() if name in only}
 
 
@@ -143,7 +149,7 @@ class NodeSet:
         """Begin with the nodes in `names`. `timeout_s` is that of their clients. `only`: leave out
         members with other names."""
         self.names = names
-        self.survey: dict[str, dict[str, Any]] = {}
+        self.member_reports: dict[str, dict[str, Any]] = {}
         self._options = {**options, "pin": bool(options["pin"] and not only)}
         self._timeout_s = timeout_s
         self._only = only
@@ -192,7 +198,7 @@ class NodeSet:
         for address in self._clients.keys() - self.names.keys():
             await self._clients.pop(address).close()
         for address in self.names.keys() - self._clients.keys():
-            self._clients[address] = client_of(self._options, address, self._timeout_s)
+            self._clients[address] = create_pinned_client(self._options, address, self._timeout_s)
         return self._clients
 
     def prefer(self, address: str, name: str) -> None:
@@ -205,14 +211,18 @@ class NodeSet:
         """Renew `names` and `survey`, at most once a second. If no node answers, `names` stays."""
         if time.monotonic() < self._refreshed_s + _REFRESH_S:
             return
-        known, self.survey = await asyncio.gather(self._ask_members(), survey_of(self._cluster))
+        known, self.member_reports = await asyncio.gather(
+            self._ask_members(), survey_of(self._cluster)
+        )
         self._refreshed_s = time.monotonic()  # only now: without a leader, asking takes a second
         if known is None:
             return
         members = {member["name"] for member in known["members"]}
         found = {a: n for a, n in self._preferred.items() if n in members}
         found |= {a: n for a, n in _addresses(known).items() if n not in found.values()}
-        if not self.survey:  # the cluster may be starting: wait for endpoints that never answered
+        if (
+            not self.member_reports
+        ):  # the cluster may be starting: wait for endpoints that never answered
             found = {a: n for a, n in self.names.items() if not n} | found
         wanted = {a: n for a, n in found.items() if not self._only or n in self._only}
         self.names = wanted or self.names

@@ -4,8 +4,8 @@ from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from dkv.counters import percentile_us
+from dkv.formatting.json_values import JsonObject
 from dkv.messages.address import ACTOR_NAMES
-from dkv_cli.output import Record
 
 Status = dict[str, Any]
 
@@ -17,7 +17,7 @@ class Sample(NamedTuple):
     status: Status
 
 
-def rates(before: Sample | None, now: Sample) -> Record:
+def compute_rates(before: Sample | None, now: Sample) -> JsonObject:
     """The node's load between two samples. Each figure is None if there is no earlier sample of the
     same process, or if the node does not report it."""
     if before is None or _was_restarted(before, now):
@@ -25,9 +25,10 @@ def rates(before: Sample | None, now: Sample) -> Record:
     seconds = now.at_s - before.at_s
     both = before.status, now.status
 
-    def work(actor: str) -> Record:
+    def work(actor: str) -> JsonObject:
         turns, letters, busy_us = (
-            growth(*both, actor, "counters", name) for name in ("turns", "letters", "busy_us")
+            counter_delta(*both, actor, "counters", name)
+            for name in ("turns", "letters", "busy_us")
         )
         return {
             "busy": ratio(busy_us, seconds * 1e6),
@@ -37,16 +38,20 @@ def rates(before: Sample | None, now: Sample) -> Record:
             "turn_us_max": now.status[actor]["counters"].get("turn_us_max", 0),
         }
 
-    commands = growth(*both, "machine", "counters", "commands")
+    commands = counter_delta(*both, "machine", "counters", "commands")
     histograms = (status["gateway"].get("took", {}).get("write", ()) for status in both)
     writes = [late - early for early, late in zip_longest(*histograms, fillvalue=0)]
     return {
         "commands_per_s": ratio(commands, seconds),
-        "commands_per_entry": ratio(commands, growth(*both, "machine", "counters", "entries")),
+        "commands_per_entry": ratio(
+            commands, counter_delta(*both, "machine", "counters", "entries")
+        ),
         "write_p50_us": percentile_us(writes, 0.5),
         "write_p99_us": percentile_us(writes, 0.99),
-        "cpu": ratio(growth(*both, "node", "cpu", "process_us"), seconds * 1e6),
-        "sync_us": ratio(growth(*both, "log", "sync_us"), growth(*both, "log", "syncs")),
+        "cpu": ratio(counter_delta(*both, "node", "cpu", "process_us"), seconds * 1e6),
+        "sync_us": ratio(
+            counter_delta(*both, "log", "sync_us"), counter_delta(*both, "log", "syncs")
+        ),
         "actors": {actor: work(actor) for actor in ACTOR_NAMES},
     }
 
@@ -58,7 +63,7 @@ def _was_restarted(before: Sample, now: Sample) -> bool:
     return is_younger or node["pid"] != before.status["node"]["pid"]
 
 
-def growth(before: Status, after: Status, *path: str) -> int | None:
+def counter_delta(before: Status, after: Status, *path: str) -> int | None:
     """By how much a count has grown. A missing counter is 0, another missing number None."""
     *parts, name = path
     for part in parts:

@@ -1,6 +1,6 @@
 """Replaces `<!-- commands PROGRAM -->` in a page by the help of the program and all its commands.
 
-sphinx-click does not fit: it reads help as reStructuredText, and sees no options in a `Deferred`.
+sphinx-click does not fit: it reads help as reStructuredText, and sees no options in a `LazyCommand`.
 """
 
 import inspect
@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import click
 from sphinx.application import Sphinx
 
-from dkv_cli.ctl.main import TASKS, cli
-from dkv_cli.entry_point import Deferred
+from dkv_cli.ctl.main import COMMANDS_BY_SECTION, cli
+from dkv_cli.entry_point import LazyCommand
 from dkv_cli.node.main import dkv
 
 PROGRAMS = {"dkv": dkv, "dkvctl": cli}
@@ -31,7 +31,7 @@ def blocks(command: click.Command, parent: click.Context | None, level: int) -> 
     """Yield the Markdown blocks that describe a command under a heading of this level, and then
     those of its commands."""
     name = "dkvctl" if command is cli else command.name  # before loading: `set` loads `put`
-    if isinstance(command, Deferred):
+    if isinstance(command, LazyCommand):
         command = command.load()
     context = click.Context(command, parent, name, **command.context_settings)
     path = context.command_path
@@ -45,7 +45,7 @@ def blocks(command: click.Command, parent: click.Context | None, level: int) -> 
         if record := parameter.get_help_record(context):
             yield f"`{record[0]}`\n: {prose(record[1])}"
     if command is cli:
-        for task, children in TASKS.items():
+        for task, children in COMMANDS_BY_SECTION.items():
             yield f"## {task}"
             for child in children:
                 yield from blocks(child, context, 3)

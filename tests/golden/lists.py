@@ -21,7 +21,7 @@ from dkv.protocol.operations import TABLE
 from dkv_actors.process import metrics
 from dkv_actors.process.logger import Logger
 from dkv_cli.ctl.main import cli
-from dkv_cli.entry_point import Deferred
+from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.main import dkv as node
 
@@ -34,7 +34,7 @@ def exit_codes() -> Iterator[str]:
 
 def commands(name: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
     """Yield a command and everything below it, by the words that are typed."""
-    command = command.load() if isinstance(command, Deferred) else command
+    command = command.load() if isinstance(command, LazyCommand) else command
     yield name, command
     if isinstance(command, click.Group):
         for each, below in command.commands.items():

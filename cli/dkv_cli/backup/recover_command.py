@@ -13,12 +13,13 @@ from typing import Any
 import click
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.formatting.text import format_count
+from dkv.host.output_files import is_stdout, open_output
 from dkv_actors.storage.data_dir import check_vacant
 from dkv_actors.storage.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
 from dkv_cli.backup.restore_command import cluster_options, draw_salt, make_member, restore_options
-from dkv_cli.files import is_output, writing
 from dkv_cli.node.inspect import copy_of
-from dkv_cli.output import beside, counted
+from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
 
 
@@ -64,9 +65,9 @@ def recover(
             "the other members will be made from the same backup: add --save FILE, or name only "
             "one member in --initial-cluster"
         )
-    if made and file and is_output(file):
+    if made and file and is_stdout(file):
         raise Misconfigured("--make reads the backup again: --save it in a file, not in a pipe")
-    click.get_current_context().with_resource(beside(file))
+    click.get_current_context().with_resource(reserve_stdout_for(file))
     _check_places(file, made)
     chosen = _choose(directories, source, strict=bool(made or file))
     with tempfile.TemporaryDirectory(prefix="dkv-recover-") as room:
@@ -95,12 +96,12 @@ def _check_places(file: Path | None, made: Path | None) -> None:
 
 
 def _save(directory: Path, file: Path) -> None:
-    with copy_of(directory) as copy, writing(file) as growing, forwarded(copy) as (it, state):
+    with copy_of(directory) as copy, open_output(file) as growing, forwarded(copy) as (it, state):
         save(state, growing, time.time_ns() // 1_000_000, it.unconfirmed)
-    click.echo(f"\nTaken: {directory}, {counted(it.keys, 'key')}, revision {it.revision}.")
+    click.echo(f"\nTaken: {directory}, {format_count(it.keys, 'key')}, revision {it.revision}.")
     if it.unsure:
         click.echo(
-            f"This includes {counted(it.unsure, 'entry', 'entries')} at the end of its log, which "
+            f"This includes {format_count(it.unsure, 'entry', 'entries')} at the end of its log, which "
             "may or may not have been committed."
         )
 
@@ -158,7 +159,7 @@ def _describe(survivor: Survivor, lost: Loss) -> None:
         "last entry": f"index {last.index}, term {last.term}",
         "watermark": f"entry {survivor.watermark} was committed",
         "applied": survivor.applied,
-        "not known committed": f"{counted(survivor.unsure, 'entry', 'entries')} at the end",
+        "not known committed": f"{format_count(survivor.unsure, 'entry', 'entries')} at the end",
         "revision": survivor.revision,
         "keys": survivor.keys,
         "would lose": words_of(lost),
@@ -173,8 +174,8 @@ def words_of(lost: Loss) -> str:
     if not lost.entries:
         return "nothing that another directory here holds"
     message = (
-        f"{counted(lost.entries, 'entry', 'entries')} after entry {lost.shared}, "
-        f"{counted(lost.revisions, 'revision')}"
+        f"{format_count(lost.entries, 'entry', 'entries')} after entry {lost.shared}, "
+        f"{format_count(lost.revisions, 'revision')}"
     )
     if lost.strange:
         message += (

@@ -22,6 +22,8 @@ import click
 
 from dkv.backup.file_format import BackupReader, examine
 from dkv.errors import Misconfigured
+from dkv.formatting.text import format_count
+from dkv.host.clock import now_ms
 from dkv.host.files import inherited_descriptor, input_name, open_input
 from dkv.ids import ClusterSeed, check_name
 from dkv.kv.revision_gaps import clock_revision
@@ -30,10 +32,10 @@ from dkv.security.trust_file import load_trust
 from dkv_actors.storage.restore import clear_if_blank
 from dkv_actors.storage.restore import restore as make_directory
 from dkv_cli.access_summary import access_summary
-from dkv_cli.exclusive_options import settle
+from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import nodes_of
-from dkv_cli.output import counted, note, now_ms
-from dkv_cli.parameter_types import DIRECTORY, FILE, SIZE, WORD
+from dkv_cli.output import print_note
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
 
 SALT_BYTES = 16
 
@@ -45,7 +47,7 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
     options = (
         click.option(
             "--name",
-            type=WORD,
+            type=IDENTIFIER,
             required=required,
             envvar="DKV_NAME",
             help="The name of the new node.",
@@ -66,7 +68,7 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
         ),
         click.option(
             "--initial-cluster-token",
-            type=WORD,
+            type=IDENTIFIER,
             default="dkv",
             show_default=True,
             envvar="DKV_INITIAL_CLUSTER_TOKEN",
@@ -126,7 +128,7 @@ def restore_options(given: dict[str, Any]) -> RestoreOptions:
     """The options as typed. Of --insecure and the certificates, which exclude each other, the one
     that was said more explicitly counts."""
     source_of = click.get_current_context().get_parameter_source
-    settle(given, source_of, ("insecure",), ("certs", "peer_trusted_ca_file"))
+    resolve_exclusive_options(given, source_of, ("insecure",), ("certs", "peer_trusted_ca_file"))
     return RestoreOptions(**given)
 
 
@@ -280,14 +282,14 @@ def make_member(
         parts = BackupReader(stream, input_name(file)).versions()
         made = make_directory(directory, name, seed, contents, parts, SystemRandom())
     message = "" if made else " (made before; nothing was changed)"
-    keys = counted(contents.keys, "key")
+    keys = format_count(contents.keys, "key")
     click.echo(f"{directory}: {name}, {keys}, revision {contents.origin.revision}{message}")
     if contents.orphans:
-        keys = counted(len(contents.orphans), "key")
+        keys = format_count(len(contents.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
     summary = access_summary(contents.origin.access)
-    grants = counted(summary["grants"], "grant")
-    revoked = counted(summary["revocations"], "revocation")
+    grants = format_count(summary["grants"], "grant")
+    revoked = format_count(summary["revocations"], "revocation")
     click.echo(f"access      {grants}, {revoked}; repeat what was revoked after the backup")
     click.echo(
         f"limits      --value-bytes-max {limits.value_bytes_max} "
@@ -295,7 +297,7 @@ def make_member(
     )
     click.echo("revisions   jump ahead at the first start, by the leader's clock")
     if clock_revision(contents.origin.revision, now_ms()) is None:
-        note(
+        print_note(
             "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "
             "fencing tokens will exceed the backup's, but maybe not those of other restores. Check "
             "the clocks of all members before you start them"

@@ -24,13 +24,14 @@ from dkv.client import Client, Denied, RequestError
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS
 from dkv.errors import Misconfigured
+from dkv.formatting.text import escape
 from dkv.limits import KIB, MAX_REQUESTS_IN_FLIGHT, MIB, SECOND
-from dkv.monitoring.node_set import ask_each, client_address
+from dkv.monitoring.node_set import client_address, query_nodes
 from dkv.monitoring.rates import Status
 from dkv_cli.bench import report
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import emit, note, shown
+from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, Duration, Size
 
 _DRAWS = 65_536  # drawn beforehand and repeated, because drawing would slow the load down
@@ -62,7 +63,7 @@ class BenchPlan(NamedTuple):
         return self.what != "get"
 
 
-@click.command(cls=SharedOptions, context_settings={"show_default": True})
+@click.command(cls=CtlCommand, context_settings={"show_default": True})
 @click.argument("what", type=click.Choice(("put", "get", "mixed")))
 @click.option("--clients", type=click.IntRange(1, 256), default=1, help="How many connections.")
 @click.option(
@@ -120,7 +121,7 @@ class BenchPlan(NamedTuple):
 )
 @click.pass_obj
 def bench(
-    run: Choices,
+    global_options: GlobalOptions,
     /,
     what: str,
     prefix: bytes,
@@ -146,14 +147,16 @@ def bench(
     most = chosen.clients * within_window(chosen.value_size)
     chosen = chosen._replace(outstanding=min(chosen.outstanding, most))
     scratch = prefix + token_hex(4).encode() + b"/"
-    options = run.client_options()
+    options = global_options.client_options()
     work = _Bench(options, chosen, scratch)
     try:
         measured = work.run()
     finally:
         work.clean_up(keep)
     record = report.record(chosen._asdict() | {"read_level": options["read_level"]}, measured)
-    emit(run.form, record, report.as_text(record, measured, stages=stages))
+    print_result(
+        global_options.output_format, record, report.as_text(record, measured, stages=stages)
+    )
     _conclude(measured)
 
 
@@ -200,10 +203,10 @@ class _Bench:
         plan = self._plan
         target = self._prepare()
         if plan.what != "put":
-            note(f"putting {plan.keys:,} keys under {shown(self._scratch)} ...")
+            print_note(f"putting {plan.keys:,} keys under {escape(self._scratch)} ...")
             self._fill(target)
         before = self._ask_all(target)
-        note(f"measuring {plan.seconds:g} s after {plan.warmup:g} s of warm-up ...")
+        print_note(f"measuring {plan.seconds:g} s after {plan.warmup:g} s of warm-up ...")
         shape = Shape(plan.clients, plan.outstanding, plan.puts and plan.session)
         generator = Generator(target, shape, self._load())
         with self._interruptible(generator):
@@ -328,7 +331,7 @@ class _Bench:
         if not self._touched:
             return
         if keep:
-            note(f"the keys under {shown(self._scratch)} were kept")
+            print_note(f"the keys under {escape(self._scratch)} were kept")
             return
         try:
             with Client(**self._options) as kv:
@@ -336,7 +339,7 @@ class _Bench:
         except Denied:  # then nothing was written
             return
         except RequestError as error:
-            note(f"warning: the keys under {shown(self._scratch)} were not deleted: {error}")
+            print_note(f"warning: the keys under {escape(self._scratch)} were not deleted: {error}")
 
 
 # -- asking --------------------------------------------------------------------------------------
@@ -344,7 +347,7 @@ async def _statuses(
     options: dict[str, Any], addresses: Iterable[str]
 ) -> dict[str, tuple[str, Status]]:
     """The (address, status) of each node that answers, by name."""
-    found = await ask_each(options, addresses, lambda kv: kv.status(0), _STATUS_S)
+    found = await query_nodes(options, addresses, lambda kv: kv.status(0), _STATUS_S)
     return {
         status["node"]["name"]: (address, status)
         for address, status in found.items()

@@ -11,9 +11,11 @@ from rich.table import Table
 from dkv.bench.costs import STAGES, Cost, cost_of, revision_of
 from dkv.bench.generator import Result
 from dkv.bench.latency import Latencies
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import format_duration
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.rates import Status
-from dkv_cli.output import Record, bar, time_words
+from dkv_cli.output import format_bar
 
 _BARS = 16
 _BAR_CELLS = 40
@@ -39,7 +41,7 @@ class Measured(NamedTuple):
 
 
 # -- for programs --------------------------------------------------------------------------------
-def record(plan: dict[str, Any], measured: Measured) -> Record:
+def record(plan: dict[str, Any], measured: Measured) -> JsonObject:
     """All figures, with times in microseconds and rates per second. `all` also counts the warm-up
     and the last answers."""
     result = measured.result
@@ -69,7 +71,7 @@ def record(plan: dict[str, Any], measured: Measured) -> Record:
     }
 
 
-def _latencies(found: Latencies, seconds: float) -> Record:
+def _latencies(found: Latencies, seconds: float) -> JsonObject:
     shares = {f"{name}_us": found.percentile_us(share) for name, share in _SHARES}
     return {
         "count": found.count,
@@ -81,7 +83,7 @@ def _latencies(found: Latencies, seconds: float) -> Record:
     }
 
 
-def _cost(cost: Cost) -> Record:
+def _cost(cost: Cost) -> JsonObject:
     fields = cost._asdict()
     for name in ("us", "turns_per_entry"):
         if fields[name]:
@@ -98,7 +100,7 @@ def _each(us: int, count: int) -> float | None:
 
 
 # -- for people ----------------------------------------------------------------------------------
-def as_text(found: Record, measured: Measured, *, stages: bool) -> str:
+def as_text(found: JsonObject, measured: Measured, *, stages: bool) -> str:
     """The report for a terminal."""
     console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
     with console.capture() as captured:
@@ -119,7 +121,7 @@ def as_text(found: Record, measured: Measured, *, stages: bool) -> str:
     return captured.get().rstrip()
 
 
-def _summary(found: Record) -> str:
+def _summary(found: JsonObject) -> str:
     plan = found["plan"]
     how = f"{plan['outstanding']} at a time on {plan['clients']} connection"
     how += "s" if plan["clients"] > 1 else ""
@@ -130,14 +132,14 @@ def _summary(found: Record) -> str:
     )
 
 
-def _timing(found: Record) -> Table:
+def _timing(found: JsonObject) -> Table:
     table = _table("", "per second", "mean", *(name for name, _share in _SHARES), "max")
     for kind in ("puts", "gets"):
         one = found[kind]
         if one["count"]:
-            shares = (time_words(one[f"{name}_us"]) for name, _share in _SHARES)
-            mean = time_words(one["mean_us"])
-            longest = time_words(one["max_us"])
+            shares = (format_duration(one[f"{name}_us"]) for name, _share in _SHARES)
+            mean = format_duration(one["mean_us"])
+            longest = format_duration(one["max_us"])
             table.add_row(kind, f"{one['per_second']:,.0f}", mean, *shares, longest)
     return table
 
@@ -148,13 +150,13 @@ def bars(found: Latencies) -> list[str]:
     heights = found.bars(_BARS)
     most = max((height for _from, _to, height in heights), default=1)
     return [
-        f"{time_words(start):>9} – {time_words(end):<9} {count:>9,}  "
-        f"{bar(count / most, _BAR_CELLS)}".rstrip()
+        f"{format_duration(start):>9} – {format_duration(end):<9} {count:>9,}  "
+        f"{format_bar(count / most, _BAR_CELLS)}".rstrip()
         for start, end, count in heights
     ]
 
 
-def _processor(found: Record) -> Table:
+def _processor(found: JsonObject) -> Table:
     """The processor time per operation, for this client and each node."""
     table = _table("CPU, us per operation", "all", *STAGES)
     client = found["client_us"]
@@ -169,7 +171,7 @@ def _processor(found: Record) -> Table:
     return table
 
 
-def _stages(found: Record) -> Table:
+def _stages(found: JsonObject) -> Table:
     """Log entries, syncs and turns, with a column per node."""
     costs = {name: cost for name, cost in found["nodes"].items() if cost is not None}
     table = _table("stages", *(f"{name} {cost['role']}" for name, cost in costs.items()))
@@ -193,7 +195,7 @@ def _figure(value: float | None) -> str:
     return f"{value:.2f}" if isinstance(value, float) and value < 100 else f"{value:,.0f}"
 
 
-def _troubles(found: Record) -> list[str]:
+def _troubles(found: JsonObject) -> list[str]:
     lines = []
     if found["errors"]:
         named = ", ".join(f"{code} {count:,}" for code, count in found["errors"].items())

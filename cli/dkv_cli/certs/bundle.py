@@ -5,13 +5,13 @@ from pathlib import Path
 from dkv.client.bundle import BUNDLE_BYTES_MAX, Bundle, bundle_text, is_bundle, load_bundle
 from dkv.client.target import Named, authority_of, find_target, parse_endpoints
 from dkv.errors import Misconfigured
+from dkv.host.output_files import is_stream
 from dkv.security.certificate import CLIENT_ROLES
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import load_certificate
 from dkv.security.trust_file import Trust, load_trust
 from dkv_cli.certs.writing import replace_file
-from dkv_cli.files import is_stream
 
 
 def write_bundle(path: Path, directory: Path, name: str, typed: Named) -> str:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dkv.client.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
+from dkv.host.output_files import is_stdout
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.dates import day, end_in_words
 from dkv.security.errors import CertificateError
@@ -38,10 +39,9 @@ from dkv_cli.certs.kubernetes import (
     service_hosts,
 )
 from dkv_cli.certs.revoked_file import read_revoked
-from dkv_cli.ctl.options import Choices
-from dkv_cli.entry_point import Deferred
+from dkv_cli.ctl.options import GlobalOptions
+from dkv_cli.entry_point import LazyCommand
 from dkv_cli.extras import missing_extra
-from dkv_cli.files import is_output
 from dkv_cli.parameter_types import DIRECTORY, FILE
 
 if TYPE_CHECKING:
@@ -278,7 +278,7 @@ def client(
     """
     if endpoints and not bundle:
         raise click.UsageError("--endpoint is for the bundle: give --bundle FILE too")
-    is_piped = bundle is not None and is_output(bundle)
+    is_piped = bundle is not None and is_stdout(bundle)
     with _open(directory) as made:
         pair = made.certify(name, role, days, lambda: _new_passphrase(lock))
         with redirect_stdout(sys.stderr if is_piped else sys.stdout):
@@ -286,7 +286,7 @@ def client(
         if bundle:
             from dkv_cli.certs.bundle import write_bundle  # it loads the client library
 
-            typed = click.get_current_context().ensure_object(Choices).typed()
+            typed = click.get_current_context().ensure_object(GlobalOptions).typed()
             typed = typed._replace(endpoint=endpoints or typed.endpoint)
             news = write_bundle(bundle, directory, name, typed)
             click.echo(f"{bundle}  {news}", err=is_piped)
@@ -360,12 +360,12 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
 
 
 certs.add_command(
-    Deferred(
+    LazyCommand(
         "revoke", "Revoke the certificates of a client or a node.", "dkv_cli.certs.revoke_command"
     )
 )
 certs.add_command(
-    Deferred(
+    LazyCommand(
         "prune",
         "Delete the revocations that a stolen key has made.",
         "dkv_cli.certs.revoke_command",

@@ -17,7 +17,10 @@ from typing import NamedTuple
 import click
 from click.core import ParameterSource
 
+from dkv.admin.identity import CallerIdentity, load_caller_identity, read_signed_certificate
 from dkv.client import Client, Code, RequestError, User
+from dkv.formatting.text import format_count, format_timestamp, join_sentences
+from dkv.host.clock import now_ms
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY
@@ -25,12 +28,11 @@ from dkv.security.trust_file import load_trust
 from dkv_cli.certs.directory import ADMIN, SERVER, CertificateDirectory
 from dkv_cli.certs.revocations import Comparison, send
 from dkv_cli.certs.revoked_file import Revoked, read_revoked
-from dkv_cli.ctl.commands.keys import confirm
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.ctl.own_identity import OwnIdentity, certificate_in, own_identity
-from dkv_cli.exit_codes import CommandError, Exit, exit_of, sentences
-from dkv_cli.output import counted, emit, moment, note, now_ms
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
+from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import DIRECTORY, FILE
+from dkv_cli.prompts import confirm
 
 _DIRECTORY = click.option(
     "--dir",
@@ -57,7 +59,7 @@ class _Status(NamedTuple):
     user: User | None
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("name")
 @_DIRECTORY
 @click.option(
@@ -71,7 +73,9 @@ class _Status(NamedTuple):
     help="Also if it is your own certificate, or if the folder has no certificate of NAME.",
 )
 @click.pass_obj
-def revoke(run: Choices, name: str, directory: Path, file: Path | None, force: bool) -> None:
+def revoke(
+    global_options: GlobalOptions, name: str, directory: Path, file: Path | None, force: bool
+) -> None:
     """Revoke all certificates that the client or node NAME has had so far. Needs the role admin.
 
     The cluster refuses them from now on, and ends their connections. This cannot be undone. NAME
@@ -81,14 +85,14 @@ def revoke(run: Choices, name: str, directory: Path, file: Path | None, force: b
     then make a new key for NAME. They would otherwise renew the stolen one.
     """
     check_name(name, "NAME")
-    options = run.client_options()
-    own = _admin(own_identity(options))
+    options = global_options.client_options()
+    own = _admin(load_caller_identity(options))
     with ExitStack() as opened:
         kv = opened.enter_context(Client(**options))
         try:
             status = _status_of(kv, name)
         except RequestError as error:
-            raise CommandError(f"nothing was revoked: {error}", exit_of(error)) from error
+            raise CommandError(f"nothing was revoked: {error}", exit_code_for(error)) from error
         is_user = status.user is not None
         made = None
         directory = _likely_folder(directory, options.get("bundle") or options.get("cacert"))
@@ -98,7 +102,7 @@ def revoke(run: Choices, name: str, directory: Path, file: Path | None, force: b
             )
         known = [found] if made and (found := made.newest(name)) else []
         if file is not None:
-            known.append(certificate_in(file, own.authority))
+            known.append(read_signed_certificate(file, own.authority))
         _check_certificates(name, known)
         is_node = any(each.role == "node" for each in known) if known else status.is_node
         if is_node and status.is_member:
@@ -129,25 +133,29 @@ def revoke(run: Choices, name: str, directory: Path, file: Path | None, force: b
             message = f"{name} has joined just before it was revoked, and is still a member"
             raise CommandError(f"{message}: type `dkvctl member remove {name}`", Exit.UNMET)
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
-    emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
+    print_result(
+        global_options.output_format,
+        record,
+        f"{name}  revoked: all its certificates made until {format_timestamp(serial)}",
+    )
     if is_node:
-        note(_node_advice(name, directory))
+        print_note(_node_advice(name, directory))
         if not made:
-            note(_advice(name, keys, is_noted=False))
+            print_note(_advice(name, keys, is_noted=False))
         return
     if any(each.role == ADMIN for each in known):
-        note(
+        print_note(
             "An admin can add users, grants and members: check `dkvctl access list` and `dkvctl "
             f"member list`. `dkvctl certs prune {name}` deletes an attacker's revocations."
         )
     if is_user:
-        note(
+        print_note(
             f"The user {name} of the etcd port needs a new certificate (`dkvctl certs etcd {name}`)"
             f" or a new password (`dkvctl access user {name} --password`)."
         )
         if not known:
             return
-    note(
+    print_note(
         f"For a new key and bundle, type `dkvctl certs client {name} --role {known[0].role} "
         f"--dir {directory} --bundle {name}.dkvkey`."
         if made and known
@@ -155,12 +163,12 @@ def revoke(run: Choices, name: str, directory: Path, file: Path | None, force: b
     )
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("name")
 @_DIRECTORY
 @click.option("--yes", is_flag=True, help="Do not ask before deleting.")
 @click.pass_obj
-def prune(run: Choices, name: str, directory: Path, yes: bool) -> None:
+def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) -> None:
     """Delete the revocations that were made with the stolen key of the admin NAME.
 
     Revoke NAME first. The revocations that the authority's folder records are kept, and added again
@@ -168,8 +176,8 @@ def prune(run: Choices, name: str, directory: Path, yes: bool) -> None:
     again. Your own certificate must have the role admin, and be newer than these revocations.
     """
     check_name(name, "NAME")
-    options = run.client_options()
-    own = _admin(own_identity(options))
+    options = global_options.client_options()
+    own = _admin(load_caller_identity(options))
     directory = _likely_folder(directory, options.get("bundle") or options.get("cacert"))
     if not _is_authority(directory, own.authority):
         raise click.UsageError("name the authority's folder with --dir")
@@ -185,7 +193,7 @@ def prune(run: Choices, name: str, directory: Path, yes: bool) -> None:
                 f"--new-key {own.certificate.name} --dir {directory}`, and use the new one",
                 Exit.DENIED,
             )
-        deleted = counted(len(found.unrecorded), "revocation")
+        deleted = format_count(len(found.unrecorded), "revocation")
         if found.unrecorded and not yes:
             names = sorted({each.name for each in found.unrecorded})
             more = ", …" if len(names) > _SHOWN_NAMES_MAX else ""
@@ -193,10 +201,12 @@ def prune(run: Choices, name: str, directory: Path, yes: bool) -> None:
             confirm(f"Delete {deleted} ({shown})?", "nothing was deleted")
         found.repair(kv)
     record = {"name": name, "deleted": len(found.unrecorded), "restored": len(found.missing)}
-    emit(run.form, record, f"{deleted} deleted, {len(found.missing)} restored")
+    print_result(
+        global_options.output_format, record, f"{deleted} deleted, {len(found.missing)} restored"
+    )
 
 
-def _admin(own: OwnIdentity | None) -> OwnIdentity:
+def _admin(own: CallerIdentity | None) -> CallerIdentity:
     if own is None:
         raise click.UsageError("a cluster with --insecure has no certificates to revoke")
     if own.certificate.role != ADMIN:
@@ -274,9 +284,9 @@ def _tell_cluster(kv: Client, revoked: list[Revoked], own: Certificate) -> None:
         send(kv, last)
     except RequestError as error:
         if error.code is Code.TOO_LARGE:
-            raise CommandError(_LIST_IS_FULL, exit_of(error)) from error
+            raise CommandError(_LIST_IS_FULL, exit_code_for(error)) from error
         advice = "The certificates may still work: repeat this command."
-        raise CommandError(sentences(str(error), advice), exit_of(error)) from error
+        raise CommandError(join_sentences(str(error), advice), exit_code_for(error)) from error
 
 
 def _node_advice(name: str, directory: Path) -> str:

@@ -7,11 +7,11 @@ from nacl import pwhash, secret
 from nacl.public import PrivateKey
 
 from dkv.host.files import FileError
+from dkv.host.output_files import open_output
 from dkv.packing import pack
 from dkv.security.armor import armored
 from dkv.security.errors import CertificateError
 from dkv.security.secrets import LABEL, CurvePair, stretch
-from dkv_cli.files import writing
 
 _OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
 _MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
@@ -48,7 +48,7 @@ def replace_file(path: Path, data: bytes, mode: int) -> None:
 
 def _write(path: Path, data: bytes, mode: int, *, replace: bool) -> None:
     try:
-        with writing(path, mode=mode, replace=replace) as stream:
+        with open_output(path, mode=mode, replace=replace) as stream:
             stream.write(data)
     except FileError as error:
         raise CertificateError(str(error)) from error

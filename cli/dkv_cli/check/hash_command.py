@@ -15,10 +15,11 @@ import click
 
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
-from dkv.monitoring.node_set import ask_each, names_of
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv.formatting.json_values import JsonObject
+from dkv.monitoring.node_set import discover_nodes, query_nodes
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import Record, emit_rows, note
+from dkv_cli.output import print_note, print_rows
 
 _ROUNDS = 5
 _COLUMNS = ("node", "address", "index", "state_hash", "verdict")
@@ -32,23 +33,23 @@ class HashAnswer(NamedTuple):
     errors: dict[str, RequestError]
 
 
-@click.command(name="hash", cls=SharedOptions)
+@click.command(name="hash", cls=CtlCommand)
 @click.pass_obj
-def compare_hashes(run: Choices) -> None:
+def compare_hashes(global_options: GlobalOptions) -> None:
     """Check that all nodes hold the same data, by comparing a hash.
 
     The cluster can be used meanwhile. Exits with 8 if nodes differ, and with 5 if a node could not
     be asked; the others are still compared.
     """
-    rows = asyncio.run(_compare(run.client_options()))
-    emit_rows(run.form, rows, _COLUMNS)
+    rows = asyncio.run(_compare(global_options.client_options()))
+    print_rows(global_options.output_format, rows, _COLUMNS)
     for row in rows:
         if row["state_hash"] is None:
-            note(f"{row['node'] or row['address']}: {row['error']}")
+            print_note(f"{row['node'] or row['address']}: {row['error']}")
     _end(rows)
 
 
-def _end(rows: list[Record]) -> None:
+def _end(rows: list[JsonObject]) -> None:
     differing = [r["node"] or r["address"] for r in rows if r["verdict"] == "differs"]
     silent = sum(r["state_hash"] is None for r in rows)
     if differing:
@@ -65,8 +66,8 @@ def _end(rows: list[Record]) -> None:
 
 
 # -- asking --------------------------------------------------------------------------------------
-async def _compare(options: dict[str, Any]) -> list[Record]:
-    names = await names_of(options)
+async def _compare(options: dict[str, Any]) -> list[JsonObject]:
+    names = await discover_nodes(options)
     asked = await _ask_all(list(names), options)
     rows = [
         {
@@ -98,13 +99,13 @@ async def _ask_at_one_entry(addresses: list[str], options: dict[str, Any]) -> Ha
     async def ask(kv: AsyncClient) -> str:
         return str((await kv.state_hash(index))["hash"])
 
-    found = await ask_each(linearizable, addresses, ask)
+    found = await query_nodes(linearizable, addresses, ask)
     hashes = {a: f for a, f in found.items() if isinstance(f, str)}
     errors = {a: f for a, f in found.items() if not isinstance(f, str)}
     return HashAnswer(index, hashes, errors)
 
 
-def _judged(rows: list[Record]) -> list[Record]:
+def _judged(rows: list[JsonObject]) -> list[JsonObject]:
     """The rows with a verdict: whether a node agrees with the majority of those that answered. If
     there is no such majority, all of them differ."""
     counts = Counter(r["state_hash"] for r in rows if r["state_hash"] is not None)

@@ -16,14 +16,15 @@ import click
 
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
+from dkv.formatting.text import escape, format_count
+from dkv.host.output_files import open_output
 from dkv.linearizability import KeyVerdict, Operation, Report, write_line
 from dkv.linearizability import check as judge
 from dkv.linearizability.recorder import AsyncRecorder, merged
-from dkv.monitoring.node_set import client_of, names_of
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv.monitoring.node_set import create_pinned_client, discover_nodes
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.files import writing
-from dkv_cli.output import beside, counted, emit, note, shown
+from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE, Duration
 
 _PREFIX = b"dkvctl-check/"
@@ -39,7 +40,7 @@ class Run(NamedTuple):
     silent: list[str]  # nodes that answered nothing
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.option(
     "--seconds",
     type=Duration(0.1, 3600),
@@ -69,7 +70,12 @@ class Run(NamedTuple):
 @click.option("--force", is_flag=True, help="Replace the file of --history if it exists.")
 @click.pass_obj
 def linearizable(
-    run: Choices, seconds: float, clients: int, keys: int, history: Path | None, force: bool
+    global_options: GlobalOptions,
+    seconds: float,
+    clients: int,
+    keys: int,
+    history: Path | None,
+    force: bool,
 ) -> None:
     """Read and write test keys on all nodes, and check every answer.
 
@@ -78,7 +84,7 @@ def linearizable(
     """
     number = token_hex(4)
     path = history or Path(f"dkvctl-check-{number}.jsonl")
-    options = run.client_options()
+    options = global_options.client_options()
     work = _Workload(options, _PREFIX + number.encode() + b"/", clients, keys)
     done = _recorded(path, force, work, seconds)
     if not any(o.is_known for o in done.history):
@@ -88,14 +94,14 @@ def linearizable(
             else CommandError("nothing was answered", Exit.UNAVAILABLE)
         )
     report = judge(done.history)
-    _print_verdict(run, path, done, report)
+    _print_verdict(global_options, path, done, report)
     if report.verdict is not KeyVerdict.LINEARIZABLE:
         raise CommandError(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
 
 
 def _recorded(path: Path, force: bool, work: "_Workload", seconds: float) -> Run:
     """Run the workload and write its history, also if the run is interrupted."""
-    with writing(path, replace=force, otherwise="use --force") as file:  # first: it may fail
+    with open_output(path, replace=force, exists_hint="use --force") as file:  # first: it may fail
         broken: BaseException | None = None
         try:
             done = asyncio.run(work.run(seconds))
@@ -144,12 +150,12 @@ class _Workload:
 
     async def _addresses(self) -> dict[str, str]:
         """The nodes' client addresses by name, or by address where no name is known."""
-        found = await names_of(self._options)
+        found = await discover_nodes(self._options)
         return {name or address: address for address, name in found.items()}
 
     async def _client(self, number: int, address: str, until: float) -> None:
         rng = Random(number)
-        async with client_of(self._options, address) as kv:
+        async with create_pinned_client(self._options, address) as kv:
             recorder = AsyncRecorder(kv, number)
             self._recorders.append(recorder)
             count = 0
@@ -165,7 +171,7 @@ class _Workload:
             async with AsyncClient(**self._options) as kv:
                 await kv.delete_prefix(self._prefix)
         except RequestError as error:
-            note(f"warning: the keys under {shown(self._prefix)} were not deleted: {error}")
+            print_note(f"warning: the keys under {escape(self._prefix)} were not deleted: {error}")
 
 
 async def random_operation(recorder: AsyncRecorder, rng: Random, key: bytes, value: bytes) -> None:
@@ -190,9 +196,9 @@ async def random_operation(recorder: AsyncRecorder, rng: Random, key: bytes, val
 
 
 # -- in words ------------------------------------------------------------------------------------
-def _print_verdict(run: Choices, path: Path, done: Run, report: Report) -> None:
+def _print_verdict(global_options: GlobalOptions, path: Path, done: Run, report: Report) -> None:
     window = list(report.lines())
-    lines = [f"{shown(str(path))}: {report.verdict.value}", *window, _counted(done, report)]
+    lines = [f"{escape(str(path))}: {report.verdict.value}", *window, _counted(done, report)]
     if done.silent:
         lines.append(f"Not checked, because they did not answer: {', '.join(done.silent)}.")
     if report.verdict is KeyVerdict.LINEARIZABLE:
@@ -207,15 +213,15 @@ def _print_verdict(run: Choices, path: Path, done: Run, report: Report) -> None:
         "silent": done.silent,
         "window": window,
     }
-    with beside(path):
-        emit(run.form, record, "\n".join(lines))
+    with reserve_stdout_for(path):
+        print_result(global_options.output_format, record, "\n".join(lines))
 
 
 def _counted(done: Run, report: Report) -> str:
     reads = sum(o.op == "get" for o in done.history)
     nodes = ", ".join(f"{name} {count:,}" for name, count in sorted(_nodes(done).items()))
     return (
-        f"{report.operations:,} operations on {counted(report.keys, 'key')}: {reads:,} reads, "
+        f"{report.operations:,} operations on {format_count(report.keys, 'key')}: {reads:,} reads, "
         f"{report.operations - reads:,} writes; answered by {nodes}. {report.unknown} have an "
         f"unknown outcome (they may have been applied), {done.refused} were refused."
     )

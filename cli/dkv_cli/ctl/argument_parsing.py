@@ -5,11 +5,12 @@ import re
 
 import click
 
-from dkv_cli.ctl.options import SharedOptions
-from dkv_cli.exit_codes import CommandError, Exit, sentences
+from dkv.formatting.text import join_sentences
+from dkv_cli.ctl.options import CtlCommand
+from dkv_cli.exit_codes import CommandError, Exit
 
 
-class TakesNumbers(SharedOptions):
+class NegativeNumberCommand(CtlCommand):
     """A command for which `-5` is an argument."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -17,12 +18,12 @@ class TakesNumbers(SharedOptions):
             self.make_parser(ctx).parse_args([re.sub(r"^-[0-9][0-9.]*$", "0", a) for a in args])
         except click.NoSuchOption as error:
             advice = "If it is a key or a value, type -- before it."
-            ctx.fail(sentences(error.format_message(), advice))
+            ctx.fail(join_sentences(error.format_message(), advice))
         ctx.ignore_unknown_options = True  # only numbers are left
         return super().parse_args(ctx, args)
 
 
-class TakesCommand(SharedOptions):
+class WrapperCommand(CtlCommand):
     """A command that gets the words after `--` as its parameter `command`. A `--` before a word
     with a dash has its usual meaning, so that a key may begin with a dash."""
 
@@ -35,7 +36,7 @@ class TakesCommand(SharedOptions):
         try:
             extra = super().parse_args(ctx, args[:at])
         except click.NoSuchOption as error:
-            ctx.fail(sentences(error.format_message(), advice))
+            ctx.fail(join_sentences(error.format_message(), advice))
         if extra and not ctx.resilient_parsing:
             ctx.fail(f"Got an unexpected argument ({extra[0]}). {advice}")
         if args[at:] == ["--"] and not ctx.resilient_parsing:

@@ -11,22 +11,22 @@ import click
 
 from dkv import __version__
 from dkv.errors import DkvError
-from dkv_cli.ctl.foreign_spellings import with_advice
-from dkv_cli.ctl.options import Group, SharedOptions, add_options
-from dkv_cli.entry_point import Deferred, Program, run
-from dkv_cli.exit_codes import ended
+from dkv_cli.ctl.options import CtlCommand, CtlGroup, add_global_options
+from dkv_cli.ctl.suggestions import add_suggestion
+from dkv_cli.entry_point import LazyCommand, Program, run
+from dkv_cli.exit_codes import to_command_error
 
 
-class Root(Program, Group):
+class Root(Program, CtlGroup):
     """Lists its commands by task, and answers foreign spellings with its own."""
 
-    group_class = Group
+    group_class = CtlGroup
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
             return super().parse_args(ctx, args.copy())
         except click.UsageError as error:
-            raise with_advice(error, args) from None
+            raise add_suggestion(error, args) from None
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         ctx.meta["typed"] = tuple(args)  # from the command's name on
@@ -36,17 +36,17 @@ class Root(Program, Group):
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
-            raise with_advice(error, ctx.meta.get("typed", ())) from None
+            raise add_suggestion(error, ctx.meta.get("typed", ())) from None
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.commands))
-        for task, commands in TASKS.items():
+        for task, commands in COMMANDS_BY_SECTION.items():
             with formatter.section(task):
                 formatter.write_dl([(f"{x.name:{width}}", x.short_help or "") for x in commands])
         click.Command.format_options(self, ctx, formatter)
 
     def conclude(self, error: DkvError) -> Exception:
-        return ended(error)
+        return to_command_error(error)
 
 
 @click.group(cls=Root, context_settings={"help_option_names": ["-h", "--help"]})
@@ -64,7 +64,7 @@ def cli() -> None:
     """
 
 
-@click.command(cls=SharedOptions, short_help="Print the script that completes commands in a shell.")
+@click.command(cls=CtlCommand, short_help="Print the script that completes commands in a shell.")
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 def completion(shell: str) -> None:
     """Print the script that completes dkvctl commands in bash, zsh or fish.
@@ -79,64 +79,68 @@ def completion(shell: str) -> None:
 
 
 # The commands, under the headings and in the order of `dkvctl --help`.
-TASKS: dict[str, tuple[click.Command, ...]] = {
+COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
     "Read and write keys": (
-        Deferred("get", "Print the value of a key.", "dkv_cli.ctl.commands.keys"),
-        Deferred(
+        LazyCommand("get", "Print the value of a key.", "dkv_cli.ctl.commands.keys"),
+        LazyCommand(
             "list",
             "List keys in order: all, a prefix, or a range.",
             "dkv_cli.ctl.commands.list_keys",
             "list_keys",
         ),
-        Deferred("put", "Set a key.", "dkv_cli.ctl.commands.keys"),
-        Deferred("set", "The same as put.", "dkv_cli.ctl.commands.keys", "put"),
-        Deferred("edit", "Change a value in an editor.", "dkv_cli.ctl.commands.edit"),
-        Deferred("add", "Add to a value that is a number.", "dkv_cli.ctl.commands.keys"),
-        Deferred("delete", "Delete a key, or all keys with a prefix.", "dkv_cli.ctl.commands.keys"),
-        Deferred(
+        LazyCommand("put", "Set a key.", "dkv_cli.ctl.commands.keys"),
+        LazyCommand("set", "The same as put.", "dkv_cli.ctl.commands.keys", "put"),
+        LazyCommand("edit", "Change a value in an editor.", "dkv_cli.ctl.commands.edit"),
+        LazyCommand("add", "Add to a value that is a number.", "dkv_cli.ctl.commands.keys"),
+        LazyCommand(
+            "delete", "Delete a key, or all keys with a prefix.", "dkv_cli.ctl.commands.keys"
+        ),
+        LazyCommand(
             "copy", "Copy all keys with a prefix, atomically.", "dkv_cli.ctl.commands.copy_keys"
         ),
-        Deferred(
+        LazyCommand(
             "move", "Rename all keys with a prefix, atomically.", "dkv_cli.ctl.commands.copy_keys"
         ),
-        Deferred(
+        LazyCommand(
             "txn", "Compare, then change several keys atomically.", "dkv_cli.ctl.commands.txn"
         ),
     ),
     "Follow and undo changes": (
-        Deferred(
+        LazyCommand(
             "watch",
             "Print each change of keys, or run a command for it.",
             "dkv_cli.ctl.commands.watch",
         ),
-        Deferred("history", "Print the earlier values of a key.", "dkv_cli.ctl.commands.history"),
-        Deferred(
+        LazyCommand(
+            "history", "Print the earlier values of a key.", "dkv_cli.ctl.commands.history"
+        ),
+        LazyCommand(
             "diff", "Print how keys differ between two revisions.", "dkv_cli.ctl.commands.history"
         ),
-        Deferred(
+        LazyCommand(
             "revert", "Make keys what they were at a revision.", "dkv_cli.ctl.commands.history"
         ),
     ),
     "Coordinate programs": (
-        Deferred("lock", "Hold a lock while a command runs.", "dkv_cli.ctl.commands.lock"),
-        Deferred(
+        LazyCommand("lock", "Hold a lock while a command runs.", "dkv_cli.ctl.commands.lock"),
+        LazyCommand(
             "elect", "Lead while a command runs, or see who leads.", "dkv_cli.ctl.commands.lock"
         ),
-        Deferred("lease", "Grant, renew, revoke and show leases.", "dkv_cli.ctl.commands.lease"),
+        LazyCommand("lease", "Grant, renew, revoke and show leases.", "dkv_cli.ctl.commands.lease"),
     ),
     "Back up and move data": (
-        Deferred(
+        LazyCommand(
             "snapshot",
             "Back up a running cluster; verify a backup.",
             "dkv_cli.backup.snapshot_command",
         ),
-        Deferred(
+        LazyCommand(
             "export",
             "Write keys and values to a file.",
             "dkv_cli.ctl.commands.export",
             "export_keys",
         ),
-        Deferred(
+        LazyCommand(
             "import",
             "Put many keys from a folder, a file or etcd.",
             "dkv_cli.ctl.commands.import_keys",
@@ -144,42 +148,52 @@ TASKS: dict[str, tuple[click.Command, ...]] = {
         ),
     ),
     "Observe the cluster": (
-        Deferred("status", "Show the state of every node.", "dkv_cli.ctl.commands.status"),
-        Deferred("health", "Check whether the cluster is healthy.", "dkv_cli.ctl.commands.health"),
-        Deferred("top", "Show the load of every node, live.", "dkv_cli.ctl.commands.top"),
-        Deferred("tail", "Print each write as it happens.", "dkv_cli.ctl.commands.tail"),
-        Deferred("df", "Show how much space keys take.", "dkv_cli.ctl.commands.space"),
-        Deferred("dashboard", "Watch the cluster in a browser.", "dkv_cli.ctl.commands.dashboard"),
+        LazyCommand("status", "Show the state of every node.", "dkv_cli.ctl.commands.status"),
+        LazyCommand(
+            "health", "Check whether the cluster is healthy.", "dkv_cli.ctl.commands.health"
+        ),
+        LazyCommand("top", "Show the load of every node, live.", "dkv_cli.ctl.commands.top"),
+        LazyCommand("tail", "Print each write as it happens.", "dkv_cli.ctl.commands.tail"),
+        LazyCommand("df", "Show how much space keys take.", "dkv_cli.ctl.commands.space"),
+        LazyCommand(
+            "dashboard", "Watch the cluster in a browser.", "dkv_cli.ctl.commands.dashboard"
+        ),
     ),
     "Manage the cluster": (
-        Deferred("member", "List, add, replace and remove members.", "dkv_cli.ctl.commands.member"),
-        Deferred("leader", "Show or transfer leadership.", "dkv_cli.ctl.commands.leader"),
-        Deferred("compact", "Delete old versions of keys.", "dkv_cli.ctl.commands.space"),
-        Deferred("access", "Say who may read and write which keys.", "dkv_cli.ctl.commands.access"),
-        Deferred("certs", "Make, check and revoke certificates and keys.", "dkv_cli.certs.command"),
+        LazyCommand(
+            "member", "List, add, replace and remove members.", "dkv_cli.ctl.commands.member"
+        ),
+        LazyCommand("leader", "Show or transfer leadership.", "dkv_cli.ctl.commands.leader"),
+        LazyCommand("compact", "Delete old versions of keys.", "dkv_cli.ctl.commands.space"),
+        LazyCommand(
+            "access", "Say who may read and write which keys.", "dkv_cli.ctl.commands.access"
+        ),
+        LazyCommand(
+            "certs", "Make, check and revoke certificates and keys.", "dkv_cli.certs.command"
+        ),
     ),
     "Test and measure": (
-        Deferred(
+        LazyCommand(
             "check",
             "Check a history or a running cluster for correctness.",
             "dkv_cli.check.command",
         ),
-        Deferred("bench", "Measure how fast the cluster is.", "dkv_cli.bench.command"),
-        Deferred(
+        LazyCommand("bench", "Measure how fast the cluster is.", "dkv_cli.bench.command"),
+        LazyCommand(
             "conformance",
             "Test a client library against the protocol.",
             "dkv_cli.ctl.commands.conformance",
         ),
     ),
     "Set up dkvctl": (
-        Deferred(
+        LazyCommand(
             "context", "Save clusters by name, and choose one.", "dkv_cli.ctl.commands.context"
         ),
         completion,
     ),
 }
-add_options(cli)
-for command in chain(*TASKS.values()):
+add_global_options(cli)
+for command in chain(*COMMANDS_BY_SECTION.values()):
     cli.add_command(command)
 
 

@@ -19,13 +19,13 @@ from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
+from dkv.admin.membership import preview
+from dkv.admin.membership.preview import Step
 from dkv.errors import Denied, Invalid, RequestError
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.monitoring import health_rules
-from dkv_cli.ctl import member_preview
-from dkv_cli.ctl.fresh_survey import fresh_survey
-from dkv_cli.ctl.member_preview import Step
+from dkv.monitoring.member_probe import poll_member_list
 from dkv_cli.exit_codes import CommandError, Exit
 
 _POLL_S = 0.3
@@ -54,7 +54,7 @@ class Plan(NamedTuple):
 
     @property
     def steps(self) -> list[Step]:
-        now = Step("now", member_preview.votes(self.survey))
+        now = Step("now", preview.votes(self.survey))
         return [now, *(change.step for change in self.changes)]
 
     @property
@@ -64,7 +64,7 @@ class Plan(NamedTuple):
     @property
     def objection(self) -> str:
         """Why the plan would be refused or lose the quorum; empty if it would not."""
-        cannot_grow = member_preview.growth_problem(self.survey)
+        cannot_grow = preview.growth_problem(self.survey)
         for change, (before, step) in zip(self.changes, pairwise(self.steps), strict=True):
             if cannot_grow and change.op != "member_remove":
                 return cannot_grow
@@ -85,7 +85,7 @@ class Plan(NamedTuple):
 def _changes(survey: dict[str, Any], wanted: Set[str], *, waits: bool) -> Iterator[Change]:
     """Yield the changes in their order, assuming that each new member comes up."""
     members = {member["name"] for member in survey["members"]}
-    votes = member_preview.votes(survey)
+    votes = preview.votes(survey)
     while True:
         unwanted = sorted(members - wanted, reverse=True)
         healthy = {name for name, voter in votes.items() if voter.can_persist}
@@ -151,7 +151,7 @@ class MemberSetter:
         `Invalid` at once."""
         ask = partial(self._ask, "member_list")
         while True:
-            survey = _attempt(fresh_survey, ask, _HEARD_S, self._now_s, self._sleep)
+            survey = _attempt(poll_member_list, ask, _HEARD_S, self._now_s, self._sleep)
             if isinstance(survey, RequestError):
                 self._wait(f"no leader answers ({survey})", Exit.UNAVAILABLE)
             elif survey["pending"]:
@@ -169,7 +169,9 @@ class MemberSetter:
         members = plan.survey["members"]
         self._say(f"the members are {', '.join(member['name'] for member in members)}")
         for member in members:
-            if member["role"] != "invited" and (problem := health_rules.seen_by_leader(member)):
+            if member["role"] != "invited" and (
+                problem := health_rules.problem_seen_by_leader(member)
+            ):
                 self._say(f"{member['name']} {problem}")
 
     def _make(self, change: Change, survey: dict[str, Any]) -> str:

@@ -14,10 +14,10 @@ import click
 from click.core import ParameterSource
 
 from dkv.host.files import open_input
+from dkv.host.memory_file import create_memory_file
 from dkv.host.variables import read_variable
-from dkv_cli.files import memory_file
 from dkv_cli.output import FORMATS
-from dkv_cli.parameter_types import DIRECTORY, FILE, WORD, Duration
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
 
 if TYPE_CHECKING:
     from dkv.client import AsyncClient, Client
@@ -30,7 +30,7 @@ _TIMEOUT_S = 5.0
 _FILE_BYTES_MAX = 64 * 1024
 
 
-class Choices:
+class GlobalOptions:
     """The shared options of this run (None: not given), and where each was given."""
 
     endpoint: tuple[str, ...] | None = None
@@ -69,7 +69,7 @@ class Choices:
         return find_target(self.typed(), self._lasting)
 
     @property
-    def form(self) -> str:
+    def output_format(self) -> str:
         """The output format."""
         return self.output or "table"
 
@@ -128,7 +128,7 @@ def _lasting(path: str) -> str:
         return path
     with open_input(Path(path)) as stream:
         content = stream.read(_FILE_BYTES_MAX)
-    return f"/proc/{os.getpid()}/fd/{memory_file(content)}"  # each reader opens it anew
+    return f"/proc/{os.getpid()}/fd/{create_memory_file(content)}"  # each reader opens it anew
 
 
 def _passphrase(key: "Path | BundleText") -> str | None:
@@ -205,7 +205,7 @@ def _cluster_options() -> list[click.Option]:
         _option("--insecure", is_flag=True, help="The cluster runs without certificates."),
         _option(
             "--context",
-            type=WORD,
+            type=IDENTIFIER,
             metavar="NAME",
             help="Use this saved context instead of the current one.",
         ),
@@ -243,8 +243,8 @@ def _request_options() -> list[click.Option]:
 
 
 def _note(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-    """Store a value in `Choices`. Options after the command's name come last, and win."""
-    choices = ctx.find_root().ensure_object(Choices)
+    """Store a value in `GlobalOptions`. Options after the command's name come last, and win."""
+    choices = ctx.find_root().ensure_object(GlobalOptions)
     if value in (None, (), False):
         return
     assert param.name is not None
@@ -253,7 +253,7 @@ def _note(ctx: click.Context, param: click.Parameter, value: Any) -> None:
     choices.sources[name] = ctx.get_parameter_source(param.name)
 
 
-class SharedOptions(click.Command):
+class CtlCommand(click.Command):
     """A command that takes the shared options after its name, too. Its help does not list them."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -272,11 +272,11 @@ def _hidden_options() -> list[click.Option]:
     return options
 
 
-class Group(click.Group):
-    command_class = SharedOptions
+class CtlGroup(click.Group):
+    command_class = CtlCommand
     group_class: type[click.Group] | type[type] | None = type
 
 
-def add_options(group: click.Group) -> None:
+def add_global_options(group: click.Group) -> None:
     """Give the root of the program the shared options."""
     group.params.extend(_options())

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.client import Compare, Do, If
+from dkv.formatting.text import escape
 from dkv.limits import MAX_LIST_LIMIT
-from dkv_cli.output import shown
 from dkv_cli.parameter_types import INTEGER, LEASE
 
 _QUOTED = rb""""(?:[^"\\]|\\.)*"|'[^']*'"""
@@ -56,7 +56,7 @@ _USAGES = {
 }
 
 
-class TypedOperation(NamedTuple):
+class ParsedOperation(NamedTuple):
     """`subject` is its first argument: a key, a prefix or the id of a lease."""
 
     name: str
@@ -64,7 +64,7 @@ class TypedOperation(NamedTuple):
     do: Do
 
 
-def read_compare(text: bytes) -> Compare:
+def parse_compare(text: bytes) -> Compare:
     found = _COMPARE.fullmatch(text.strip())
     if found is None:
         raise click.UsageError("a compare looks like value(KEY) = TEXT, or absent(KEY)")
@@ -87,7 +87,7 @@ def read_compare(text: bytes) -> Compare:
     return compare
 
 
-def read_operation(text: bytes) -> TypedOperation:
+def parse_operation(text: bytes) -> ParsedOperation:
     first, *rest = _split(text) or [b""]
     name = _name(first)
     if name not in _USAGES:
@@ -97,7 +97,7 @@ def read_operation(text: bytes) -> TypedOperation:
     do = _make(name, words, options) if is_known else None
     if do is None:
         raise click.UsageError(f"write {name} {_USAGES[name]}; quote a text with spaces")
-    return TypedOperation("list" if name == "get" and options else name, words[0], do)
+    return ParsedOperation("list" if name == "get" and options else name, words[0], do)
 
 
 def _make(name: str, words: list[bytes], options: dict[str, int]) -> Do | None:
@@ -172,12 +172,12 @@ def _unescaped(found: re.Match[bytes]) -> bytes:
 
 
 def _name(word: bytes) -> str:
-    return _IN_ETCD.get(shown(word), shown(word))
+    return _IN_ETCD.get(escape(word), escape(word))
 
 
 def _number(word: bytes) -> int:
-    return int(INTEGER.convert(shown(word), None, None))
+    return int(INTEGER.convert(escape(word), None, None))
 
 
 def _lease(word: bytes) -> int:
-    return 0 if word == b"0" else LEASE.convert(shown(word), None, None)
+    return 0 if word == b"0" else LEASE.convert(escape(word), None, None)

@@ -18,6 +18,7 @@ from typing import Any
 
 import click
 
+from dkv.admin.contexts import offer_context
 from dkv.client import Client
 from dkv.client.contexts import Context
 from dkv.client.target import Named
@@ -28,9 +29,8 @@ from dkv.security.identity import AUTHORITY_KEY
 from dkv_actors.reminder import Reminder
 from dkv_cli.certs.bundle import write_bundle
 from dkv_cli.certs.command import complete_certificates
-from dkv_cli.ctl.contexts import offer_context
 from dkv_cli.node.local_etcd import LocalEtcd
-from dkv_cli.parameter_types import DIRECTORY, WORD
+from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
 
 _NAMES = ("n1", "n2", "n3")
 _RESTART_S = 1.0
@@ -72,7 +72,7 @@ _PR_SET_PDEATHSIG = 1
 )
 @click.option(
     "--context",
-    type=WORD,
+    type=IDENTIFIER,
     default="local",
     show_default=True,
     help="The name of the context that is saved for dkvctl, unless another cluster has it.",

@@ -32,10 +32,10 @@ from dkv.raft.settings import RaftSettings
 from dkv.redaction import redact
 from dkv.security.errors import CertificateError
 from dkv_actors.settings import CertificateFiles, Settings
-from dkv_cli.entry_point import Deferred, Program, end_at_once, run
-from dkv_cli.exclusive_options import settle
+from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
+from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import nodes_of
-from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, SIZE, WORD
+from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE
 
 if TYPE_CHECKING:
     from dkv_actors.process.child import ChildPlan
@@ -147,7 +147,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="A file of DKV_… variables, for options that are neither typed nor in the environment.  "
     "[default: .env]",
 )
-@click.option("--name", type=WORD, default="n1", show_default=True, help="This node's name.")
+@click.option("--name", type=IDENTIFIER, default="n1", show_default=True, help="This node's name.")
 @click.option(
     "--data-dir", type=DIRECTORY, help="Where this node keeps its data.  [default: NAME.dkv]"
 )
@@ -191,7 +191,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 )
 @click.option(
     "--initial-cluster-token",
-    type=WORD,
+    type=IDENTIFIER,
     default="dkv",
     show_default=True,
     help="A word that all members share, so that nodes of different clusters refuse each other.",
@@ -369,8 +369,10 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     from dkv_actors.process.node import Node  # here, because only a node needs most of dkv
     from dkv_cli.node.join import Joiner
 
-    settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
-    settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
+    resolve_exclusive_options(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
+    resolve_exclusive_options(
+        given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
+    )
     if (
         ctx.get_parameter_source("value_bytes_max") is _DEFAULT
         and not _limits_of(given).fits_largest_put
@@ -381,7 +383,7 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     for name, value in given.items():  # for a start by `exec`: the file may have been a pipe
         if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
             os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
-    end_at_once()
+    restore_default_signals()
     logger = Logger(settings.name, given["log_level"], given["log_format"])
     try:
         Node(settings, logger, etcd).run(Joiner(settings) if settings.contacts else None)
@@ -390,14 +392,16 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
 
 
 for deferred in (
-    Deferred("inspect", "Show what is in a data directory.", "dkv_cli.node.inspect"),
-    Deferred("local", "Run three secured nodes on this machine, to try dkv.", "dkv_cli.node.local"),
-    Deferred(
+    LazyCommand("inspect", "Show what is in a data directory.", "dkv_cli.node.inspect"),
+    LazyCommand(
+        "local", "Run three secured nodes on this machine, to try dkv.", "dkv_cli.node.local"
+    ),
+    LazyCommand(
         "recover",
         "Save the data when a majority is lost for good.",
         "dkv_cli.backup.recover_command",
     ),
-    Deferred(
+    LazyCommand(
         "restore",
         "Make the nodes of a new cluster from a backup.",
         "dkv_cli.backup.restore_command",

@@ -23,7 +23,7 @@ async def member_list(call: Call, _request: Message) -> Message:
     """List every member. This needs no leader, but only a leader tells who is a learner."""
     node = call.node
     scheme = "https" if call.is_tls else "http"
-    roles = {member["name"]: member["role"] for member in await seen_by_leader(call)}
+    roles = {member["name"]: member["role"] for member in await problem_seen_by_leader(call)}
     known = (await call.ask("members")).result["members"]
     urls = client_urls(node.settings, known, scheme, call.authority)
     members = []
@@ -43,7 +43,7 @@ async def member_list(call: Call, _request: Message) -> Message:
     return {"header": call.header(0), "members": members}
 
 
-async def seen_by_leader(call: Call) -> tuple[dict[str, Any], ...]:
+async def problem_seen_by_leader(call: Call) -> tuple[dict[str, Any], ...]:
     """Return the members of the operation `member_list`; none if no leader answers at once."""
     if call.node.has_leader:
         with suppress(RequestError):

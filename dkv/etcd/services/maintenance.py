@@ -4,7 +4,7 @@ from typing import Any
 
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
-from dkv.etcd.services.cluster import seen_by_leader
+from dkv.etcd.services.cluster import problem_seen_by_leader
 from dkv.health import read_problem, stalled_parts
 
 VERSION = "3.5.21"  # of the etcd whose API this is; clients choose their features by it
@@ -27,7 +27,7 @@ async def status(call: Call, _request: Message) -> Message:
         errors.append(f"etcdserver: dkv: {node.settings.node} {problem}")
     if lacks_space(facts):
         errors.append(f"memberID:{node.member_id(node.settings.node)} alarm:NOSPACE ")
-    roles = {member["name"]: member["role"] for member in await seen_by_leader(call)}
+    roles = {member["name"]: member["role"] for member in await problem_seen_by_leader(call)}
     return {
         "header": call.header(machine["revision"]),
         "version": VERSION,
@@ -52,7 +52,9 @@ async def alarm(call: Call, request: Message) -> Message:
         raise _refused("to raise an alarm; use `dkv --quota` to limit the data")
     facts = (await call.ask("status")).result
     if action == _GET and request.get("alarm", _ANY) in (_ANY, _NOSPACE):
-        names = {member["name"] for member in await seen_by_leader(call) if member["space_level"]}
+        names = {
+            member["name"] for member in await problem_seen_by_leader(call) if member["space_level"]
+        }
         names |= {call.node.settings.node} if lacks_space(facts) else set()
     alarms = [{"memberID": call.node.member_id(name), "alarm": _NOSPACE} for name in sorted(names)]
     return {"header": call.header(facts["machine"]["revision"]), "alarms": alarms}

@@ -6,7 +6,7 @@ import pytest
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.messages.messages import StateHashed
-from dkv.monitoring.health_rules import seen_by_leader
+from dkv.monitoring.health_rules import problem_seen_by_leader
 from dkv.protocol.checking import Checker
 from tests.support.seeds import seeds
 from tests.support.world import World, everything
@@ -77,7 +77,7 @@ def found(world: World) -> list[str]:
     leader = world.leader()
     assert leader is not None
     members = world.manage(leader, "member_list")["members"]
-    names = sorted(m["name"] for m in members if "Replicas differ" in seen_by_leader(m))
+    names = sorted(m["name"] for m in members if "Replicas differ" in problem_seen_by_leader(m))
     node = world.nodes[leader]
     assert node.actors is not None
     assert len(node.actors.consensus.facts()["differing"]) == len(names)

@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
+from dkv.admin.membership import preview
 from dkv.errors import Code, RequestError
 from dkv.health import STATE
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, StallChanged
+from dkv.monitoring.member_probe import poll_member_list
 from dkv.raft.core import SPACE_CRITICAL
-from dkv_cli.ctl import member_preview
 from dkv_cli.ctl.commands.health import without
-from dkv_cli.ctl.fresh_survey import fresh_survey
 from tests.support.world import World
 
 
@@ -38,7 +38,7 @@ def test_the_members_that_are_called_alive_are_those_that_run(
             world.crash(leader)
         return survey
 
-    survey = fresh_survey(
+    survey = poll_member_list(
         ask,
         timeout_s=5,
         now_s=lambda: world.now_us / SECOND,
@@ -77,7 +77,7 @@ def inject(world: World, name: str, fault: str) -> None:
 
 
 def survey_of(world: World, name: str) -> dict[str, Any]:
-    return fresh_survey(
+    return poll_member_list(
         lambda: world.manage(name, "member_list"),
         timeout_s=5,
         now_s=lambda: world.now_us / SECOND,
@@ -97,9 +97,9 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
         _message, record, problems = without(survey, {name})
         assert not record["may_stop"]
         assert sick in problems[-1]
-        steps = member_preview.removing(survey, name)
+        steps = preview.removing(survey, name)
         assert not steps[-1].record()["writes"]
-        assert sick in member_preview.objection(survey, steps, force=False)
+        assert sick in preview.objection(survey, steps, force=False)
         refusal = world.answer(world.ask_leader(leader, "member_remove", name=name))
         assert refusal.code == Code.QUORUM_AT_RISK
         assert sick.encode() in refusal.answer
@@ -121,7 +121,7 @@ def test_an_unhealthy_leader_does_not_count_itself(fault: str) -> None:
     world.serve()
     inject(world, "n1", fault)
     world.run(SECOND)
-    assert not member_preview.votes(survey_of(world, "n1"))["n1"].can_persist
+    assert not preview.votes(survey_of(world, "n1"))["n1"].can_persist
 
 
 @pytest.mark.parametrize("fault", ["low disk", "hung state"])
@@ -150,9 +150,9 @@ def test_dkvctl_checks_the_quorum_for_an_older_leader() -> None:
         for name in ("n1", "n2", "n3")
     ]
     survey = {"leader": "n1", "members": members}
-    member_preview.check_for_older_leader(survey, *member_preview.removing(survey, "n3"))
+    preview.check_for_older_leader(survey, *preview.removing(survey, "n3"))
     with pytest.raises(RequestError, match="n3 has a disk"):
-        member_preview.check_for_older_leader(survey, *member_preview.removing(survey, "n2"))
+        preview.check_for_older_leader(survey, *preview.removing(survey, "n2"))
 
 
 def test_a_slow_member_that_makes_progress_is_healthy() -> None:
@@ -163,7 +163,7 @@ def test_a_slow_member_that_makes_progress_is_healthy() -> None:
     for _ in range(40):
         assert world.put(leader, b"k", b"v").ok
         world.run(200 * MS)
-        assert member_preview.votes(world.manage(leader, "member_list"))[slow].can_persist
+        assert preview.votes(world.manage(leader, "member_list"))[slow].can_persist
 
 
 def stalled_leader_hands_over(seed: int) -> None:

@@ -30,7 +30,7 @@ HEAVY = {
     "tempfile",
     "textwrap",
     "dkv_actors",
-    "dkv_cli.ctl.export_format",
+    "dkv.import_export.export_format",
     "dkv_cli.progress",
     "dkv.linearizability",
     "dkv.kv",

@@ -205,8 +205,8 @@ def test_a_refresh_that_nobody_answered_is_not_repeated_at_once(node: Cluster) -
     async def asks_again() -> bool:
         async with NodeSet(options, {"127.0.0.1:1": "n1"}, WAIT_TIMEOUT_S) as node_set:
             await node_set.refresh()
-            survey = node_set.survey
+            survey = node_set.member_reports
             await node_set.refresh()
-            return node_set.survey is not survey
+            return node_set.member_reports is not survey
 
     assert not asyncio.run(asks_again())

@@ -6,7 +6,8 @@ from typing import get_args
 import pytest
 
 from dkv.errors import RULES, Applied, Code, request_error
-from dkv_cli.exit_codes import ended, sentences
+from dkv.formatting.text import join_sentences
+from dkv_cli.exit_codes import to_command_error
 
 
 @pytest.mark.parametrize("code", RULES)
@@ -16,7 +17,7 @@ from dkv_cli.exit_codes import ended, sentences
 def test_every_refusal_ends_in_whole_sentences(code: Code, words: str) -> None:
     """Both in the client's words and in the node's."""
     for applied in get_args(Applied):
-        said = ended(request_error(code, words, applied)).message
+        said = to_command_error(request_error(code, words, applied)).message
         assert not re.search(r"[.,;:?!]{2}|came [A-Z]", said)
         assert all(re.match(r"[A-Za-z`]", part) for part in re.split(r"(?<=[.?!]) ", said))
 
@@ -26,5 +27,5 @@ def test_the_advice_of_each_error_code_is_a_sentence() -> None:
 
 
 def test_parts_are_joined_as_sentences() -> None:
-    assert sentences("it is so", "Do this") == "it is so. Do this"
-    assert sentences("It is so. ", "Why?", "Do this.") == "It is so. Why? Do this."
+    assert join_sentences("it is so", "Do this") == "it is so. Do this"
+    assert join_sentences("It is so. ", "Why?", "Do this.") == "It is so. Why? Do this."

@@ -6,20 +6,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv_cli.output import Table, as_json, from_json, json_text, shown
+from dkv.formatting.json_values import bytes_from_json, dump_json, to_json_value
+from dkv.formatting.text import escape
+from dkv_cli.output import Table
 
 ANYTHING = st.one_of(st.binary(), st.text().map(str.encode))
 
 
 @given(ANYTHING)
 def test_every_shown_value_is_printable(value: bytes) -> None:
-    assert shown(value).isprintable()
-    assert shown(value, keep="\n").replace("\n", "").isprintable()
+    assert escape(value).isprintable()
+    assert escape(value, keep="\n").replace("\n", "").isprintable()
 
 
 @given(ANYTHING, ANYTHING)
 def test_different_bytes_are_shown_differently(one: bytes, other: bytes) -> None:
-    assert (shown(one) == shown(other)) == (one == other)
+    assert (escape(one) == escape(other)) == (one == other)
 
 
 @pytest.mark.parametrize(
@@ -36,27 +38,27 @@ def test_different_bytes_are_shown_differently(one: bytes, other: bytes) -> None
     ],
 )
 def test_unprintable_characters_are_escaped(value: bytes, text: str) -> None:
-    assert shown(value) == text
+    assert escape(value) == text
 
 
 @given(ANYTHING)
 def test_json_brings_every_value_back(value: bytes) -> None:
-    assert from_json(json.loads(json_text(value))) == value
+    assert bytes_from_json(json.loads(dump_json(value))) == value
 
 
 @given(ANYTHING)
 def test_json_output_is_printable(value: bytes) -> None:
-    assert json_text({"key": value}).isprintable()
+    assert dump_json({"key": value}).isprintable()
 
 
 @pytest.mark.parametrize("value", [5, None, [], {"base64": "!!"}, {"base64": 1}, {"other": "x"}])
 def test_other_json_is_no_value(value: object) -> None:
     with pytest.raises(ValueError, match=r".+"):
-        from_json(value)
+        bytes_from_json(value)
 
 
 def test_bytes_that_are_not_text_are_base64_wherever_they_are() -> None:
-    assert as_json({"a": [b"\xff", b"x"]}) == {"a": [{"base64": "/w=="}, "x"]}
+    assert to_json_value({"a": [b"\xff", b"x"]}) == {"a": [{"base64": "/w=="}, "x"]}
 
 
 def test_a_table_is_aligned_and_has_one_head(capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from dkv.errors import Misconfigured
 from dkv.host.text import describe_control_character, printable
 from dkv.host.variables import read_variable
-from dkv_cli.exclusive_options import settle
-from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, SIZE, WORD, Duration, Size
+from dkv_cli.exclusive_options import resolve_exclusive_options
+from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE, Duration, Size
 
 
 def _refused(kind: click.ParamType[Any], text: str) -> str:
@@ -23,7 +23,7 @@ def _refused(kind: click.ParamType[Any], text: str) -> str:
 
 
 # -- text ----------------------------------------------------------------------------------------
-@pytest.mark.parametrize("kind", [WORD, FILE, DIRECTORY])
+@pytest.mark.parametrize("kind", [IDENTIFIER, FILE, DIRECTORY])
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -110,9 +110,9 @@ def test_an_option_wins_over_a_variable_and_a_variable_over_a_file(
     sources = {"insecure": insecure, "cert": cert, "key": Source.DEFAULT_MAP}
     if kept is None:
         with pytest.raises(Misconfigured, match="--insecure excludes --cert, --key"):
-            settle(values, sources.get, ("insecure",), ("cert", "key"))
+            resolve_exclusive_options(values, sources.get, ("insecure",), ("cert", "key"))
         return
-    settle(values, sources.get, ("insecure",), ("cert", "key"))
+    resolve_exclusive_options(values, sources.get, ("insecure",), ("cert", "key"))
     assert (values["insecure"], values["cert"]) == (
         (True, None) if kept == "insecure" else (None, "a")
     )
@@ -120,7 +120,9 @@ def test_an_option_wins_over_a_variable_and_a_variable_over_a_file(
 
 def test_an_option_that_is_not_set_contradicts_nothing() -> None:
     values: dict[str, Any] = {"insecure": False, "cert": "a"}
-    settle(values, {"insecure": Source.ENVIRONMENT}.get, ("insecure",), ("cert",))
+    resolve_exclusive_options(
+        values, {"insecure": Source.ENVIRONMENT}.get, ("insecure",), ("cert",)
+    )
     assert values == {"insecure": False, "cert": "a"}
 
 

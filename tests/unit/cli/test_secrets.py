@@ -28,7 +28,7 @@ from dkv_actors.net.sockets import KeyPair
 from dkv_actors.process.crash_dump import write_crash
 from dkv_actors.process.logger import Logger
 from dkv_cli.ctl.main import cli as dkvctl
-from dkv_cli.entry_point import Deferred
+from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.main import dkv
 
@@ -111,7 +111,9 @@ def output_of(program: click.Command, words: list[str], env: dict[str, str] | No
 def commands(command: click.Command, path: list[str]) -> Iterator[tuple[list[str], click.Command]]:
     yield path, command
     for name, child in getattr(command, "commands", {}).items():
-        yield from commands(child.load() if isinstance(child, Deferred) else child, [*path, name])
+        yield from commands(
+            child.load() if isinstance(child, LazyCommand) else child, [*path, name]
+        )
 
 
 class Invocation(NamedTuple):

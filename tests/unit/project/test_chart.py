@@ -13,7 +13,7 @@ import yaml
 
 from dkv import __version__
 from dkv_cli.ctl.main import cli as dkvctl
-from dkv_cli.entry_point import Deferred
+from dkv_cli.entry_point import LazyCommand
 from dkv_cli.node.main import dkv
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -115,7 +115,7 @@ def test_every_variable_command_and_option_exists() -> None:
             while words and isinstance(command, click.Group):
                 command = command.get_command(click.Context(command), words.pop(0))
                 assert command is not None
-                command = command.load() if isinstance(command, Deferred) else command
+                command = command.load() if isinstance(command, LazyCommand) else command
             if command is not None:
                 command.make_parser(click.Context(command)).parse_args(words)
 

@@ -7,8 +7,11 @@ from typing import Any
 
 import click
 
+from dkv.admin.identity import load_caller_identity
 from dkv.client import AccessList, Client, Grant, User
 from dkv.client.lock_contenders import key_of
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name
 from dkv.kv.access import access_of
 from dkv.limits import INT_MAX, MAX_PASSWORD_BYTES
@@ -16,10 +19,9 @@ from dkv.messages.entries import Caller
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, Role, end_of_prefix
 from dkv.security.certificate import CLIENT_ROLES
-from dkv_cli.ctl.options import Choices, Group
-from dkv_cli.ctl.own_identity import own_identity
+from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import Record, emit, emit_rows, moment, note, shown
+from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
 
 Right = tuple[bytes, bool]  # a prefix, and whether it may be written
@@ -43,7 +45,7 @@ _WRITE = click.option(
 _COLUMNS = ("name", "access", "what", "author", "time")
 
 
-@click.group(cls=Group)
+@click.group(cls=CtlGroup)
 def access() -> None:
     """Say who may read and write which keys.
 
@@ -60,7 +62,7 @@ def access() -> None:
 @_READ
 @_WRITE
 @click.pass_obj
-def grant(run: Choices, name: str, read: Prefixes, write: Prefixes) -> None:
+def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes) -> None:
     """Let NAME read or write the keys with these prefixes.
 
     From its first grant on, NAME may use no other keys. A prefix usually ends with a slash:
@@ -68,12 +70,14 @@ def grant(run: Choices, name: str, read: Prefixes, write: Prefixes) -> None:
     """
     if not read and not write:
         raise click.UsageError("give --read PREFIX or --write PREFIX")
-    with run.client() as kv:
+    with global_options.client() as kv:
         before = kv.access(level="linearizable")
         changed = kv.access_grant(name, read=read, write=write)
-        _show_name(run.form, kv.access(level="linearizable"), name, changed)
+        _show_name(global_options.output_format, kv.access(level="linearizable"), name, changed)
     if name not in before.names and not before.required:
-        note(f"This is the first grant of {name}: unless it is an admin, it can use no other keys.")
+        print_note(
+            f"This is the first grant of {name}: unless it is an admin, it can use no other keys."
+        )
 
 
 @access.command()
@@ -86,7 +90,9 @@ def grant(run: Choices, name: str, read: Prefixes, write: Prefixes) -> None:
     help="Remove the name itself: it has what its role gives again, unless grants are required.",
 )
 @click.pass_obj
-def remove(run: Choices, name: str, read: Prefixes, write: Prefixes, forget: bool) -> None:
+def remove(
+    global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes, forget: bool
+) -> None:
     """Remove these grants of NAME, or all of them if none is named.
 
     A name whose last grant is removed may do nothing. Its watches end, and its leases expire.
@@ -95,7 +101,7 @@ def remove(run: Choices, name: str, read: Prefixes, write: Prefixes, forget: boo
     rights = [(prefix, False) for prefix in read] + [(prefix, True) for prefix in write]
     if forget and rights:
         raise click.UsageError("--forget excludes --read and --write: it removes all grants")
-    options = run.client_options()
+    options = global_options.client_options()
     _check_admin(options, "removing grants")
     with Client(**options) as kv:
         before = kv.access(level="linearizable")
@@ -110,31 +116,37 @@ def remove(run: Choices, name: str, read: Prefixes, write: Prefixes, forget: boo
         else:
             changed = kv.access_remove(name, read=read or None, write=write or None)
         after = kv.access(level="linearizable")
-    _show_name(run.form, after, name, changed)
+    _show_name(global_options.output_format, after, name, changed)
     if name not in before.names:
-        note(f"warning: {name} had no grants. If you mistyped the name, undo this with --forget.")
+        print_note(
+            f"warning: {name} had no grants. If you mistyped the name, undo this with --forget."
+        )
     for prefix, _write in rights:
         if left := [x[:2] for x in after.names.get(name, ()) if prefix.startswith(x.prefix)]:
-            note(f"warning: {_quoted(prefix)} is still covered, by the grant to {_words(left)}")
+            print_note(
+                f"warning: {_quoted(prefix)} is still covered, by the grant to {_words(left)}"
+            )
 
 
 @access.command()
 @click.argument("state", metavar="on|off", type=click.Choice(("on", "off")))
 @click.pass_obj
-def require(run: Choices, state: str) -> None:
+def require(global_options: GlobalOptions, state: str) -> None:
     """Set whether a name needs grants to do anything.
 
     With on, a name without grants may use no key; give the grants first. With off, it has what its
     role gives, as in a new cluster. Admins are never restricted.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         changed = kv.access_require(state == "on")
         now = kv.access(level="linearizable")
     names = [name for name, grants in now.names.items() if grants]
     message = _others(now)
     if now.required:
         message += f"\nNames with grants: {', '.join(names) or 'none; only admins can use keys'}."
-    emit(run.form, {"required": now.required, "changed": changed}, message)
+    print_result(
+        global_options.output_format, {"required": now.required, "changed": changed}, message
+    )
 
 
 @access.command()
@@ -153,7 +165,9 @@ def require(run: Choices, state: str) -> None:
 )
 @click.option("--remove", is_flag=True, help="Remove the user. The name keeps its grants.")
 @click.pass_obj
-def user(run: Choices, name: str, role: str | None, password: bool | None, remove: bool) -> None:
+def user(
+    global_options: GlobalOptions, name: str, role: str | None, password: bool | None, remove: bool
+) -> None:
     """Let NAME use the etcd port, or change or remove this user.
 
     \b
@@ -166,7 +180,7 @@ def user(run: Choices, name: str, role: str | None, password: bool | None, remov
         raise click.UsageError("--remove excludes --role, --password and --no-password")
     if not (remove or role or password is not None):
         raise click.UsageError("give --role ROLE, --password, --no-password or --remove")
-    options = run.client_options()
+    options = global_options.client_options()
     _check_admin(options, "changing users")
     with Client(**options) as kv:
         old = _user(kv, name)
@@ -180,11 +194,19 @@ def user(run: Choices, name: str, role: str | None, password: bool | None, remov
     has_password = bool(now and now.password)
     record = {"name": name, "role": role or None, "has_password": has_password, "changed": changed}
     words = f"has the role {role}, and {_shows(has_password)}" if role else "is removed"
-    emit(run.form, record, f"the user {name} {words}" + ("" if changed else " (unchanged)"))
+    print_result(
+        global_options.output_format,
+        record,
+        f"the user {name} {words}" + ("" if changed else " (unchanged)"),
+    )
     if remove:
-        note(f"If a certificate of {name} was stolen, also type `dkvctl certs revoke {name}`.")
-    if own_identity(options) is None:
-        note("warning: the nodes of this cluster are insecure, so their etcd ports ask for no user")
+        print_note(
+            f"If a certificate of {name} was stolen, also type `dkvctl certs revoke {name}`."
+        )
+    if load_caller_identity(options) is None:
+        print_note(
+            "warning: the nodes of this cluster are insecure, so their etcd ports ask for no user"
+        )
 
 
 def _user(kv: Client, name: str) -> User | None:
@@ -219,13 +241,13 @@ def _show_name(form: str, now: AccessList, name: str, changed: bool) -> None:
         "restricted": now.required or name in now.names,
         "grants": [each._asdict() for each in now.names.get(name, ())],
     }
-    emit(form, record, _sentence(now, name) + ("" if changed else " (unchanged)"))
+    print_result(form, record, _sentence(now, name) + ("" if changed else " (unchanged)"))
 
 
 def _check_admin(options: dict[str, Any], what: str) -> None:
     """Raise `Ended` unless the caller is an admin. Others are told only their own grants, so they
     would take every other name for one without grants."""
-    own = own_identity(options)
+    own = load_caller_identity(options)
     if own is not None and own.certificate.role != "admin":
         who = f"{own.certificate.name} has the role {own.certificate.role}"
         raise CommandError(f"{who}; {what} needs admin", Exit.DENIED)
@@ -235,55 +257,61 @@ def _check_admin(options: dict[str, Any], what: str) -> None:
 @access.command(name="list")
 @click.argument("name", required=False)
 @click.pass_obj
-def list_access(run: Choices, name: str | None) -> None:
+def list_access(global_options: GlobalOptions, name: str | None) -> None:
     """List the grants, users and revocations of all names, or of NAME.
 
     Only an admin sees those of other names.
     """
-    options = run.client_options()
-    own = own_identity(options)
+    options = global_options.client_options()
+    own = load_caller_identity(options)
     if own is not None and name not in (None, own.certificate.name):
         _check_admin(options, "listing another name")
     with Client(**options) as kv:
         now = kv.access()
     names = {each: grants for each, grants in now.names.items() if name in (None, each)}
-    revoked: list[Record] = [
+    revoked: list[JsonObject] = [
         each._asdict() | {"key": each.key.hex() or None}
         for each in now.revoked
         if name in (None, each.name)
     ]
     listed = [{"name": x, "grants": [each._asdict() for each in names[x]]} for x in names]
     is_admin = own is None or own.certificate.role == "admin"  # others are not told of passwords
-    users: list[Record] = [
+    users: list[JsonObject] = [
         {"name": x.name, "role": x.role, "has_password": bool(x.password) if is_admin else None}
         | {"author": x.author, "wall": x.wall}
         for x in now.users
         if name in (None, x.name)
     ]
-    if run.form in ("json", "jsonl"):
+    if global_options.output_format in ("json", "jsonl"):
         record = {"required": now.required, "names": listed, "revoked": revoked, "users": users}
-        emit(run.form, record, "")
+        print_result(global_options.output_format, record, "")
         return
     rows = [row for each, grants in names.items() for row in _rows(each, grants)]
     for each in users:
         what = each["role"] + (", with a password" if each["has_password"] else "")
-        rows.append(_row(each["name"], "user", what, each["author"], moment(each["wall"])))
+        rows.append(
+            _row(each["name"], "user", what, each["author"], format_timestamp(each["wall"]))
+        )
     for each in revoked:
-        what = f"certificates made until {moment(each['serial'])}"
-        rows.append(_row(each["name"], "revoked", what, each["author"], moment(each["wall"])))
+        what = f"certificates made until {format_timestamp(each['serial'])}"
+        rows.append(
+            _row(each["name"], "revoked", what, each["author"], format_timestamp(each["wall"]))
+        )
     if rows:
-        emit_rows(run.form, sorted(rows, key=lambda row: row["name"]), _COLUMNS)
-    note(_others(now))
+        print_rows(
+            global_options.output_format, sorted(rows, key=lambda row: row["name"]), _COLUMNS
+        )
+    print_note(_others(now))
 
 
-def _rows(name: str, grants: tuple[Grant, ...]) -> list[Record]:
+def _rows(name: str, grants: tuple[Grant, ...]) -> list[JsonObject]:
     return [
-        _row(name, _verb(write), prefix or "(all keys)", author, moment(wall))
+        _row(name, _verb(write), prefix or "(all keys)", author, format_timestamp(wall))
         for prefix, write, author, wall in grants
     ] or [_row(name, "none", "", "", "")]
 
 
-def _row(*cells: str | bytes) -> Record:
+def _row(*cells: str | bytes) -> JsonObject:
     return dict(zip(_COLUMNS, cells, strict=True))
 
 
@@ -334,7 +362,7 @@ _COMMANDS: dict[str, tuple[str, Callable[..., list[Op]]]] = {
 )
 @click.pass_obj
 def try_out(
-    run: Choices,
+    global_options: GlobalOptions,
     name: str,
     command: str,
     keys: Prefixes,
@@ -359,8 +387,8 @@ def try_out(
     usage, make = _COMMANDS[typed]
     if len(keys) != len(usage.split()):
         raise click.UsageError(f"write: dkvctl access test NAME {typed} {usage}")
-    options = run.client_options()
-    own = own_identity(options)
+    options = global_options.client_options()
+    own = load_caller_identity(options)
     if own is not None and own.certificate.name == name:
         # or the cluster would not answer
         role = role or own.certificate.role
@@ -380,13 +408,13 @@ def try_out(
     why = next(filter(None, objections), "")
     serials = [each.serial for each in rules.revoked if each.name == name and not renewed]
     if serials:
-        why = f"the certificates of {name} made until {moment(max(serials))} are revoked"
+        why = f"the certificates of {name} made until {format_timestamp(max(serials))} are revoked"
     record = {"name": name, "role": role or "writer", "allowed": not why, "reason": why or None}
-    emit(run.form, record, f"no: {why}" if why else "yes")
+    print_result(global_options.output_format, record, f"no: {why}" if why else "yes")
     if serials:
-        note("To test a newer certificate or password, add --renewed.")
+        print_note("To test a newer certificate or password, add --renewed.")
     elif role is None and (why or TABLE[make(*keys)[0][0]].role > Role.READER):
-        note(f"This holds if {name} has the role writer; for another one, add --role.")
+        print_note(f"This holds if {name} has the role writer; for another one, add --role.")
     if why:
         raise click.exceptions.Exit(Exit.UNMET)
 
@@ -413,4 +441,4 @@ def _verb(write: bool) -> str:
 
 
 def _quoted(prefix: bytes) -> str:
-    return shlex.quote(shown(prefix)) if prefix else "all keys"
+    return shlex.quote(escape(prefix)) if prefix else "all keys"

@@ -11,20 +11,21 @@ import click
 
 from dkv.conformance.rules import RULES
 from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
-from dkv_cli.ctl.options import Choices, Group, SharedOptions
+from dkv.formatting.text import escape
+from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import emit_rows, shown
+from dkv_cli.output import print_rows
 
 _COLUMNS = ("rule", "outcome", "case", "message")
 _STYLE = {BROKEN: "red", PASSED: "green"}
 
 
-@click.group(cls=Group)
+@click.group(cls=CtlGroup)
 def conformance() -> None:
     """Test a client against each rule of docs/protocol.md."""
 
 
-@conformance.command(cls=SharedOptions)
+@conformance.command(cls=CtlCommand)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="-- CMD...")
 @click.option(
     "--rule",
@@ -47,7 +48,7 @@ def conformance() -> None:
 )
 @click.pass_obj
 def client(
-    run: Choices,
+    global_options: GlobalOptions,
     command: tuple[str, ...],
     chosen: tuple[str, ...],
     jobs: int,
@@ -63,13 +64,17 @@ def client(
     if unknown := [rule for rule in chosen if rule not in RULES]:
         raise click.UsageError(f"there is no rule {unknown[0]}: --list shows all rules")
     if only_list:
-        emit_rows(run.form, ({"rule": r, "words": w} for r, w in RULES.items()), ("rule", "words"))
+        print_rows(
+            global_options.output_format,
+            ({"rule": r, "words": w} for r, w in RULES.items()),
+            ("rule", "words"),
+        )
         return
     if not command:
         raise click.UsageError("the driver is missing: type dkvctl conformance client -- CMD")
     if shutil.which(command[0]) is None:
         raise click.UsageError(f"{command[0]} is not a program that can be started")
-    _report(run.form, judge_client(command, chosen, jobs), verbose)
+    _report(global_options.output_format, judge_client(command, chosen, jobs), verbose)
 
 
 def _report(form: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
@@ -80,7 +85,7 @@ def _report(form: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
         if form == "table":
             _print(verdict, verbose)
     if form != "table":
-        emit_rows(form, ({**v._asdict(), "says": RULES[v.rule]} for v in found), _COLUMNS)
+        print_rows(form, ({**v._asdict(), "says": RULES[v.rule]} for v in found), _COLUMNS)
     broken = sorted({v.rule for v in found if v.outcome == BROKEN}, key=lambda r: int(r[1:]))
     tried = {v.rule for v in found if v.outcome != SKIPPED}
     if not tried:
@@ -105,7 +110,7 @@ def _print(verdict: Verdict, verbose: bool) -> None:
     title = f"{verdict.case.replace('_', ' ')}: " if verdict.case else ""
     click.echo(f"{verdict.rule:4} {outcome}  {title}{RULES[verdict.rule]}")
     if verdict.message:
-        click.echo(f"              {shown(verdict.message)}")
+        click.echo(f"              {escape(verdict.message)}")
     if verbose and verdict.outcome in (BROKEN, ADVICE):
         for line in (*verdict.trace, *verdict.stderr.splitlines()):
-            click.echo(f"              | {shown(line)}")
+            click.echo(f"              | {escape(line)}")

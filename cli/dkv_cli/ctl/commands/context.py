@@ -1,6 +1,6 @@
 """`dkvctl context`: save clusters by name, and choose the current one.
 
-Owns: the commands and what they print. The files are in `dkv_cli.ctl.contexts`.
+Owns: the commands and what they print. The files are in `dkv.admin.contexts`.
 """
 
 from pathlib import Path
@@ -8,16 +8,17 @@ from typing import Any
 
 import click
 
+from dkv.admin.contexts import delete_context, save_context, use_context
 from dkv.client.bundle import load_bundle
 from dkv.client.contexts import Context, all_contexts, current_context, find_context
 from dkv.errors import Misconfigured
-from dkv_cli.ctl.contexts import delete_context, save_context, use_context
-from dkv_cli.ctl.options import Choices, Group
-from dkv_cli.files import is_stream
-from dkv_cli.output import Record, emit, emit_rows
+from dkv.formatting.json_values import JsonObject
+from dkv.host.output_files import is_stream
+from dkv_cli.ctl.options import CtlGroup, GlobalOptions
+from dkv_cli.output import print_result, print_rows
 
 
-@click.group(cls=Group)
+@click.group(cls=CtlGroup)
 def context() -> None:
     """Save clusters by name, and choose the current one.
 
@@ -29,7 +30,7 @@ def context() -> None:
 @click.argument("name")
 @click.option("--no-use", is_flag=True, help="Do not make it the current context.")
 @click.pass_obj
-def save(run: Choices, name: str, no_use: bool) -> None:
+def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
     """Save the given endpoints and certificates as the context NAME, and make it current.
 
     Only the paths of the files are saved, not their content. Examples:
@@ -38,7 +39,7 @@ def save(run: Choices, name: str, no_use: bool) -> None:
     dkvctl context save prod --bundle me.dkvkey
     dkvctl context save prod --endpoint kv.example:3000 --cert me.cert --key me.key --cacert trust
     """
-    target = run.target()._replace(name=name)
+    target = global_options.target()._replace(name=name)
     if not target.endpoints:
         raise click.UsageError("give at least one --endpoint HOST:PORT")
     if not target.has_credentials:
@@ -69,25 +70,27 @@ def use(name: str) -> None:
 
 @context.command(name="list")
 @click.pass_obj
-def list_contexts(run: Choices) -> None:
+def list_contexts(global_options: GlobalOptions) -> None:
     """List saved contexts."""
     found, current = all_contexts()
     rows = [_record(c, current) for c in found]
-    emit_rows(run.form, rows, ("name", "current", "security", "endpoints"), _cells)
+    print_rows(
+        global_options.output_format, rows, ("name", "current", "security", "endpoints"), _cells
+    )
 
 
 @context.command()
 @click.argument("name", required=False)
 @click.pass_obj
-def show(run: Choices, name: str | None) -> None:
+def show(global_options: GlobalOptions, name: str | None) -> None:
     """Show the context NAME, or the current one."""
-    chosen = name or run.context
+    chosen = name or global_options.context
     found = find_context(chosen) if chosen else current_context()
     if found is None:
         raise Misconfigured("no context is current: choose one with `dkvctl context use NAME`")
     record = found._asdict()
     lines = (f"{f:10} {', '.join(v) if isinstance(v, tuple) else v}" for f, v in record.items())
-    emit(run.form, record, "\n".join(lines))
+    print_result(global_options.output_format, record, "\n".join(lines))
 
 
 @context.command()
@@ -107,5 +110,5 @@ def _record(saved: Context, current: str) -> dict[str, Any]:
     }
 
 
-def _cells(row: Record) -> Record:
+def _cells(row: JsonObject) -> JsonObject:
     return {**row, "endpoints": ",".join(row["endpoints"]) or "those of the bundle"}

@@ -3,50 +3,53 @@
 import click
 
 from dkv.client import ConditionFailed
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv.formatting.text import escape, format_count
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import counted, emit, shown
+from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("prefix", type=KEY)
 @click.argument("to", type=KEY)
 @click.pass_obj
-def copy(run: Choices, prefix: bytes, to: bytes) -> None:
+def copy(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
     """Copy all keys that begin with PREFIX to keys that begin with TO, in one revision.
 
     Existing keys are overwritten; if one of them has a lease, nothing is copied. The copies have no
     lease. More than 4,096 keys or 1 MiB of values are refused.
     """
-    _copy(run, prefix, to, "copied")
+    _copy(global_options, prefix, to, "copied")
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("prefix", type=KEY)
 @click.argument("to", type=KEY)
 @click.pass_obj
-def move(run: Choices, prefix: bytes, to: bytes) -> None:
+def move(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
     """Rename all keys that begin with PREFIX to keys that begin with TO, in one revision.
 
     Existing keys are overwritten; if one of them would lose its lease, nothing is moved. Keys keep
     their leases. More than 2,048 keys or 1 MiB of values are refused.
     """
-    _copy(run, prefix, to, "moved")
+    _copy(global_options, prefix, to, "moved")
 
 
-def _copy(run: Choices, prefix: bytes, to: bytes, done: str) -> None:
+def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, done: str) -> None:
     if prefix.startswith(to) or to.startswith(prefix):
         raise click.UsageError(
             "neither prefix may begin with the other: end both with /, as in conf/ conf-old/"
         )
     if prefix.endswith(b"/") and to[-1:].isalnum():
         raise click.UsageError("TO would run into the rest of each key: end it with /, like PREFIX")
-    with run.client() as kv:
+    with global_options.client() as kv:
         try:
             count = kv.copy(prefix, to, move=done == "moved")
         except ConditionFailed as error:
             raise CommandError(str(error), Exit.UNMET) from None
     if not count:
-        raise CommandError(f"no key begins with {shown(prefix)}", Exit.NOT_FOUND)
-    emit(run.form, {done: count}, f"{done} {counted(count, 'key')}")
+        raise CommandError(f"no key begins with {escape(prefix)}", Exit.NOT_FOUND)
+    print_result(
+        global_options.output_format, {done: count}, f"{done} {format_count(count, 'key')}"
+    )

@@ -20,21 +20,22 @@ import click
 
 from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
+from dkv.formatting.text import escape, join_sentences
 from dkv.host.variables import read_variable
 from dkv_cli.ctl.argument_parsing import check_program, not_started
 from dkv_cli.ctl.commands.keys import check_size
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import CommandError, Exit, ended, sentences
-from dkv_cli.output import emit, shown
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit, to_command_error
+from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
 
 _NAME_BYTES_MAX = 100  # of the file's name; the editor adds to it for its own files
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("key", type=KEY)
 @click.pass_obj
-def edit(run: Choices, key: bytes) -> None:
+def edit(global_options: GlobalOptions, key: bytes) -> None:
     """Change the value of KEY in an editor, or create KEY.
 
     The editor is $VISUAL, $EDITOR or vi. One with its own window must wait until the file is
@@ -48,7 +49,7 @@ def edit(run: Choices, key: bytes) -> None:
     the file. Exits with 4 if somebody else was faster, or if the editor fails.
     """
     editor = _editor()
-    options = run.client_options()
+    options = global_options.client_options()
     with Client(**options) as kv:  # no connection stays open while the user types
         item = kv.get(key, level="linearizable")
     old, revision = (item.value or b"", item.key_revision) if item else (b"", 0)
@@ -62,16 +63,16 @@ def edit(run: Choices, key: bytes) -> None:
                 revision = _write(kv, key, new, item)
     record = {"key": key, "key_revision": revision, "changed": new != old}
     outcome = f"revision {revision}" if new != old else "unchanged" if item else "not created"
-    emit(run.form, record, f"{shown(key)}  {outcome}")
+    print_result(global_options.output_format, record, f"{escape(key)}  {outcome}")
 
 
 def _check_text(key: bytes, value: bytes) -> None:
     with suppress(UnicodeDecodeError):
         if "\0" not in value.decode():
             return
-    message = f"{shown(key)} has a binary value, which an editor would damage"
+    message = f"{escape(key)} has a binary value, which an editor would damage"
     advice = "Use `dkvctl get KEY > FILE`, and then `dkvctl put KEY --file FILE`"
-    raise CommandError(sentences(message, advice), Exit.USAGE)
+    raise CommandError(join_sentences(message, advice), Exit.USAGE)
 
 
 def _without_added_newline(text: bytes, old: bytes) -> bytes:
@@ -90,11 +91,11 @@ def _write(kv: Client, key: bytes, value: bytes, read: Item | None) -> int:
     except ConditionFailed as error:
         now = error.key_revision
         what = "was deleted" if not now else "was changed" if read else "was created"
-        message = f"{shown(key)} {what} while you edited it, so nothing was written"
+        message = f"{escape(key)} {what} while you edited it, so nothing was written"
         condition = f"--if-revision {now}" if now else "--if-absent"
         condition += " --keep-lease" if now and lease else ""
         advice = f"To write your text after all: dkvctl put KEY --file FILE {condition}"
-        raise CommandError(sentences(message, advice), Exit.UNMET) from None
+        raise CommandError(join_sentences(message, advice), Exit.UNMET) from None
     except KeyboardInterrupt:
         raise CommandError(
             "interrupted: the text may have been written", Exit.INTERRUPTED
@@ -145,7 +146,7 @@ def _ending(error: BaseException) -> click.ClickException | None:
         case click.ClickException():
             return error
         case DkvError():
-            return ended(error)
+            return to_command_error(error)
         case KeyboardInterrupt():
             return CommandError("interrupted", Exit.INTERRUPTED)
         case OSError():

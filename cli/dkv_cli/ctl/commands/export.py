@@ -9,15 +9,16 @@ from typing import IO
 import click
 
 from dkv.client import Client
-from dkv_cli.ctl.export_format import JsonLinesWriter
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.files import writing
-from dkv_cli.output import counted, note
+from dkv.formatting.text import format_count
+from dkv.host.output_files import open_output
+from dkv.import_export.export_format import ExportWriter
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, FILE
-from dkv_cli.progress import Bar
+from dkv_cli.progress import ProgressBar
 
 
-@click.command(name="export", cls=SharedOptions)
+@click.command(name="export", cls=CtlCommand)
 @click.argument("path", type=FILE)
 @click.option(
     "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Export only keys with this prefix."
@@ -31,7 +32,9 @@ from dkv_cli.progress import Bar
 )
 @click.option("--force", is_flag=True, help="Replace PATH if it exists.")
 @click.pass_obj
-def export_keys(run: Choices, path: Path, prefix: bytes, revision: int | None, force: bool) -> None:
+def export_keys(
+    global_options: GlobalOptions, path: Path, prefix: bytes, revision: int | None, force: bool
+) -> None:
     """Write keys and values to the file PATH, one JSON object per line.
 
     If PATH is -, they go to standard output. All keys are from the same revision, even if the
@@ -43,19 +46,19 @@ def export_keys(run: Choices, path: Path, prefix: bytes, revision: int | None, f
     out. For a full backup use `dkvctl snapshot save`.
     """
     with (
-        run.client() as kv,
-        writing(path, replace=force, otherwise="use --force") as file,
+        global_options.client() as kv,
+        open_output(path, replace=force, exists_hint="use --force") as file,
     ):
         message = _export(kv, file, prefix, revision)
-    note(message)
+    print_note(message)
 
 
 def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) -> str:
     """Write all keys that have no lease. Returns a sentence that says how many there were."""
-    with Bar() as bar:
+    with ProgressBar() as bar:
         total = kv.count(prefix, revision=revision) if bar.is_shown else None
         page = kv.page(prefix, full=True, revision=revision)
-        writer = JsonLinesWriter(file, page.revision)
+        writer = ExportWriter(file, page.revision)
         leased = 0
         while True:
             for item in page.items:
@@ -64,11 +67,11 @@ def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) ->
                     leased += 1
                 else:
                     writer.add(item.key, item.value)
-            bar.show(f"exporting, {counted(writer.keys, 'key')}", writer.keys + leased, total)
+            bar.show(f"exporting, {format_count(writer.keys, 'key')}", writer.keys + leased, total)
             if not page.token:
                 break
             page = kv.page(prefix, full=True, revision=revision, token=page.token)
         writer.finish()
-    rest = f"; left out {counted(leased, 'key')} with a lease, which an import would make permanent"
-    message = f"exported {counted(writer.keys, 'key')} as of revision {page.revision}"
+    rest = f"; left out {format_count(leased, 'key')} with a lease, which an import would make permanent"
+    message = f"exported {format_count(writer.keys, 'key')} as of revision {page.revision}"
     return message + rest if leased else message

@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from dkv.admin.membership import preview
 from dkv.client import Client, Denied, RequestError
 from dkv.health import (
     PROBE_KEY,
@@ -25,18 +26,17 @@ from dkv.health import (
     write_problems,
 )
 from dkv.monitoring import health_rules
-from dkv.monitoring.node_set import client_address, out_of_reach
-from dkv_cli.ctl import member_preview
+from dkv.monitoring.member_probe import probe_members
+from dkv.monitoring.node_set import client_address, find_unreachable
 from dkv_cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
-from dkv_cli.ctl.fresh_survey import tested_survey
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import emit, note
+from dkv_cli.output import print_note, print_result
 
 _TIMEOUT_S = 2.0  # for each node's own status
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.option("--live", is_flag=True, help="Check only whether the node at --endpoint answers.")
 @click.option(
     "--ready",
@@ -51,7 +51,9 @@ _TIMEOUT_S = 2.0  # for each node's own status
     "a drain. Can be given several times.",
 )
 @click.pass_obj
-def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> None:
+def health(
+    global_options: GlobalOptions, live: bool, ready: bool, may_stop: tuple[str, ...]
+) -> None:
     """Check whether the cluster is healthy, and how many more nodes may fail.
 
     Exits with 0 if it is, otherwise with 8 and the problems.
@@ -61,22 +63,22 @@ def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> 
     if may_stop and (live or ready):
         raise click.UsageError("--may-stop excludes --live and --ready: give one of them")
     if live or ready:
-        run.pin = True
-    with run.client() as kv:
+        global_options.pin = True
+    with global_options.client() as kv:
         try:
             if live or ready:
                 message, record, problems = _live(kv) if live else _ready(kv)
             else:
-                survey = tested_survey(kv, run.client_options())
+                survey = probe_members(kv, global_options.client_options())
                 message, record, problems = (
-                    without(survey, set(may_stop)) if may_stop else _whole(run, survey)
+                    without(survey, set(may_stop)) if may_stop else _whole(global_options, survey)
                 )
         except RequestError as error:
-            problems = [] if live or ready else _own_problems(run, [])
+            problems = [] if live or ready else _own_problems(global_options, [])
             raise CommandError("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
-    emit(run.form, record, message)
+    print_result(global_options.output_format, record, message)
     for warning in record.get("warnings", ()):
-        note(f"warning: {warning}")
+        print_note(f"warning: {warning}")
     if problems:
         raise CommandError("; ".join(problems), Exit.UNHEALTHY)
 
@@ -103,11 +105,11 @@ def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
 def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any], list[str]]:
     """Judge whether these members may stop now. Raises `Ended` for a name that no member has."""
     for name in sorted(names):
-        if objection := member_preview.objection_to_changing(survey, name):
+        if objection := preview.objection_to_changing(survey, name):
             raise CommandError(objection, Exit.NOT_FOUND)
-    votes = member_preview.votes(survey)
+    votes = preview.votes(survey)
     staying = {name: voter for name, voter in votes.items() if name not in names}
-    step = member_preview.Step("", dict.fromkeys(votes, MemberHealth(alive=False)) | staying)
+    step = preview.Step("", dict.fromkeys(votes, MemberHealth(alive=False)) | staying)
     who = ", ".join(sorted(names))
     message = (
         f"without {who}, {step.alive} of {len(votes)} voters can store new writes; "
@@ -123,13 +125,15 @@ def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any
     return message, record, [] if step.spare >= 0 else problems
 
 
-def _whole(run: Choices, survey: dict[str, Any]) -> tuple[str, dict[str, Any], list[str]]:
+def _whole(
+    global_options: GlobalOptions, survey: dict[str, Any]
+) -> tuple[str, dict[str, Any], list[str]]:
     """The leader's view of all members, and the own status of those that it sees as healthy."""
-    up = member_preview.votes(survey)
-    step = member_preview.Step("now", up)
-    seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
+    up = preview.votes(survey)
+    step = preview.Step("now", up)
+    seen = {m["name"]: health_rules.problem_seen_by_leader(m) for m in survey["members"]}
     problems = [f"{name} {message}" for name, message in seen.items() if message]
-    problems += _own_problems(run, [m for m in survey["members"] if not seen[m["name"]]])
+    problems += _own_problems(global_options, [m for m in survey["members"] if not seen[m["name"]]])
     record = {
         "leader": survey["leader"],
         "voters": len(up),
@@ -148,16 +152,16 @@ def _whole(run: Choices, survey: dict[str, Any]) -> tuple[str, dict[str, Any], l
     return message, record, problems
 
 
-def _own_problems(run: Choices, well: list[dict[str, Any]]) -> list[str]:
+def _own_problems(global_options: GlobalOptions, well: list[dict[str, Any]]) -> list[str]:
     """The problems that the `well` members report themselves, and clocks that are wrong. If there
     are none, or with --pin, those of the nodes at the endpoints. A node that only this machine
     cannot reach is not a problem of the cluster, because the leader hears it."""
-    options = run.client_options()
+    options = global_options.client_options()
     options["timeout"] = min(options["timeout"], _TIMEOUT_S)
-    names = set() if run.pin else {member["name"] for member in well}
+    names = set() if global_options.pin else {member["name"] for member in well}
     advertised = [client_address(member) for member in well if member["name"] in names]
     addresses = [*options["endpoints"], *filter(None, advertised)]
-    away = asyncio.run(out_of_reach(addresses, options["timeout"]))
+    away = asyncio.run(find_unreachable(addresses, options["timeout"]))
     found = asyncio.run(rows_of((a for a in addresses if a not in away), options))
     rows = [
         row

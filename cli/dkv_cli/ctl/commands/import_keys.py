@@ -20,23 +20,24 @@ import click
 
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import RequestError
+from dkv.formatting.text import escape, format_count, join_sentences
 from dkv.host.files import input_name, open_input
 from dkv.host.variables import read_utf8_variable
-from dkv_cli.ctl.export_format import (
-    Flaw,
-    JsonLinesWriter,
-    Limits,
-    Pair,
-    Skip,
-    oversize,
+from dkv.import_export.export_format import (
+    ExportProblem,
+    ExportWriter,
+    KeyValue,
+    SizeLimits,
+    SkippedItem,
     read_lines,
+    size_problem,
 )
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import CommandError, Exit, exit_of, sentences
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.extras import missing_extra
-from dkv_cli.output import counted, emit, shown
-from dkv_cli.parameter_types import BYTES, FILE, PLACE, WORD
-from dkv_cli.progress import Bar
+from dkv_cli.output import print_result
+from dkv_cli.parameter_types import BYTES, FILE, FILE_OR_DIRECTORY, IDENTIFIER
+from dkv_cli.progress import ProgressBar
 
 if TYPE_CHECKING:
     from dkv.etcd.import_source import EtcdSource
@@ -49,7 +50,7 @@ _DIFFERS = "the key exists with another value, and --if-absent keeps that"
 
 
 # -- a folder ------------------------------------------------------------------------------------
-def walk(directory: Path, prefix: bytes, limits: Limits) -> Iterator[Pair | Skip]:
+def walk(directory: Path, prefix: bytes, limits: SizeLimits) -> Iterator[KeyValue | SkippedItem]:
     """The files below a folder as keys and values, ordered by name. Each is read when needed."""
     root = os.path.realpath(directory)
     closed: list[OSError] = []
@@ -62,28 +63,28 @@ def walk(directory: Path, prefix: bytes, limits: Limits) -> Iterator[Pair | Skip
         yield _unreadable(os.path.relpath(error.filename, root), error)
 
 
-def _read_file(root: str, path: str, prefix: bytes, limits: Limits) -> Pair | Skip:
+def _read_file(root: str, path: str, prefix: bytes, limits: SizeLimits) -> KeyValue | SkippedItem:
     relative = os.path.relpath(path, root)
     key = prefix + os.fsencode(relative).replace(os.fsencode(os.sep), b"/")
     real = os.path.realpath(path)
     if os.path.commonpath((root, real)) != root:
-        return Skip(_name(relative), "a link that leads out of the folder")
+        return SkippedItem(_name(relative), "a link that leads out of the folder")
     if len(key) > limits.key_bytes:
         message = f"its key has {len(key)} bytes, and the limit is {limits.key_bytes}"
-        return Skip(_name(relative), message)
+        return SkippedItem(_name(relative), message)
     try:
         value = _read(real, limits.value_bytes)
     except OSError as error:
         return _unreadable(relative, error)
-    return Pair(key, value) if isinstance(value, bytes) else Skip(_name(relative), value)
+    return KeyValue(key, value) if isinstance(value, bytes) else SkippedItem(_name(relative), value)
 
 
-def _unreadable(relative: str, error: OSError) -> Skip:
-    return Skip(_name(relative), f"cannot be read: {error.strerror}")
+def _unreadable(relative: str, error: OSError) -> SkippedItem:
+    return SkippedItem(_name(relative), f"cannot be read: {error.strerror}")
 
 
 def _name(relative: str) -> str:
-    name = shown(os.fsencode(relative))
+    name = escape(os.fsencode(relative))
     return name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}..."
 
 
@@ -107,7 +108,7 @@ def _read(real: str, bytes_max: int) -> bytes | str:
 class ImportCounts:
     """The result of an import so far."""
 
-    bar: Bar
+    bar: ProgressBar
     is_dry: bool = False  # keys are counted, and not put
     if_absent: bool = False  # keys that exist keep their values
     total: int | None = None  # keys in the source, if that is known
@@ -119,7 +120,7 @@ class ImportCounts:
     unknown: list[bytes] = field(default_factory=list)
     error: RequestError | None = None
 
-    def skip(self, skip: Skip) -> None:
+    def skip(self, skip: SkippedItem) -> None:
         self.skipped += 1
         self.bar.note(f"skipped {skip.name}: {skip.why}")
 
@@ -130,16 +131,16 @@ class ImportCounts:
 
 
 async def put_all(
-    kv: AsyncClient, source: Iterator[Pair | Skip | Flaw], tally: ImportCounts
+    kv: AsyncClient, source: Iterator[KeyValue | SkippedItem | ExportProblem], tally: ImportCounts
 ) -> None:
     """Put all keys, at most OUTSTANDING at the same time, and puts of the same key one after the
     other. An error that the next put would also meet (no leader, no rights) ends the import."""
     under_way = tally.under_way
     for found in source:
-        if isinstance(found, Skip):
+        if isinstance(found, SkippedItem):
             tally.skip(found)
             continue
-        if isinstance(found, Flaw):
+        if isinstance(found, ExportProblem):
             tally.flaw = found.why
             break
         while len(under_way) >= OUTSTANDING or found.key in under_way:
@@ -152,23 +153,23 @@ async def put_all(
         await asyncio.wait(under_way.values())
 
 
-async def _put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> None:
+async def _put(kv: AsyncClient, pair: KeyValue, tally: ImportCounts) -> None:
     try:
         if why := await _try_put(kv, pair, tally):
-            tally.skip(Skip(shown(pair.key), why))
+            tally.skip(SkippedItem(escape(pair.key), why))
         else:
             tally.put += 1
             if tally.put % OUTSTANDING == 0:
-                message = f"importing, {counted(tally.put, 'key')}"
+                message = f"importing, {format_count(tally.put, 'key')}"
                 tally.bar.show(message, tally.put, tally.total)
     except Invalid as error:
-        tally.skip(Skip(shown(pair.key), str(error)))
+        tally.skip(SkippedItem(escape(pair.key), str(error)))
     except RequestError as error:
         tally.fail(pair.key, error)
     del tally.under_way[pair.key]
 
 
-async def _try_put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> str:
+async def _try_put(kv: AsyncClient, pair: KeyValue, tally: ImportCounts) -> str:
     """Give the key its value, or return why it must stay as it is."""
     if not tally.is_dry:
         with suppress(ConditionFailed):  # most keys are new, and a transaction costs more
@@ -184,12 +185,12 @@ async def _try_put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> str:
     return _DIFFERS if tally.if_absent and item.value != pair.value else ""
 
 
-async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
+async def _put_unless_leased(kv: AsyncClient, pair: KeyValue) -> bool:
     return bool(await kv.txn([If.lease(pair.key) == 0], [Do.put(pair.key, pair.value)]))
 
 
 # -- etcd ----------------------------------------------------------------------------------------
-def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
+def _etcd_source(global_options: GlobalOptions, url: str, given: dict[str, Any]) -> "EtcdSource":
     try:
         from dkv.etcd.import_source import EtcdSource
     except ModuleNotFoundError:
@@ -205,7 +206,7 @@ def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
         key=given["etcd_key"],
         user=given["etcd_user"],
         password=_etcd_password(given["etcd_user"]) if given["etcd_user"] else "",
-        timeout=run.client_options()["timeout"],
+        timeout=global_options.client_options()["timeout"],
     )
 
 
@@ -221,26 +222,26 @@ def _etcd_password(user: str) -> str:
 
 
 async def _read_etcd(
-    source: "EtcdSource", file: IO[bytes], prefix: bytes, limits: Limits, tally: ImportCounts
+    source: "EtcdSource", file: IO[bytes], prefix: bytes, limits: SizeLimits, tally: ImportCounts
 ) -> None:
     """Write etcd's keys into `file` as an export, and name those that are left out. So the user
     hears of them before the first put, and etcd need not keep the revision until the last."""
     from dkv.etcd.import_source import read_pages
 
-    export: JsonLinesWriter | None = None
+    export: ExportWriter | None = None
     async for page in read_pages(source):
-        export = export or JsonLinesWriter(file, page.revision)
+        export = export or ExportWriter(file, page.revision)
         for item in page.items:
             key = item["key"]
             value = item.get("value", b"")
             if "lease" in item:
-                tally.skip(Skip(shown(key), f"it has the lease {item['lease']:x} in etcd"))
-            elif why := oversize(Pair(prefix + key, value), limits):
-                tally.skip(Skip(shown(key), why))
+                tally.skip(SkippedItem(escape(key), f"it has the lease {item['lease']:x} in etcd"))
+            elif why := size_problem(KeyValue(prefix + key, value), limits):
+                tally.skip(SkippedItem(escape(key), why))
             else:
                 export.add(key, value)
         read = export.keys + tally.skipped
-        tally.bar.show(f"reading etcd, {counted(read, 'key')}", read, page.total)
+        tally.bar.show(f"reading etcd, {format_count(read, 'key')}", read, page.total)
         tally.revision = page.revision
         tally.total = export.keys
     assert export is not None
@@ -251,8 +252,8 @@ async def _read_etcd(
 
 
 # -- the command ---------------------------------------------------------------------------------
-@click.command(name="import", cls=SharedOptions)
-@click.argument("path", type=PLACE, required=False)
+@click.command(name="import", cls=CtlCommand)
+@click.argument("path", type=FILE_OR_DIRECTORY, required=False)
 @click.option(
     "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Add this text before every key."
 )
@@ -261,7 +262,7 @@ async def _read_etcd(
 @click.option(
     "--from-etcd",
     "url",
-    type=WORD,
+    type=IDENTIFIER,
     metavar="URL",
     help="Copy from a running etcd instead of PATH, for example https://10.0.0.1:2379.",
 )
@@ -271,13 +272,13 @@ async def _read_etcd(
 @click.option("--etcd-key", type=FILE, help="The key of that certificate.")
 @click.option(
     "--etcd-user",
-    type=WORD,
+    type=IDENTIFIER,
     metavar="NAME",
     help="Your user in etcd. The password is asked for, or taken from DKVCTL_ETCD_PASSWORD.",
 )
 @click.pass_obj
 def import_keys(
-    run: Choices,
+    global_options: GlobalOptions,
     /,
     path: Path | None,
     prefix: bytes,
@@ -305,7 +306,7 @@ def import_keys(
     """
     source: Path | EtcdSource
     if url and not path:
-        source = _etcd_source(run, url, etcd)
+        source = _etcd_source(global_options, url, etcd)
         name = url
     elif url or not path:
         raise click.UsageError("give either PATH or --from-etcd URL")
@@ -314,23 +315,23 @@ def import_keys(
     else:
         source = path
         name = input_name(path)
-    with Bar() as bar:
+    with ProgressBar() as bar:
         tally = ImportCounts(bar, dry_run, if_absent)
         try:
-            asyncio.run(_import(run, source, prefix, tally))
+            asyncio.run(_import(global_options, source, prefix, tally))
         except KeyboardInterrupt:
             more = f"; {n} more may have been put" if (n := len(tally.under_way)) else ""
-            message = f"interrupted after {counted(tally.put, 'key')}{more}"
+            message = f"interrupted after {format_count(tally.put, 'key')}{more}"
             raise CommandError(message, Exit.INTERRUPTED) from None
-    _conclude(run, name, tally)
+    _conclude(global_options, name, tally)
 
 
 async def _import(
-    run: Choices, source: "Path | EtcdSource", prefix: bytes, tally: ImportCounts
+    global_options: GlobalOptions, source: "Path | EtcdSource", prefix: bytes, tally: ImportCounts
 ) -> None:
-    async with run.async_client() as kv:
+    async with global_options.async_client() as kv:
         found: dict[str, Any] = (await kv.members())["limits"]
-        limits = Limits(found["key_bytes_max"], found["value_bytes_max"])
+        limits = SizeLimits(found["key_bytes_max"], found["value_bytes_max"])
         if not isinstance(source, Path):
             try:
                 with tempfile.TemporaryFile() as export:
@@ -339,7 +340,7 @@ async def _import(
             except OSError as error:
                 message = f"a temporary file cannot hold etcd's keys: {error.strerror}"
                 raise CommandError(
-                    sentences(message, "Set TMPDIR to another folder"), Exit.USAGE
+                    join_sentences(message, "Set TMPDIR to another folder"), Exit.USAGE
                 ) from None
         elif source.is_dir():
             tally.total = sum(len(files) for _, _, files in os.walk(source))
@@ -353,42 +354,42 @@ async def _import(
                     await put_all(kv, read_lines(file, prefix, limits), tally)
 
 
-def _check_file(file: IO[bytes], limits: Limits) -> tuple[int, str]:
+def _check_file(file: IO[bytes], limits: SizeLimits) -> tuple[int, str]:
     """Read the file once before anything is put. Returns the number of lines, and why the file as a
     whole cannot be imported (empty if it can)."""
     start = file.tell()
     count = 0
     for found in read_lines(file, b"", limits):
-        if isinstance(found, Flaw):
+        if isinstance(found, ExportProblem):
             return count, found.why
         count += 1
     file.seek(start)
     return count, ""
 
 
-def _conclude(run: Choices, source: str, tally: ImportCounts) -> None:
+def _conclude(global_options: GlobalOptions, source: str, tally: ImportCounts) -> None:
     record = {"put": tally.put, "skipped": tally.skipped}
     message = f"{'would put' if tally.is_dry else 'put'} {tally.put:,}"
     message += f", skipped {tally.skipped:,}" if tally.skipped else ""
     if tally.revision is not None:
         record["etcd_revision"] = tally.revision
         message += f", as of etcd's revision {tally.revision}"
-    emit(run.form, record, message)
+    print_result(global_options.output_format, record, message)
     put = 0 if tally.is_dry else tally.put
     if tally.unknown:
-        names = ", ".join(map(shown, tally.unknown[:_NAMED]))
+        names = ", ".join(map(escape, tally.unknown[:_NAMED]))
         more = ", ..." if len(tally.unknown) > _NAMED else ""
-        unsure = f"{counted(len(tally.unknown), 'key')} may or may not have been put"
+        unsure = f"{format_count(len(tally.unknown), 'key')} may or may not have been put"
         message = f"{unsure} ({names}{more}): import again, which is safe"
-        raise CommandError(sentences(str(tally.error), message), Exit.UNKNOWN)
+        raise CommandError(join_sentences(str(tally.error), message), Exit.UNKNOWN)
     if tally.error:
-        ending = Exit.UNMET if tally.put else exit_of(tally.error)
+        ending = Exit.UNMET if tally.put else exit_code_for(tally.error)
         raise CommandError(
-            sentences(str(tally.error), "The rest was not put: import again"), ending
+            join_sentences(str(tally.error), "The rest was not put: import again"), ending
         )
     if tally.flaw:
-        done = f"{counted(put, 'key')} of it were put" if put else "Nothing was put"
-        message = sentences(f"{source}: {tally.flaw}", done)
+        done = f"{format_count(put, 'key')} of it were put" if put else "Nothing was put"
+        message = join_sentences(f"{source}: {tally.flaw}", done)
         raise CommandError(message, Exit.UNMET if put else Exit.USAGE)
     if tally.skipped:
         raise CommandError(f"{tally.skipped:,} could not be imported; each was named", Exit.UNMET)

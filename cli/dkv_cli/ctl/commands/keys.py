@@ -10,15 +10,17 @@ import click
 from dkv.client import Client, Uncertain
 from dkv.client.lock_contenders import lock_of
 from dkv.errors import RequestError
+from dkv.formatting.items import item_to_json
+from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
 from dkv.protocol.operations import end_of_prefix
-from dkv_cli.ctl.argument_parsing import TakesNumbers
-from dkv_cli.ctl.item_output import full_record, lease_text
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import CommandError, Exit, sentences
-from dkv_cli.output import counted, emit, note, shown, write_raw
+from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.output import print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
+from dkv_cli.prompts import confirm
 
 _VALUE_BYTES_MAX = 16 * MIB  # the largest limit that a cluster can have
 _ALWAYS_FITS = MIB // 2  # a smaller value is sent without asking for the cluster's limits
@@ -34,7 +36,7 @@ _IF_REVISION = click.option(
 
 
 # -- put -----------------------------------------------------------------------------------------
-@click.command(cls=TakesNumbers)
+@click.command(cls=NegativeNumberCommand)
 @click.argument("key", type=KEY)
 @click.argument("value", type=BYTES, required=False)
 @click.option("--file", "path", type=FILE, help="Read the value from this file.")
@@ -47,7 +49,7 @@ _IF_REVISION = click.option(
 @click.option("--keep-lease", is_flag=True, help="Keep the lease of the key, which must exist.")
 @click.pass_obj
 def put(
-    run: Choices,
+    global_options: GlobalOptions,
     /,
     key: bytes,
     value: bytes | None,
@@ -70,11 +72,13 @@ def put(
         raise click.UsageError("--if-absent excludes --if-revision")
     expected = 0 if if_absent else if_revision
     whole = _value(value, path)
-    with run.client() as kv:
+    with global_options.client() as kv:
         check_size(kv, whole)
         done = kv.put(key, whole, expected=expected, **lifetime)
         record = {"key": key, "key_revision": done.key_revision, "node": done.node}
-        emit(run.form, record, f"{shown(key)}  revision {done.key_revision}")
+        print_result(
+            global_options.output_format, record, f"{escape(key)}  revision {done.key_revision}"
+        )
         if not if_absent and not any(lifetime.values()):
             _warn_of_lost_lease(kv, key, done.key_revision - 1)
 
@@ -88,8 +92,8 @@ def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
             effect = (
                 "so its owner has lost the lock" if lock_of(key, lease) else "and stays for ever"
             )
-            message = f"{shown(key)} has lost its lease {lease_text(lease)}, {effect}"
-            note(f"{message}: --keep-lease would have kept it")
+            message = f"{escape(key)} has lost its lease {format_lease_id(lease)}, {effect}"
+            print_note(f"{message}: --keep-lease would have kept it")
 
 
 def _value(value: bytes | None, path: Path | None) -> bytes:
@@ -120,57 +124,61 @@ def check_size(kv: Client, value: bytes) -> None:
 
 
 # -- add -----------------------------------------------------------------------------------------
-@click.command(cls=TakesNumbers)
+@click.command(cls=NegativeNumberCommand)
 @click.argument("key", type=KEY)
 @click.argument("number", type=INTEGER, default=1)
 @click.pass_obj
-def add(run: Choices, key: bytes, number: int) -> None:
+def add(global_options: GlobalOptions, key: bytes, number: int) -> None:
     """Add NUMBER (default: 1) to the value of KEY atomically, and print the sum.
 
     NUMBER may be negative. An absent key counts as 0. Exits with 4 if the value or the sum is not a
     whole number of 64 bits.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         total = kv.add(key, number)
-    emit(run.form, {"key": key, "sum": total}, str(total))
+    print_result(global_options.output_format, {"key": key, "sum": total}, str(total))
 
 
 # -- get -----------------------------------------------------------------------------------------
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("key", type=KEY)
 @click.option(
     "--revision", type=REVISION, metavar="N", help="Print the value as it was at revision N."
 )
 @click.pass_obj
-def get(run: Choices, key: bytes, revision: int | None) -> None:
+def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None:
     """Print the value of KEY.
 
     On a terminal, unprintable characters are escaped. A file or a pipe gets the bytes unchanged. -o
     json also shows revision, version, author, time and lease.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         item = kv.get(key, revision=revision)
     if item is None:
         message = (
             f"there was no such key at revision {revision}" if revision else "there is no such key"
         )
-        raise CommandError(f"{shown(key)}: {message}", Exit.NOT_FOUND)
+        raise CommandError(f"{escape(key)}: {message}", Exit.NOT_FOUND)
     assert item.value is not None
-    if run.form == "raw" or (run.output is None and not sys.stdout.isatty()):
+    if global_options.output_format == "raw" or (
+        global_options.output is None and not sys.stdout.isatty()
+    ):
         write_raw(item.value)
     else:
-        message = shown(item.value, keep="\n\t\\")
-        emit(run.form, full_record(item), message)
+        message = escape(item.value, keep="\n\t\\")
+        print_result(global_options.output_format, item_to_json(item), message)
 
 
 # -- delete --------------------------------------------------------------------------------------
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("key", type=BYTES)
 @_IF_REVISION
 @click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY. Asks first.")
 @click.option("--yes", is_flag=True, help="With --prefix: delete without asking.")
 @click.pass_obj
-def delete(run: Choices, key: bytes, if_revision: int | None, prefix: bool, yes: bool) -> None:
+def delete(
+    global_options: GlobalOptions, key: bytes, if_revision: int | None, prefix: bool, yes: bool
+) -> None:
     """Delete KEY, or with --prefix all keys that begin with it."""
     if prefix and if_revision is not None:
         raise click.UsageError("--prefix excludes --if-revision")
@@ -178,14 +186,18 @@ def delete(run: Choices, key: bytes, if_revision: int | None, prefix: bool, yes:
         raise click.UsageError("KEY is empty: to delete all keys, add --prefix")
     if yes and not prefix:
         raise click.UsageError("--yes is only for --prefix: one key is deleted without asking")
-    with run.client() as kv:
+    with global_options.client() as kv:
         if prefix:
             count = _delete_prefix(kv, key, yes)
         else:
             count = kv.delete(key, expected=if_revision).count
     if not count and not prefix:
-        raise CommandError(f"{shown(key)}: there is no such key", Exit.NOT_FOUND)
-    emit(run.form, {"deleted": count}, f"deleted {count:,}" if prefix else f"{shown(key)}  deleted")
+        raise CommandError(f"{escape(key)}: there is no such key", Exit.NOT_FOUND)
+    print_result(
+        global_options.output_format,
+        {"deleted": count},
+        f"deleted {count:,}" if prefix else f"{escape(key)}  deleted",
+    )
 
 
 def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
@@ -200,7 +212,9 @@ def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
             if not gone:
                 raise
             ending = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
-            raise CommandError(f"{counted(gone, 'key')} deleted, then: {error}", ending) from None
+            raise CommandError(
+                f"{format_count(gone, 'key')} deleted, then: {error}", ending
+            ) from None
         gone = gone + step.count
         more = step.more
     return gone
@@ -209,15 +223,5 @@ def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
 def _ask(count: int, prefix: bytes) -> None:
     if not count:
         return
-    which = f"all that begin with {shown(prefix)}" if prefix else "all keys in the cluster"
-    confirm(f"Delete {counted(count, 'key')} ({which})?", "nothing was deleted")
-
-
-def confirm(question: str, refusal: str) -> None:
-    """Ask at the terminal, and raise `Ended` unless the answer is yes."""
-    if not sys.stdin.isatty():
-        raise CommandError(
-            sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE
-        )
-    if not click.confirm(question, err=True):
-        raise CommandError(refusal, Exit.UNMET)
+    which = f"all that begin with {escape(prefix)}" if prefix else "all keys in the cluster"
+    confirm(f"Delete {format_count(count, 'key')} ({which})?", "nothing was deleted")

@@ -5,46 +5,50 @@ import time
 import click
 
 from dkv.client import Client, RequestError
-from dkv_cli.ctl.options import Choices, Group
+from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import emit
+from dkv_cli.output import print_result
 
 _POLL_S = 0.05
 
 
-@click.group(cls=Group)
+@click.group(cls=CtlGroup)
 def leader() -> None:
     """Show the leader, or transfer leadership."""
 
 
 @leader.command()
 @click.pass_obj
-def show(run: Choices) -> None:
+def show(global_options: GlobalOptions) -> None:
     """Print the leader's name. Exits with 5 if there is no leader."""
-    with run.client() as kv:
+    with global_options.client() as kv:
         survey = kv.ask("member_list")
-    emit(run.form, {"leader": survey["leader"], "term": survey["term"]}, survey["leader"])
+    print_result(
+        global_options.output_format,
+        {"leader": survey["leader"], "term": survey["term"]},
+        survey["leader"],
+    )
 
 
 @leader.command()
 @click.argument("name", default="")
 @click.pass_obj
-def transfer(run: Choices, name: str) -> None:
+def transfer(global_options: GlobalOptions, name: str) -> None:
     """Transfer leadership to the voter NAME, or to the most up-to-date voter.
 
     Writes wait for a few milliseconds. None is lost.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         before = kv.ask("member_list")
         transferee = kv.ask("leader_transfer", name=name)["leader"]
         if transferee != before["leader"]:
-            _await(kv, before["term"], run.timeout or 5.0)
+            _await(kv, before["term"], global_options.timeout or 5.0)
         now = kv.ask("member_list")
     if now["leader"] != transferee:
         message = f"leadership was transferred to {transferee}, but now {now['leader']} leads"
         raise CommandError(message, Exit.UNMET)
     record = {"leader": transferee, "term": now["term"]}
-    emit(run.form, record, f"{transferee} leads, term {now['term']}")
+    print_result(global_options.output_format, record, f"{transferee} leads, term {now['term']}")
 
 
 def _await(kv: Client, term: int, timeout_s: float) -> None:

@@ -11,14 +11,15 @@ from typing import Any
 import click
 
 from dkv.client import Client, Page
+from dkv.formatting.items import item_summary_to_json
+from dkv.formatting.json_values import JsonObject, dump_json
 from dkv.limits import DEFAULT_LIST_LIMIT
-from dkv_cli.ctl.item_output import record_of
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.output import Record, Table, emit, json_text, note, write_raw
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.output import Table, print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, REVISION
 
 
-@click.command(name="list", cls=SharedOptions)
+@click.command(name="list", cls=CtlCommand)
 @click.argument("prefix", type=BYTES, required=False)
 @click.option("--from", "start", type=BYTES, metavar="KEY", help="List keys from this one on.")
 @click.option("--to", "end", type=BYTES, metavar="KEY", help="List keys before this one.")
@@ -34,7 +35,12 @@ from dkv_cli.parameter_types import BYTES, REVISION
 @click.option("--count-only", is_flag=True, help="Print only the number of keys.")
 @click.pass_obj
 def list_keys(
-    run: Choices, /, prefix: bytes | None, tree: bool, count_only: bool, **options: Any
+    global_options: GlobalOptions,
+    /,
+    prefix: bytes | None,
+    tree: bool,
+    count_only: bool,
+    **options: Any,
 ) -> None:
     """List keys in order: all keys, those that begin with PREFIX, or a range.
 
@@ -47,20 +53,24 @@ def list_keys(
         raise click.UsageError("--to must come after --from in the order of keys")
     if tree and count_only:
         raise click.UsageError("--tree excludes --count-only; `dkvctl df` counts keys by level")
-    if tree and run.form != "table":
-        raise click.UsageError(f"--tree excludes the output format {run.form}: use -o table")
+    if tree and global_options.output_format != "table":
+        raise click.UsageError(
+            f"--tree excludes the output format {global_options.output_format}: use -o table"
+        )
     area = {name: options[name] for name in ("start", "end", "revision")}
     if not (options["start"] or options["end"]):
         area["prefix"] = prefix or b""
-    with run.client() as kv:
+    with global_options.client() as kv:
         if count_only:
             count = kv.count(**area)
-            emit(run.form, {"count": count}, str(count))
+            print_result(global_options.output_format, {"count": count}, str(count))
             return
         pages = _pages(kv, {**area, "keys_only": options["keys_only"]}, options)
-        token = (_print_tree if tree else _PRINTERS[run.form])(pages, options["keys_only"])
-    if token and run.form != "json":
-        note(f"there are more keys: continue with --token {token}")
+        token = (_print_tree if tree else _PRINTERS[global_options.output_format])(
+            pages, options["keys_only"]
+        )
+    if token and global_options.output_format != "json":
+        print_note(f"there are more keys: continue with --token {token}")
 
 
 def _pages(kv: Client, ask: dict[str, Any], options: dict[str, Any]) -> Iterator[Page]:
@@ -100,7 +110,9 @@ def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
     table = _table(keys_only)
     token = ""
     for page in pages:
-        table.add([{**record_of(i, keys_only), "revision": i.key_revision} for i in page.items])
+        table.add(
+            [{**item_summary_to_json(i, keys_only), "revision": i.key_revision} for i in page.items]
+        )
         token = token_text(page)
     return token
 
@@ -112,7 +124,7 @@ def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
     token = ""
     last: list[bytes] = []
     for page in pages:
-        rows: list[Record] = []
+        rows: list[JsonObject] = []
         for item in page.items:
             levels = re.findall(rb"[^/]*/|[^/]+", item.key)
             rows += [
@@ -128,15 +140,15 @@ def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
 
 
 def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
-    items: list[Record] = []
+    items: list[JsonObject] = []
     token = ""
     revision = 0
     for page in pages:
-        items += [record_of(i, keys_only) for i in page.items]
+        items += [item_summary_to_json(i, keys_only) for i in page.items]
         token = token_text(page)
         revision = page.revision
     document = {"items": items, "count": len(items), "revision": revision, "token": token or None}
-    click.echo(json_text(document, indent=2))
+    click.echo(dump_json(document, indent=2))
     return token
 
 
@@ -144,7 +156,7 @@ def _print_jsonl(pages: Iterator[Page], keys_only: bool) -> str:
     token = ""
     for page in pages:
         for item in page.items:
-            click.echo(json_text(record_of(item, keys_only)))
+            click.echo(dump_json(item_summary_to_json(item, keys_only)))
         token = token_text(page)
     return token
 

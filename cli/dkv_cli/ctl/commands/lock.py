@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from dkv_cli.ctl.argument_parsing import TakesCommand
-from dkv_cli.ctl.endless_output import Stream
-from dkv_cli.ctl.item_output import lease_text
-from dkv_cli.ctl.options import Choices
+from dkv.formatting.text import format_lease_id
+from dkv_cli.ctl.argument_parsing import WrapperCommand
+from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.run_command.with_lock import MARGIN, Claim, Holder
+from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
 
 _TTL_S = 10.0
@@ -36,13 +36,13 @@ _GRACE = click.option(
 )
 
 
-@click.command(cls=TakesCommand)
+@click.command(cls=WrapperCommand)
 @click.argument("name", type=KEY)
 @_TTL
 @_TIMEOUT
 @_GRACE
 @click.pass_obj
-def lock(run: Choices, /, name: bytes, **how: Any) -> None:
+def lock(global_options: GlobalOptions, /, name: bytes, **how: Any) -> None:
     """Wait for the lock NAME, and hold it while COMMAND runs, or until Ctrl-C.
 
     COMMAND gets the fencing token in DKV_LOCK_TOKEN, and the signals that dkvctl gets. dkvctl exits
@@ -53,10 +53,10 @@ def lock(run: Choices, /, name: bytes, **how: Any) -> None:
     reach another user's processes (sudo) or a service's (docker run), and comes too late if the
     machine was paused or the lease was revoked: a resource is safe only if it refuses older tokens.
     """
-    _hold(run, "lock", name, b"", how)
+    _hold(global_options, "lock", name, b"", how)
 
 
-@click.command(cls=TakesCommand)
+@click.command(cls=WrapperCommand)
 @click.argument("name", type=KEY)
 @click.argument("value", type=BYTES, required=False)
 @_TTL
@@ -66,7 +66,13 @@ def lock(run: Choices, /, name: bytes, **how: Any) -> None:
 @click.option("--limit", type=COUNT, metavar="N", help="With --observe: end after N rows.")
 @click.pass_obj
 def elect(
-    run: Choices, /, name: bytes, value: bytes | None, observe: bool, limit: int | None, **how: Any
+    global_options: GlobalOptions,
+    /,
+    name: bytes,
+    value: bytes | None,
+    observe: bool,
+    limit: int | None,
+    **how: Any,
 ) -> None:
     """Campaign in the election NAME, and lead while COMMAND runs, or until Ctrl-C.
 
@@ -79,14 +85,14 @@ def elect(
             raise click.UsageError(
                 "--observe excludes VALUE, COMMAND, --ttl, --timeout and --grace"
             )
-        _observe(run, name, limit)
+        _observe(global_options, name, limit)
     elif limit:
         raise click.UsageError("--limit is only for --observe")
     elif value and not how["command"] and _is_program(value):
         raise click.UsageError("VALUE names a program: to run it as the COMMAND, put -- before it")
     else:
         value = os.fsencode(os.uname().nodename) if value is None else value
-        _hold(run, "leadership", name, value, how)
+        _hold(global_options, "leadership", name, value, how)
 
 
 def _is_program(value: bytes) -> bool:
@@ -94,25 +100,31 @@ def _is_program(value: bytes) -> bool:
     return value.startswith((b"./", b"../")) or (b"/" in value and bool(shutil.which(value)))
 
 
-def _hold(run: Choices, what: str, name: bytes, value: bytes, how: dict[str, Any]) -> None:
+def _hold(
+    global_options: GlobalOptions, what: str, name: bytes, value: bytes, how: dict[str, Any]
+) -> None:
     ttl = how["ttl"] or _TTL_S
     grace = MARGIN * ttl if how["grace"] is None else how["grace"]
     if 3 * grace > ttl:
         raise click.UsageError(f"--grace {grace:g}s needs at least --ttl {3 * grace:g}s")
     claim = Claim(what, name, value, how["command"], ttl, how["timeout"], grace)
-    raise click.exceptions.Exit(asyncio.run(Holder(claim, run.form).run(run.client_options())))
+    raise click.exceptions.Exit(
+        asyncio.run(
+            Holder(claim, global_options.output_format).run(global_options.client_options())
+        )
+    )
 
 
-def _observe(run: Choices, name: bytes, limit: int | None) -> None:
-    with run.client() as kv:
-        stream = Stream(run.form, ("token", "value"))
+def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> None:
+    with global_options.client() as kv:
+        stream = RowStream(global_options.output_format, ("token", "value"))
         for leader in islice(kv.election(name).observe(), limit):
             record = {
                 "name": name,
                 "token": leader and leader.created,
                 "value": leader and leader.value,
                 "author": leader and leader.author,
-                "lease": leader and lease_text(leader.lease),
+                "lease": leader and format_lease_id(leader.lease),
             }
-            is_plain = leader or run.form == "raw"
+            is_plain = leader or global_options.output_format == "raw"
             stream.add(record, record if is_plain else record | {"value": "(nobody leads)"})

@@ -1,7 +1,7 @@
 """`dkvctl member`: list the members of the cluster, and add, replace or remove them.
 
 Owns: the commands, what is shown at each step, and how long to wait for a change. `--dry-run` is in
-`member_preview`. Every command can be typed again after an interruption: it continues, or finds its
+`preview`. Every command can be typed again after an interruption: it continues, or finds its
 work done.
 """
 
@@ -12,21 +12,23 @@ from typing import Any, NamedTuple
 
 import click
 
+from dkv.admin.membership import preview
+from dkv.admin.membership.preview import Step
 from dkv.client import Client, RequestError
 from dkv.errors import Code
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import format_count
 from dkv.ids import check_name, parse_address
 from dkv.limits import MAX_MEMBERS
+from dkv.monitoring.member_probe import probe_members, send_probe_write
 from dkv.security.files import read_file
-from dkv_cli.ctl import member_preview
-from dkv_cli.ctl.commands.keys import confirm
-from dkv_cli.ctl.fresh_survey import exercise_disks, tested_survey
-from dkv_cli.ctl.member_preview import Step
 from dkv_cli.ctl.member_set import MemberSetter
-from dkv_cli.ctl.options import Choices, Group
+from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import Record, counted, emit_rows, note
+from dkv_cli.output import print_note, print_rows
 from dkv_cli.parameter_types import FILE, Duration
-from dkv_cli.progress import Bar
+from dkv_cli.progress import ProgressBar
+from dkv_cli.prompts import confirm
 
 _MEMBER = (
     "name",
@@ -102,41 +104,41 @@ _client = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=CtlGroup)
 def member() -> None:
     """List the members of the cluster, and add, replace or remove them."""
 
 
 @member.command(name="list")
 @click.pass_obj
-def list_members(run: Choices) -> None:
+def list_members(global_options: GlobalOptions) -> None:
     """List the members as the leader sees them.
 
     LAG is how many committed log entries a member lacks, and for how long; HEARD is when the leader
     last heard from it. Without a leader, the list shows what one node knows.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         try:
             survey = kv.ask("member_list")
             rows = [_record(m) for m in survey["members"]]
             for warning in survey.get("warnings", ()):
-                note(f"warning: {warning}")
+                print_note(f"warning: {warning}")
         except RequestError as error:
             if error.code not in _NO_LEADER:
                 raise
-            note(f"no leader answers ({error}); this is what one node knows:")
+            print_note(f"no leader answers ({error}); this is what one node knows:")
             rows = [_record(dict.fromkeys(_KNOWN_BY_LEADER) | m) for m in kv.members()["members"]]
-    emit_rows(run.form, rows, _MEMBER, _cells)
+    print_rows(global_options.output_format, rows, _MEMBER, _cells)
 
 
-def _record(found: dict[str, Any]) -> Record:
+def _record(found: dict[str, Any]) -> JsonObject:
     """A member for programs. A disk id is text, because many of them read numbers as doubles."""
     disk = found["disk"]
     version = found["version"]
     return {**found, "disk": f"{disk:016x}" if disk else None, "version": version or None}
 
 
-def _cells(found: Record) -> Record:
+def _cells(found: JsonObject) -> JsonObject:
     lag, ms, heard, since = (found[f] for f in ("lag_entries", "lag_ms", "heard_ms", "since"))
     return {
         **found,
@@ -162,7 +164,7 @@ def _cells(found: Record) -> Record:
 @_dry_run
 @click.pass_obj
 def add(
-    run: Choices,
+    global_options: GlobalOptions,
     name: str,
     peer_address: str,
     client_address: str,
@@ -181,17 +183,17 @@ def add(
 
     If the command is interrupted, type it again to continue.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         survey = kv.ask("member_list")
-        if not learner and member_preview.votes_already(survey, name):
-            note(f"{name} is a voter already: nothing was changed")
-            if not member_preview.votes(survey)[name].alive:
+        if not learner and preview.votes_already(survey, name):
+            print_note(f"{name} is a voter already: nothing was changed")
+            if not preview.votes(survey)[name].alive:
                 message = f"if its disk is lost, type `dkvctl member replace {name}`"
-                note(f"{name} does not answer: start it, or, {message}")
+                print_note(f"{name} does not answer: start it, or, {message}")
             return
         if dry_run:
-            steps = member_preview.adding(survey, name, learner=learner)
-            _show(run, survey, steps, member_preview.objection_to_adding(survey, name))
+            steps = preview.adding(survey, name, learner=learner)
+            _show(global_options, survey, steps, preview.objection_to_adding(survey, name))
             return
         _invite(kv, survey, name, Place(peer_address, client_address), learner=learner)
         _await(kv, name, "learner" if learner else "voter", timeout_s)
@@ -213,9 +215,9 @@ class Place(NamedTuple):
 
 def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool) -> None:
     """Invite a node, unless it was invited before, and print how to start it."""
-    if objection := member_preview.growth_problem(survey):
+    if objection := preview.growth_problem(survey):
         raise CommandError(objection, Exit.UNMET)
-    if member_preview.role_of(survey, name) not in ("learner", "invited"):
+    if preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
         survey = kv.ask("member_add", name=name, learner=learner, **fields)
     _say_how_to_start(survey, name, place)
@@ -224,12 +226,12 @@ def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, lear
 def _say_how_to_start(survey: dict[str, Any], name: str, place: Place) -> None:
     found = _member(survey, name)
     if found["role"] == "learner" and found["alive"]:
-        note(f"{name} has joined and is catching up")
+        print_note(f"{name} has joined and is catching up")
         return
     invited = found["role"] == "invited"
     message = f"{name} is invited" if invited else f"A new disk may take the place of {name}'s disk"
     others = [m for m in survey["members"] if m["client_address"] and m["name"] != name]
-    note(f"{message}. {how_to_start(name, [m['client_address'] for m in others], place)}")
+    print_note(f"{message}. {how_to_start(name, [m['client_address'] for m in others], place)}")
 
 
 def how_to_start(name: str, addresses: list[str], place: Place) -> str:
@@ -263,15 +265,15 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
     """Wait until the member has the role, with a progress bar. Raises `Ended` after the timeout."""
     if not timeout_s:
         return
-    with Bar() as bar:
+    with ProgressBar() as bar:
         bar.show(f"{name}: invited")
         for survey in _watch(kv, timeout_s):
             found = _member(survey, name)
             if found["role"] in (role, "leader") and not found["promote"]:
-                note(f"{name} is a {role}")
+                print_note(f"{name} is a {role}")
                 return
             lag = found["lag_entries"]
-            behind = f", {counted(lag, 'entry', 'entries')} behind" if lag else ""
+            behind = f", {format_count(lag, 'entry', 'entries')} behind" if lag else ""
             message = f"{name}: {found['role']}{behind}"
             bar.show(message, found["match"] or 0, survey["commit"] or None)
     raise CommandError(
@@ -299,7 +301,12 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
 @_dry_run
 @click.pass_obj
 def set_members(
-    run: Choices, names: tuple[str, ...], no_wait: bool, timeout_s: float, yes: bool, dry_run: bool
+    global_options: GlobalOptions,
+    names: tuple[str, ...],
+    no_wait: bool,
+    timeout_s: float,
+    yes: bool,
+    dry_run: bool,
 ) -> None:
     """Make the nodes NAMES the members of the cluster, and remove all others for good.
 
@@ -312,12 +319,12 @@ def set_members(
     wanted = {check_name(name) for name in names}
     if len(wanted) > MAX_MEMBERS:
         raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
-    with run.client() as kv:
-        exercise_disks(kv, run.client_options())
-        setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=note)
+    with global_options.client() as kv:
+        send_probe_write(kv, global_options.client_options())
+        setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=print_note)
         plan = setter.plan()
         if dry_run:
-            _show(run, plan.survey, plan.steps, plan.objection)
+            _show(global_options, plan.survey, plan.steps, plan.objection)
             return
         if plan.objection:
             raise CommandError(f"nothing was changed: {plan.objection}", Exit.UNMET)
@@ -339,34 +346,36 @@ class OneStep(NamedTuple):
     is_done: Callable[[dict[str, Any], str], bool]
     done: str
 
-    def carry_out(self, run: Choices, name: str, *, force: bool, dry_run: bool) -> None:
-        with run.client() as kv:
-            survey = tested_survey(kv, run.client_options())
+    def carry_out(
+        self, global_options: GlobalOptions, name: str, *, force: bool, dry_run: bool
+    ) -> None:
+        with global_options.client() as kv:
+            survey = probe_members(kv, global_options.client_options())
             if self.is_done(survey, name):
-                note(f"{name} {self.done} already: nothing was changed")
+                print_note(f"{name} {self.done} already: nothing was changed")
                 return
             if dry_run:
                 objection = self.objection(survey, name)
-                _show(run, survey, self.steps(survey, name), objection, force=force)
+                _show(global_options, survey, self.steps(survey, name), objection, force=force)
                 return
             if not force and not self.objection(survey, name):
-                member_preview.check_for_older_leader(survey, *self.steps(survey, name))
+                preview.check_for_older_leader(survey, *self.steps(survey, name))
             kv.ask(self.op, name=name, force=force)
-            note(f"{name} {self.done}")
+            print_note(f"{name} {self.done}")
 
 
 _PROMOTION = OneStep(
     "member_promote",
-    member_preview.promoting,
-    member_preview.objection_to_promoting,
-    member_preview.votes_already,
+    preview.promoting,
+    preview.objection_to_promoting,
+    preview.votes_already,
     "votes",
 )
 _REMOVAL = OneStep(
     "member_remove",
-    member_preview.removing,
-    member_preview.objection_to_changing,
-    member_preview.was_removed,
+    preview.removing,
+    preview.objection_to_changing,
+    preview.was_removed,
     "is removed",
 )
 
@@ -376,9 +385,9 @@ _REMOVAL = OneStep(
 @_force
 @_dry_run
 @click.pass_obj
-def promote(run: Choices, name: str, force: bool, dry_run: bool) -> None:
+def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool) -> None:
     """Make the learner NAME a voter."""
-    _PROMOTION.carry_out(run, name, force=force, dry_run=dry_run)
+    _PROMOTION.carry_out(global_options, name, force=force, dry_run=dry_run)
 
 
 @member.command()
@@ -386,12 +395,12 @@ def promote(run: Choices, name: str, force: bool, dry_run: bool) -> None:
 @_force
 @_dry_run
 @click.pass_obj
-def remove(run: Choices, name: str, force: bool, dry_run: bool) -> None:
+def remove(global_options: GlobalOptions, name: str, force: bool, dry_run: bool) -> None:
     """Remove the member NAME from the cluster, for good.
 
     Its node ends, and can return only with an empty data directory and a new invitation.
     """
-    _REMOVAL.carry_out(run, name, force=force, dry_run=dry_run)
+    _REMOVAL.carry_out(global_options, name, force=force, dry_run=dry_run)
 
 
 @member.command()
@@ -402,7 +411,7 @@ def remove(run: Choices, name: str, force: bool, dry_run: bool) -> None:
 @_dry_run
 @click.pass_obj
 def update(
-    run: Choices,
+    global_options: GlobalOptions,
     name: str,
     peer_address: str,
     client_address: str,
@@ -417,15 +426,15 @@ def update(
     text = read_file(certificate) if certificate else b""
     if not (peer_address or client_address or text):
         raise click.UsageError("give --peer-address, --client-address or --certificate")
-    with run.client() as kv:
+    with global_options.client() as kv:
         if dry_run:
             survey = kv.ask("member_list")
-            objection = member_preview.objection_to_changing(survey, name)
-            _show(run, survey, member_preview.removing(survey, name)[:1], objection)
+            objection = preview.objection_to_changing(survey, name)
+            _show(global_options, survey, preview.removing(survey, name)[:1], objection)
             return
         fields = {"peer_address": peer_address, "client_address": client_address}
         kv.ask("member_update", name=name, certificate=text, **fields)
-        note(f"{name} is updated")
+        print_note(f"{name} is updated")
 
 
 @member.command()
@@ -438,7 +447,7 @@ def update(
 @_dry_run
 @click.pass_obj
 def replace(
-    run: Choices,
+    global_options: GlobalOptions,
     old: str,
     new: str,
     peer_address: str,
@@ -460,16 +469,18 @@ def replace(
     if old != new and not timeout_s:
         raise click.UsageError(f"{old} is removed when {new} votes, so --wait cannot be 0")
     place = Place(peer_address, client_address)
-    with run.client() as kv:
-        survey = tested_survey(kv, run.client_options())
-        if member_preview.was_removed(survey, old) and member_preview.votes_already(survey, new):
-            note(f"{new} votes and {old} is removed already: nothing was changed")
+    with global_options.client() as kv:
+        survey = probe_members(kv, global_options.client_options())
+        if preview.was_removed(survey, old) and preview.votes_already(survey, new):
+            print_note(f"{new} votes and {old} is removed already: nothing was changed")
             return
-        objection = member_preview.objection_to_changing(survey, old)
+        objection = preview.objection_to_changing(survey, old)
         if dry_run:
             if old != new:
-                objection = objection or member_preview.growth_problem(survey)
-            _show(run, survey, member_preview.replacing(survey, old, new), objection, force=force)
+                objection = objection or preview.growth_problem(survey)
+            _show(
+                global_options, survey, preview.replacing(survey, old, new), objection, force=force
+            )
             return
         if objection:
             raise CommandError(objection, Exit.NOT_FOUND)
@@ -478,10 +489,10 @@ def replace(
             if _needs_disk(kv, new, _member(survey, old)["disk"], place):
                 _await(kv, new, "voter", timeout_s)
             return
-        if not member_preview.votes_already(survey, new):
+        if not preview.votes_already(survey, new):
             _invite(kv, survey, new, place, learner=False)
             _await(kv, new, "voter", timeout_s)
-    _REMOVAL.carry_out(run, old, force=force, dry_run=False)
+    _REMOVAL.carry_out(global_options, old, force=force, dry_run=False)
 
 
 def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:
@@ -492,7 +503,7 @@ def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:
         if found["disk"] != disk:  # a node that waited has joined already
             return True
         if found["role"] in ("leader", "voter") and not found["promote"]:
-            note(
+            print_note(
                 f"{name} is up and keeps its disk: nothing was replaced. To replace a disk that "
                 f"works, stop {name} first"
             )
@@ -505,7 +516,7 @@ def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:
 
 
 def _show(
-    run: Choices,
+    global_options: GlobalOptions,
     survey: dict[str, Any],
     steps: list[Step],
     objection: str,
@@ -513,13 +524,13 @@ def _show(
     force: bool = False,
 ) -> None:
     """Print the preview of a change. Raises `Ended` if the leader would refuse it."""
-    objection = objection or member_preview.objection(survey, steps, force=force)
-    emit_rows(run.form, [s.record() for s in steps], _STEP)
+    objection = objection or preview.objection(survey, steps, force=force)
+    print_rows(global_options.output_format, [s.record() for s in steps], _STEP)
     if objection:
         raise CommandError(f"the change would be refused: {objection}", Exit.UNMET)
-    least = member_preview.worst(steps)
+    least = preview.worst(steps)
     if least.spare < 0:
-        note(f"nothing was changed; at the step '{least.what}', writes would be impossible")
+        print_note(f"nothing was changed; at the step '{least.what}', writes would be impossible")
     else:
-        more = counted(least.spare, "more member")
-        note(f"nothing was changed; at the weakest step, '{least.what}', {more} may fail")
+        more = format_count(least.spare, "more member")
+        print_note(f"nothing was changed; at the weakest step, '{least.what}', {more} may fail")

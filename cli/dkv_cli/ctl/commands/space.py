@@ -5,17 +5,18 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
+from dkv.formatting.json_values import JsonObject
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.output import Record, emit, emit_rows, note
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
 
 _COLUMNS = ("prefix", "keys", "live", "history")
 _BYTES = ("state_bytes", "live_bytes", "free_bytes")
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("revision", type=click.IntRange(0, INT_MAX), required=False)
 @click.option(
     "--keep", type=click.IntRange(0, INT_MAX), metavar="N", help="Keep the last N revisions."
@@ -24,7 +25,9 @@ _BYTES = ("state_bytes", "live_bytes", "free_bytes")
     "--dry-run", is_flag=True, help="Only show where history would begin; change nothing."
 )
 @click.pass_obj
-def compact(run: Choices, revision: int | None, keep: int | None, dry_run: bool) -> None:
+def compact(
+    global_options: GlobalOptions, revision: int | None, keep: int | None, dry_run: bool
+) -> None:
     """Delete the versions of keys from before REVISION (default: the newest one).
 
     Existing keys and their newest values stay. The space is freed in the background. Reads of an
@@ -33,16 +36,18 @@ def compact(run: Choices, revision: int | None, keep: int | None, dry_run: bool)
     """
     if revision is not None and keep is not None:
         raise click.UsageError("REVISION excludes --keep")
-    with run.client() as kv:
+    with global_options.client() as kv:
         if dry_run:
             record = _plan(kv.status()["machine"], revision, keep)
-            emit(run.form, record, _words(record))
+            print_result(global_options.output_format, record, _words(record))
             return
         end = kv.compact(revision, keep=keep)
-    emit(run.form, {"compacted": end}, f"history begins at revision {end}")
+    print_result(
+        global_options.output_format, {"compacted": end}, f"history begins at revision {end}"
+    )
 
 
-def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> Record:
+def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> JsonObject:
     newest = machine["revision"]
     now = machine["compacted"]
     asked = newest if revision is None else revision
@@ -52,7 +57,7 @@ def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> Re
     return {"revision": newest, "compacted": now, "compacted_after": max(asked, now)}
 
 
-def _words(plan: Record) -> str:
+def _words(plan: JsonObject) -> str:
     now = plan["compacted"]
     end = plan["compacted_after"]
     if end == now:
@@ -62,7 +67,7 @@ def _words(plan: Record) -> str:
     )
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.argument("prefix", type=BYTES, default=b"")
 @click.option(
     "--depth",
@@ -72,7 +77,7 @@ def _words(plan: Record) -> str:
     help="How many levels of the names (a/b/) to list separately.",
 )
 @click.pass_obj
-def df(run: Choices, prefix: bytes, depth: int) -> None:
+def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
     """Show how much space keys take, grouped by the first levels of their names.
 
     With PREFIX, only keys that begin with it are counted. LIVE is the size of keys and newest
@@ -80,7 +85,7 @@ def df(run: Choices, prefix: bytes, depth: int) -> None:
     last line has the file sizes of the node that answered. That node reads all of its data for this
     command.
     """
-    with run.client() as kv:
+    with global_options.client() as kv:
         found = kv.space(prefix, depth=depth)
         status = kv.status()
     rows = [
@@ -92,11 +97,11 @@ def df(run: Choices, prefix: bytes, depth: int) -> None:
         }
         for row in found
     ]
-    emit_rows(run.form, rows, _COLUMNS, _cells)
-    note(_files(status))
+    print_rows(global_options.output_format, rows, _COLUMNS, _cells)
+    print_note(_files(status))
 
 
-def _cells(row: Record) -> Record:
+def _cells(row: JsonObject) -> JsonObject:
     live = decimal(row["live_bytes"])
     history = decimal(row["history_bytes"])
     return {**row, "live": live, "history": history}

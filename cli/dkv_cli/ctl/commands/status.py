@@ -13,15 +13,16 @@ from rich.filesize import decimal
 
 from dkv.client import AsyncClient, Client, RequestError
 from dkv.errors import Code
+from dkv.formatting.json_values import JsonObject
 from dkv.health import lag_problem
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring import health_rules
-from dkv.monitoring.node_set import ask_each, client_address, out_of_reach
+from dkv.monitoring.member_probe import poll_member_list
+from dkv.monitoring.node_set import client_address, find_unreachable, query_nodes
 from dkv.security.dates import end_in_words
-from dkv_cli.ctl.fresh_survey import fresh_survey
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import Record, emit_rows, note
+from dkv_cli.output import print_note, print_rows
 
 WRONG_CLOCK = "is its clock right? It says:"
 _SURVEY_S = 2.0  # how long the leader is asked about the members
@@ -41,12 +42,12 @@ _STATUS = (
 _OF_ACTORS = ("node", "actor", "busy", "longest_turn", "last_sync")
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.option(
     "--actors", is_flag=True, help="Show instead how busy the four actors of each node are."
 )
 @click.pass_obj
-def status(run: Choices, actors: bool) -> None:
+def status(global_options: GlobalOptions, actors: bool) -> None:
     """Show the state of every node.
 
     LAG is how many committed log entries a node has not applied yet. LOG and STATE are the sizes of
@@ -58,49 +59,53 @@ def status(run: Choices, actors: bool) -> None:
     which it was BUSY since the node's start, the longest time it worked without a pause (LONGEST
     TURN), and the log's last sync to disk.
     """
-    rows = asyncio.run(_judged_rows(run.client_options()))
+    rows = asyncio.run(_judged_rows(global_options.client_options()))
     busy = [actor for row in rows for actor in row.pop("actors")]
     if actors:
-        emit_rows(run.form, busy, _OF_ACTORS, _actor_cells)
+        print_rows(global_options.output_format, busy, _OF_ACTORS, _actor_cells)
     else:
-        columns = (*_STATUS, "health") if run.form == "raw" else _STATUS
-        emit_rows(run.form, rows, columns, _cells)
+        columns = (*_STATUS, "health") if global_options.output_format == "raw" else _STATUS
+        print_rows(global_options.output_format, rows, columns, _cells)
     if hidden := [row for row in rows if row["out_of_reach"]]:
         names = ", ".join(row["node"] for row in hidden)
         first = hidden[0]
         why = f"{first['address']}: {first['out_of_reach']}"
-        note(f"For {names}, this is what the leader reports: this machine cannot connect ({why})")
+        print_note(
+            f"For {names}, this is what the leader reports: this machine cannot connect ({why})"
+        )
     _warn_of_ends(rows)
     _note_holds(rows)
     unhealthy = [r for r in rows if r["health"] != "ok"]
     for row in unhealthy:
-        note(row["health"])
+        print_note(row["health"])
     if unhealthy:
         raise CommandError(f"{len(unhealthy)} of {len(rows)} nodes have a problem", Exit.UNHEALTHY)
 
 
-def _warn_of_ends(rows: list[Record]) -> None:
+def _warn_of_ends(rows: list[JsonObject]) -> None:
     """Warn of each certificate that ends within 30 days, once."""
     ends = sorted({end for row in rows for end in row["certificate_ends"].items()})
     found = [(what, end_in_words(at // 1_000, int(time.time()))) for what, at in ends]
     for what, message in found:
         if message:
-            note(f"warning: the certificate {what} {message}")
+            print_note(f"warning: the certificate {what} {message}")
     if any(message for _what, message in found):
-        note("To renew them, type `dkvctl certs renew` where authority.key is: docs/security.md")
+        print_note(
+            "To renew them, type `dkvctl certs renew` where authority.key is: docs/security.md"
+        )
 
 
-def _note_holds(rows: list[Record]) -> None:
+def _note_holds(rows: list[JsonObject]) -> None:
     """Name the nodes with --feature-level-max. That is no problem, but easy to forget."""
     level = max((row["level"] or 0 for row in rows), default=0)
     for most in sorted({row["level_max"] for row in rows} - {None}):
         names = ", ".join(row["node"] for row in rows if row["level_max"] == most)
         effect = "came too late" if level > most else f"keeps it from rising above {most}"
-        note(f"the feature level is {level}; --feature-level-max on {names} {effect}")
+        print_note(f"the feature level is {level}; --feature-level-max on {names} {effect}")
 
 
 # -- asking --------------------------------------------------------------------------------------
-async def _judged_rows(options: dict[str, Any]) -> list[Record]:
+async def _judged_rows(options: dict[str, Any]) -> list[JsonObject]:
     """A row for each node. `health` combines the node's own status and the leader's view."""
     first, survey = await asyncio.gather(
         rows_of(options["endpoints"], options), asyncio.to_thread(_ask_leader, options)
@@ -109,12 +114,12 @@ async def _judged_rows(options: dict[str, Any]) -> list[Record]:
     members = {member["name"]: member for member in survey["members"]}
     for row in rows:
         member = members.get(row["node"])
-        reported = health_rules.seen_by_leader(member) if member else ""
+        reported = health_rules.problem_seen_by_leader(member) if member else ""
         row["health"] = problem_of(row, reported or lag_problem(row["lag"] or 0)) or "ok"
     return rows
 
 
-def problem_of(row: Record, reported: str) -> str:
+def problem_of(row: JsonObject, reported: str) -> str:
     """The problem of a node as a sentence; empty if it has none. `reported`: what others say."""
     name = row["node"] or row["address"]
     if row["error"]:
@@ -127,16 +132,16 @@ def _ask_leader(options: dict[str, Any]) -> dict[str, Any]:
     """The leader's view of the members; without members if no leader answers."""
     try:
         with Client(**{**options, "timeout": min(options["timeout"], _SURVEY_S)}) as kv:
-            return fresh_survey(lambda: kv.ask("member_list"), options["timeout"])
+            return poll_member_list(lambda: kv.ask("member_list"), options["timeout"])
     except RequestError:
         return {"members": []}
 
 
 async def _all_rows(
-    first: list[tuple[Record, list[dict[str, Any]]]],
+    first: list[tuple[JsonObject, list[dict[str, Any]]]],
     survey: dict[str, Any],
     options: dict[str, Any],
-) -> list[Record]:
+) -> list[JsonObject]:
     """A row for each endpoint's answer in `first`, and, without --pin, for each other member.
 
     An endpoint may be a load balancer, behind which another member answers each time. So rows
@@ -146,7 +151,7 @@ async def _all_rows(
     members = {} if options["pin"] else addresses
     heard = {m["name"]: m for m in survey["members"] if m["alive"]}
     others = {n: a for n, a in members.items() if a and a not in options["endpoints"]}
-    away = await out_of_reach((a for n, a in others.items() if n in heard), options["timeout"])
+    away = await find_unreachable((a for n, a in others.items() if n in heard), options["timeout"])
     more = {name: address for name, address in others.items() if address not in away}
     answered = {row["node"] for row in rows}
     if more.keys() - answered:
@@ -170,7 +175,7 @@ async def _all_rows(
     return sorted(found.values(), key=_order)
 
 
-def _reported_row(member: dict[str, Any], survey: dict[str, Any], why: str) -> Record:
+def _reported_row(member: dict[str, Any], survey: dict[str, Any], why: str) -> JsonObject:
     """The row of a member that only the leader reaches. `why` this machine does not."""
     return _row(member["name"], client_address(member), "") | {
         "out_of_reach": why,
@@ -182,15 +187,15 @@ def _reported_row(member: dict[str, Any], survey: dict[str, Any], why: str) -> R
     }
 
 
-def _order(row: Record) -> tuple[str, str]:
+def _order(row: JsonObject) -> tuple[str, str]:
     return row["node"], row["address"]
 
 
 async def rows_of(
     addresses: Iterable[str], options: dict[str, Any]
-) -> list[tuple[Record, list[dict[str, Any]]]]:
+) -> list[tuple[JsonObject, list[dict[str, Any]]]]:
     """For each address, the node's row and the members that it knows."""
-    found = await ask_each(options, addresses, _ask)
+    found = await query_nodes(options, addresses, _ask)
     return [
         (_row("", address, _words_of(answer)), [])
         if isinstance(answer, RequestError)
@@ -210,7 +215,7 @@ async def _ask(kv: AsyncClient) -> tuple[dict[str, Any], dict[str, Any]]:
     return await asyncio.gather(kv.status(0), kv.members())
 
 
-def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = None) -> Record:
+def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = None) -> JsonObject:
     """One node. `health`: the problem that it reports itself; `error`: why it did not answer."""
     parts = ("node", "consensus", "machine", "log")
     node, consensus, machine, log = ((facts or {}).get(part, {}) for part in parts)
@@ -219,7 +224,7 @@ def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = Non
         "address": address,
         "error": error,
         "out_of_reach": "",
-        "health": health_rules.own_problem(facts) if facts else "",
+        "health": health_rules.self_reported_problem(facts) if facts else "",
         **{f: consensus.get(f) for f in ("role", "leader", "term", "last", "commit")},
         **{
             f: machine.get(f)
@@ -238,7 +243,7 @@ def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = Non
     }
 
 
-def _actors(facts: dict[str, Any]) -> list[Record]:
+def _actors(facts: dict[str, Any]) -> list[JsonObject]:
     """A row for each actor of a node. An older node does not report all fields."""
     node = facts["node"]
     up_us = node.get("up_us")
@@ -258,11 +263,11 @@ def _actors(facts: dict[str, Any]) -> list[Record]:
 
 
 # -- in words ------------------------------------------------------------------------------------
-def _cells(row: Record) -> Record:
+def _cells(row: JsonObject) -> JsonObject:
     return {**row, "log": _size(row["log_bytes"]), "state": _size(row["state_bytes"])}
 
 
-def _actor_cells(row: Record) -> Record:
+def _actor_cells(row: JsonObject) -> JsonObject:
     synced = row["last_sync_us"] is not None
     return {
         **row,

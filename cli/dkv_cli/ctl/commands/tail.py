@@ -15,11 +15,13 @@ import click
 
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
-from dkv.monitoring.node_set import NodeSet, ask_each, find_nodes
-from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv.formatting.json_values import JsonObject, dump_json
+from dkv.formatting.text import escape, format_duration
+from dkv.monitoring.node_set import NodeSet, query_nodes, select_nodes
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import Record, Table, json_text, note, shown, time_words
-from dkv_cli.parameter_types import BYTES, WORD
+from dkv_cli.output import Table, print_note
+from dkv_cli.parameter_types import BYTES, IDENTIFIER
 
 _TIMEOUT_S = 2.5
 _PACE_S = 0.05  # so that a busy node sends few answers with many entries each
@@ -30,11 +32,11 @@ _ROUTINE = ("noop", "renew")  # while leases exist, these come every second
 _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took", "key")
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.option(
     "--node",
     "nodes",
-    type=WORD,
+    type=IDENTIFIER,
     multiple=True,
     metavar="NAME",
     help="Ask only this node. Can be given several times.",
@@ -42,7 +44,7 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
 @click.option("--prefix", type=BYTES, help="Print only writes to keys with this prefix.")
 @click.option(
     "--author",
-    type=WORD,
+    type=IDENTIFIER,
     metavar="NAME",
     help="Print only writes by the client whose certificate has this name.",
 )
@@ -56,7 +58,7 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
 )
 @click.pass_obj
 def tail(
-    run: Choices,
+    global_options: GlobalOptions,
     nodes: tuple[str, ...],
     prefix: bytes | None,
     author: str | None,
@@ -70,11 +72,11 @@ def tail(
     A transaction is shown with one of its keys. The table leaves out renewals of leases and the
     empty entries of leaders; -o jsonl has them. To follow keys and values, use `dkvctl watch`.
     """
-    if run.form == "raw":
+    if global_options.output_format == "raw":
         raise click.UsageError("`tail` has no output format raw: use table, json or jsonl")
     asked = {"prefix": prefix, "author": author}
     try:
-        asyncio.run(_tail(run, nodes, first, {k: v for k, v in asked.items() if v}))
+        asyncio.run(_tail(global_options, nodes, first, {k: v for k, v in asked.items() if v}))
     except RequestError as error:
         if isinstance(error, Denied):
             raise
@@ -82,11 +84,11 @@ def tail(
 
 
 async def _tail(
-    run: Choices, nodes: tuple[str, ...], first: int | None, asked: dict[str, Any]
+    global_options: GlobalOptions, nodes: tuple[str, ...], first: int | None, asked: dict[str, Any]
 ) -> None:
-    options = run.client_options()
-    printer = Printer(run.form, has_all=not asked.keys() & {"prefix", "author"})
-    names = await find_nodes(options, nodes)
+    options = global_options.client_options()
+    printer = Printer(global_options.output_format, has_all=not asked.keys() & {"prefix", "author"})
+    names = await select_nodes(options, nodes)
     pages = await _first_pages(options, names)
     printer.ranges = {
         names[address] or address: (p["first"], p["applied"]) for address, p in pages.items()
@@ -103,7 +105,7 @@ async def _tail(
 
 async def _first_pages(options: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     """How far each node has come, by address. Raises the first node's error if none answers."""
-    found = await ask_each(options, names, AsyncClient.tail, _TIMEOUT_S)
+    found = await query_nodes(options, names, AsyncClient.tail, _TIMEOUT_S)
     pages = {address: page for address, page in found.items() if isinstance(page, dict)}
     if not pages:
         raise next(error for error in found.values() if isinstance(error, RequestError))
@@ -211,10 +213,10 @@ class Printer:
             self._event("left", f"{name} is no longer a member", node=name)
         self.members = names
 
-    def _print(self, rows: list[Record]) -> None:
+    def _print(self, rows: list[JsonObject]) -> None:
         if self._form != "table":
             for row in rows:
-                click.echo(json_text(row))
+                click.echo(dump_json(row))
         elif cells := [_cells(row) for row in rows if row["op"] not in _ROUTINE]:
             self._table.add(cells)
         sys.stdout.flush()
@@ -223,9 +225,9 @@ class Printer:
         """Print an event between the entries, so that its place shows when it happened. In a table
         it goes to stderr."""
         if self._form == "table":
-            note(click.style(f"-- {message}", bold=True))
+            print_note(click.style(f"-- {message}", bold=True))
         else:
-            click.echo(json_text({"event": what, "words": message, **fields}))
+            click.echo(dump_json({"event": what, "words": message, **fields}))
 
 
 def _took_us(item: dict[str, Any]) -> int | None:
@@ -235,7 +237,7 @@ def _took_us(item: dict[str, Any]) -> int | None:
     return int(max(item["received"] - item["proposed"], 0) * 1_000 + item["applied_us"])
 
 
-def _rows(name: str, item: dict[str, Any], *, has_all: bool) -> Iterator[Record]:
+def _rows(name: str, item: dict[str, Any], *, has_all: bool) -> Iterator[JsonObject]:
     """One record per command; one for an entry without commands, if `has_all`."""
     common = {"index": item["index"], "term": item["term"], "wall": item["proposed"]}
     last = {"took_us": _took_us(item), "origin": item["origin"], "node": name}
@@ -247,7 +249,7 @@ def _rows(name: str, item: dict[str, Any], *, has_all: bool) -> Iterator[Record]
         yield {**common, "op": item["kind"], **nothing, "bytes": item["bytes"], **last}
 
 
-def _cells(row: Record) -> Record:
+def _cells(row: JsonObject) -> JsonObject:
     """The record as a table row. A refused command has the reason instead of a revision."""
     moment = time.localtime(row["wall"] / 1_000)
     refused = row["code"] not in (None, "ok")
@@ -256,8 +258,8 @@ def _cells(row: Record) -> Record:
         "time": f"{time.strftime('%H:%M:%S', moment)}.{row['wall'] % 1_000:03}",
         "index": f"{row['index']:7}",
         "op": f"{row['op'] or '?':13}",
-        "author": f"{shown(row['author'] or ''):8}",
+        "author": f"{escape(row['author'] or ''):8}",
         "size": f"{row['bytes']:5}",
         "revision": row["code"] if refused else f"{row['revision'] or '':>8}",
-        "took": f"{'' if row['took_us'] is None else time_words(row['took_us']):>8}",
+        "took": f"{'' if row['took_us'] is None else format_duration(row['took_us']):>8}",
     }

@@ -1,6 +1,6 @@
 """`dkvctl top`: show the load of every node, updated at each interval.
 
-Owns: when the nodes are asked, and how a frame looks. The figures come from `rates`.
+Owns: when the nodes are asked, and how a frame looks. The figures come from `compute_rates`.
 """
 
 import asyncio
@@ -15,25 +15,28 @@ from rich.table import Table
 from rich.text import Text
 
 from dkv.client import AsyncClient, Denied, RequestError
+from dkv.formatting.json_values import JsonObject, dump_json
+from dkv.formatting.text import format_duration
 from dkv.health import lag_problem
+from dkv.host.clock import now_ms
 from dkv.messages.address import ACTOR_NAMES
-from dkv.monitoring.health_rules import own_problem, seen_by_leader
-from dkv.monitoring.node_set import NodeSet, find_nodes
-from dkv.monitoring.rates import Sample, rates
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.output import Record, bar, json_text, now_ms, time_words
-from dkv_cli.parameter_types import WORD, Duration
+from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
+from dkv.monitoring.node_set import NodeSet, select_nodes
+from dkv.monitoring.rates import Sample, compute_rates
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.output import format_bar
+from dkv_cli.parameter_types import IDENTIFIER, Duration
 
 _TIMEOUT_S = 1.0
 _BAR_CELLS = 10
 _PIPE_CELLS = 120  # the width without a terminal, where nothing is cut
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.option(
     "--node",
     "nodes",
-    type=WORD,
+    type=IDENTIFIER,
     multiple=True,
     metavar="NAME",
     help="Show only this node. Can be given several times.",
@@ -48,7 +51,7 @@ _PIPE_CELLS = 120  # the width without a terminal, where nothing is cut
 )
 @click.option("--once", is_flag=True, help="Print the figures of one interval, then end.")
 @click.pass_obj
-def top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool) -> None:
+def top(global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, once: bool) -> None:
     """Show the load of every node, live, until Ctrl-C.
 
     The first table has a line per node: its role, its lag in log entries, and how many writes it
@@ -59,36 +62,38 @@ def top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool) -> No
     A pipe or file gets the tables of each interval, one after the other. With -o json or jsonl,
     each line is a record of all nodes.
     """
-    if run.form == "raw":
+    if global_options.output_format == "raw":
         raise click.UsageError("`top` has no output format raw: use table, json or jsonl")
-    asyncio.run(_top(run, nodes, interval, once))
+    asyncio.run(_top(global_options, nodes, interval, once))
 
 
-async def _top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool) -> None:
-    options = run.client_options()
-    names = await find_nodes(options, nodes)
+async def _top(
+    global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, once: bool
+) -> None:
+    options = global_options.client_options()
+    names = await select_nodes(options, nodes)
     async with NodeSet(options, names, max(_TIMEOUT_S, interval), only=nodes) as node_set:
         console = Console(highlight=False)
         intervals = _intervals(node_set, interval)
-        if run.form == "table" and not once and sys.stdout.isatty():
+        if global_options.output_format == "table" and not once and sys.stdout.isatty():
             with Live(console=console, screen=True, auto_refresh=False) as live:
                 async for found in intervals:
                     live.update(frame(found), refresh=True)
         if not console.is_terminal:
             console.width = _PIPE_CELLS
         async for found in intervals:
-            if run.form == "table":
+            if global_options.output_format == "table":
                 console.print(frame(found))
             else:
-                click.echo(json_text({"wall": now_ms(), "nodes": found}))
+                click.echo(dump_json({"wall": now_ms(), "nodes": found}))
             if once:
                 return
-            if run.form == "table":
+            if global_options.output_format == "table":
                 console.line()
 
 
 # -- figures -------------------------------------------------------------------------------------
-async def _intervals(node_set: NodeSet, interval: float) -> AsyncIterator[list[Record]]:
+async def _intervals(node_set: NodeSet, interval: float) -> AsyncIterator[list[JsonObject]]:
     """Yield a record per node after each interval. All nodes are asked at the same moment, because
     their lag is a difference between their answers."""
     before = None
@@ -100,7 +105,10 @@ async def _intervals(node_set: NodeSet, interval: float) -> AsyncIterator[list[R
         )
         now = dict(zip(clients, samples, strict=True))
         if before is not None:
-            problems = {name: seen_by_leader(member) for name, member in node_set.survey.items()}
+            problems = {
+                name: problem_seen_by_leader(member)
+                for name, member in node_set.member_reports.items()
+            }
             yield records(before, now, names, problems)
         before = now
         await asyncio.sleep(interval)
@@ -122,12 +130,12 @@ def records(
     now: Mapping[str, Sample | str],
     names: dict[str, str],
     problems: dict[str, str],
-) -> list[Record]:
+) -> list[JsonObject]:
     """A record per node. Samples and `names` are by address; `problems`, which the leader reports,
     by name."""
     commits = (s.status["consensus"]["commit"] for s in now.values() if isinstance(s, Sample))
     furthest = max(commits, default=0)
-    found: list[Record] = []
+    found: list[JsonObject] = []
     for address, sample in now.items():
         if isinstance(sample, str):
             found.append({"node": names[address] or address, "error": sample})
@@ -138,7 +146,7 @@ def records(
         consensus = status["consensus"]
         machine = status["machine"]
         lag = furthest - machine["applied"]
-        problem = problems.get(name) or own_problem(status) or lag_problem(lag)
+        problem = problems.get(name) or self_reported_problem(status) or lag_problem(lag)
         found.append(
             {
                 "node": name,
@@ -149,7 +157,7 @@ def records(
                 "keys": machine["keys"],
                 "log_bytes": status["log"]["log_bytes"],
                 "state_bytes": machine["state_bytes"],
-                **rates(earlier if isinstance(earlier, Sample) else None, sample),
+                **compute_rates(earlier if isinstance(earlier, Sample) else None, sample),
                 "health": f"{name} {problem}" if problem else "ok",
             }
         )
@@ -157,7 +165,7 @@ def records(
 
 
 # -- a frame -------------------------------------------------------------------------------------
-def frame(found: list[Record]) -> Group:
+def frame(found: list[JsonObject]) -> Group:
     """A summary line, a table of nodes, a table of their actors, then the problems."""
     present = [record for record in found if "error" not in record]
     warnings = [f"{r['node']} does not answer: {r['error']}" for r in found if "error" in r]
@@ -166,7 +174,7 @@ def frame(found: list[Record]) -> Group:
     return Group(_summary(present), Text(), _nodes(present), Text(), _actors(present), *lines)
 
 
-def _summary(present: list[Record]) -> Text:
+def _summary(present: list[JsonObject]) -> Text:
     leading = max(present, key=lambda r: (r["role"] == "leader", r["term"]), default=None)
     if leading is None:
         return Text("no node answers", style="bold red")
@@ -178,7 +186,7 @@ def _summary(present: list[Record]) -> Text:
     return text
 
 
-def _nodes(present: list[Record]) -> Table:
+def _nodes(present: list[JsonObject]) -> Table:
     headings = ("role", "commit", "lag", "cmd/s", "batch", "p50", "p99", "cpu", "sync", "keys")
     table = _table("node", *headings, "log", "state")
     table.padding = (0, 1, 0, 0)  # narrow, so that all columns fit into 80 cells
@@ -201,7 +209,7 @@ def _nodes(present: list[Record]) -> Table:
     return table
 
 
-def _actors(present: list[Record]) -> Table:
+def _actors(present: list[JsonObject]) -> Table:
     table = _table("node", "actor", "busy", "", "turns/s", "per turn", "letters", "longest")
     table.columns[1].justify = table.columns[3].justify = "left"
     for r in present:
@@ -212,13 +220,13 @@ def _actors(present: list[Record]) -> Table:
                 actor,
                 "" if busy is None else f"{busy:.0%}",
                 Text(
-                    bar(min(busy or 0, 1.0), _BAR_CELLS).ljust(_BAR_CELLS),
+                    format_bar(min(busy or 0, 1.0), _BAR_CELLS).ljust(_BAR_CELLS),
                     style="red" if (busy or 0) > 0.8 else "cyan",
                 ),
                 _figure(work["turns_per_s"]),
-                "" if work["turn_us"] is None else time_words(work["turn_us"]),
+                "" if work["turn_us"] is None else format_duration(work["turn_us"]),
                 "" if work["letters_per_turn"] is None else f"{work['letters_per_turn']:.1f}",
-                time_words(work["turn_us_max"]),
+                format_duration(work["turn_us_max"]),
             )
     return table
 

@@ -12,12 +12,14 @@ from typing import Any, TypeVar
 import click
 
 from dkv.client import Outcome, Rejected
+from dkv.formatting.items import item_to_json
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import escape, format_count
 from dkv_cli.ctl.commands.list_keys import token_text
-from dkv_cli.ctl.item_output import full_record
-from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.ctl.txn_parser import TypedOperation, read_compare, read_operation
-from dkv_cli.exit_codes import CommandError, Exit, exit_of
-from dkv_cli.output import Record, counted, emit, shown
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.txn_parser import ParsedOperation, parse_compare, parse_operation
+from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
+from dkv_cli.output import print_result
 from dkv_cli.parameter_types import BYTES
 
 T = TypeVar("T")
@@ -26,7 +28,7 @@ _PROMPTS = "Compares", "Operations if all compares hold", "Operations otherwise"
 _QUOTED_BYTES = 80  # of a line that is refused
 
 
-@click.command(cls=SharedOptions)
+@click.command(cls=CtlCommand)
 @click.option(
     "--if",
     "when",
@@ -51,7 +53,7 @@ _QUOTED_BYTES = 80  # of a line that is refused
     help="Do this if a condition does not hold. Can be given several times.",
 )
 @click.pass_obj
-def txn(run: Choices, when: Lines, then: Lines, otherwise: Lines) -> None:
+def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Lines) -> None:
     """Compare keys, then change and read several keys atomically.
 
     Exits with 0 after --then, and with 4 after --else. Without options it reads three paragraphs
@@ -80,9 +82,9 @@ def txn(run: Choices, when: Lines, then: Lines, otherwise: Lines) -> None:
     """
     if not (when or then or otherwise):
         when, then, otherwise = _paragraphs()
-    compares = _read(read_compare, when)
-    branches = _read(read_operation, then), _read(read_operation, otherwise)
-    with run.client() as kv:
+    compares = _read(parse_compare, when)
+    branches = _read(parse_operation, then), _read(parse_operation, otherwise)
+    with global_options.client() as kv:
         try:
             outcome = kv.txn(compares, *[[each.do for each in branch] for branch in branches])
         except Rejected as error:
@@ -90,7 +92,7 @@ def txn(run: Choices, when: Lines, then: Lines, otherwise: Lines) -> None:
                 raise
             raise _refusal(error, error.at, branches) from None
     with suppress(BrokenPipeError):  # the exit code still tells the branch
-        _print(run.form, outcome, branches[not outcome])
+        _print(global_options.output_format, outcome, branches[not outcome])
     if not outcome:
         raise click.exceptions.Exit(Exit.UNMET)
 
@@ -121,10 +123,10 @@ def _read(reader: Callable[[bytes], T], lines: Lines) -> list[T]:
     return found
 
 
-def _refusal(error: Rejected, at: int, branches: Sequence[list[TypedOperation]]) -> CommandError:
+def _refusal(error: Rejected, at: int, branches: Sequence[list[ParsedOperation]]) -> CommandError:
     """The node names the place of the refused operation, but not its branch."""
     which = " or ".join(f"`{_title(branch[at])}`" for branch in branches if at < len(branch))
-    code = exit_of(error)
+    code = exit_code_for(error)
     # Exit code 4 would tell a script that the operations of --else were done.
     return CommandError(
         f"nothing was changed, because {which} was refused: {error}",
@@ -133,7 +135,7 @@ def _refusal(error: Rejected, at: int, branches: Sequence[list[TypedOperation]])
 
 
 # -- results -------------------------------------------------------------------------------------
-def _print(form: str, outcome: Outcome, branch: list[TypedOperation]) -> None:
+def _print(form: str, outcome: Outcome, branch: list[ParsedOperation]) -> None:
     pairs = [*zip(branch, outcome.results, strict=True)]
     record = {
         "succeeded": outcome.succeeded,
@@ -142,34 +144,34 @@ def _print(form: str, outcome: Outcome, branch: list[TypedOperation]) -> None:
     }
     lines = [f"{_title(op)}  " + "\n  ".join(_words(op, result)) for op, result in pairs]
     head = f"{'then' if outcome else 'else'}, revision {outcome.revision}"
-    emit(form, record, "\n".join((head, *lines)))
+    print_result(form, record, "\n".join((head, *lines)))
 
 
-def _title(op: TypedOperation) -> str:
-    return f"{op.name} {shown(op.subject)}"
+def _title(op: ParsedOperation) -> str:
+    return f"{op.name} {escape(op.subject)}"
 
 
-def _record(op: TypedOperation, result: Any) -> Record:
+def _record(op: ParsedOperation, result: Any) -> JsonObject:
     head = {"op": op.name, "lease" if op.name == "revoke" else "key": op.subject}
     if op.name == "get":
-        return head | {"item": result and full_record(result)}
+        return head | {"item": result and item_to_json(result)}
     if op.name == "list":
         return head | {
-            "items": [*map(full_record, result.items)],
+            "items": [*map(item_to_json, result.items)],
             "token": token_text(result) or None,
         }
     return head | {"sum" if op.name == "add" else "count": result}
 
 
-def _words(op: TypedOperation, result: Any) -> Iterator[str]:
+def _words(op: ParsedOperation, result: Any) -> Iterator[str]:
     if op.name == "get":
-        yield shown(result.value) if result else "(no such key)"
+        yield escape(result.value) if result else "(no such key)"
     elif op.name == "list":
-        yield counted(result.count, "key")
-        yield from (f"{shown(item.key)}  {shown(item.value)}" for item in result.items)
+        yield format_count(result.count, "key")
+        yield from (f"{escape(item.key)}  {escape(item.value)}" for item in result.items)
         if result.token:
             yield f"there are more keys: dkvctl {_title(op)} --token {token_text(result)}"
     elif op.name == "put":
         yield "done"
     else:
-        yield str(result) if op.name == "add" else counted(result, "key")
+        yield str(result) if op.name == "add" else format_count(result, "key")

@@ -7,19 +7,20 @@ from typing import Any
 import click
 
 from dkv.client import AsyncClient, Compacted, Event
-from dkv_cli.ctl.argument_parsing import TakesCommand
-from dkv_cli.ctl.endless_output import Stream
-from dkv_cli.ctl.item_output import value_cell, watched_record
-from dkv_cli.ctl.options import Choices
+from dkv.formatting.items import format_event_value, watch_event_to_json
+from dkv.formatting.text import escape
+from dkv_cli.ctl.argument_parsing import WrapperCommand
+from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.run_command.on_change import Reactor
+from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import note, shown
+from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
 
 _SILENT_S = 15.0  # a node tells progress every 5 s
 
 
-@click.command(cls=TakesCommand)
+@click.command(cls=WrapperCommand)
 @click.argument("key", type=BYTES)
 @click.option("--prefix", is_flag=True, help="Watch all keys that begin with KEY.")
 @click.option(
@@ -35,7 +36,7 @@ _SILENT_S = 15.0  # a node tells progress every 5 s
 @click.option("--batch", is_flag=True, help="Run COMMAND once for all changes that are waiting.")
 @click.pass_obj
 def watch(
-    run: Choices,
+    global_options: GlobalOptions,
     /,
     key: bytes,
     prefix: bool,
@@ -71,14 +72,16 @@ def watch(
     if how["previous"] and command and not batch:
         raise click.UsageError("--previous excludes COMMAND, except with --batch")
     if key.endswith(b"/") and not prefix:
-        note(f"only the key {shown(key)} is watched; for all that begin with it, add --prefix")
+        print_note(
+            f"only the key {escape(key)} is watched; for all that begin with it, add --prefix"
+        )
     how |= {"prefix" if prefix else "key": key, "revision": how["revision"] or 0}
-    events = _events(run.client_options(), how, limit)
+    events = _events(global_options.client_options(), how, limit)
     try:
         if command:
             asyncio.run(Reactor(command).run(events, batch))
         else:
-            asyncio.run(_print(run.form, events, how["previous"]))
+            asyncio.run(_print(global_options.output_format, events, how["previous"]))
     except Compacted as error:
         advice = f"use --initial, or --revision {error.first} for what is left"
         message = "the watched revision was compacted, or the cluster was restored or recreated"
@@ -96,9 +99,9 @@ async def _events(
         while count != limit:
             event = await watched.next(_SILENT_S)
             if event is None:
-                note("the cluster does not answer; the watch waits for it")
+                print_note("the cluster does not answer; the watch waits for it")
                 event = await anext(watched)
-                note("the cluster answers again")
+                print_note("the cluster answers again")
             if event.kind != "progress" or is_initial:
                 yield event
             count = count + (event.kind != "progress")
@@ -106,12 +109,14 @@ async def _events(
 
 
 async def _print(form: str, events: AsyncIterator[Event], previous: bool) -> None:
-    stream = Stream(form, ("revision", "op", "key", *(["previous"] if previous else []), "value"))
+    stream = RowStream(
+        form, ("revision", "op", "key", *(["previous"] if previous else []), "value")
+    )
     async for event in events:
         if event.kind == "progress":
             continue
-        record = watched_record(event)
+        record = watch_event_to_json(event)
         cells = record | {"op": event.kind, "previous": event.previous and event.previous.value}
         if form == "table":
-            cells |= {"op": f"{event.kind:6}", "value": value_cell(record)}
+            cells |= {"op": f"{event.kind:6}", "value": format_event_value(record)}
         stream.add(record, cells)

@@ -9,12 +9,12 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
+from dkv.host.memory_file import create_memory_file
 from dkv_cli.ctl.argument_parsing import not_started
 from dkv_cli.ctl.run_command import guard
 from dkv_cli.ctl.run_command.signals import Bystander
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.files import memory_file
-from dkv_cli.output import note
+from dkv_cli.output import print_note
 
 _SENDER_S = 0.05  # `timeout` and systemd signal one process after the other
 
@@ -42,7 +42,7 @@ class Guarded:
         for pipe in (orders, reports):
             os.set_inheritable(pipe, True)
         numbers = map(str, (orders, reports, grace, self._deadline()))
-        stdin = None if given is None else memory_file(given)
+        stdin = None if given is None else create_memory_file(given)
         self._guard = subprocess.Popen(
             [sys.executable, "-P", "-S", guard.__file__, *numbers, *command],
             stdin=stdin,
@@ -98,7 +98,7 @@ class Guarded:
         if code < 0:
             raise not_started(self._name, os.strerror(-code))
         if had_rest and not is_cut_short and self._others is not None:
-            note("the command has left processes behind; they were ended before the release")
+            print_note("the command has left processes behind; they were ended before the release")
         return None if is_cut_short else int(code)
 
     def _deadline(self) -> float:

@@ -9,11 +9,13 @@ from typing import Any
 import click
 
 from dkv.client import Event
-from dkv_cli.ctl.item_output import lease_text, watched_record
+from dkv.formatting.items import watch_event_to_json
+from dkv.formatting.json_values import dump_json
+from dkv.formatting.text import escape, format_lease_id
 from dkv_cli.ctl.run_command import guard
 from dkv_cli.ctl.run_command.guard_control import Guarded
 from dkv_cli.ctl.run_command.signals import receive_signals
-from dkv_cli.output import json_text, note, shown
+from dkv_cli.output import print_note
 
 _CLEAN_UP_S = 5.0  # for the command, after the signal that ends the watch
 _GRACE_S = 1.0  # from SIGTERM to SIGKILL, for what is left then
@@ -50,10 +52,10 @@ class Reactor:
                 "DKV_CREATED": str(event.created),
                 "DKV_AUTHOR": event.author,
                 "DKV_WALL": str(event.wall),
-                "DKV_LEASE": lease_text(event.lease) or "",
+                "DKV_LEASE": format_lease_id(event.lease) or "",
                 "DKV_LAST": str(int(event.last)),
             }
-            about = f"{shown(event.key)}, revision {event.revision}"
+            about = f"{escape(event.key)}, revision {event.revision}"
             await self._run(variables, event.value or b"", about)
 
     async def _run_batches(self, events: AsyncIterator[Event]) -> None:
@@ -87,7 +89,7 @@ class Reactor:
                 batch = [event._replace(last=False) for event in changes.values()]
                 batch[-1:] = [event._replace(last=True) for event in batch[-1:]]
                 changes.clear()
-                lines = "".join(f"{json_text(watched_record(event))}\n" for event in batch)
+                lines = "".join(f"{dump_json(watch_event_to_json(event))}\n" for event in batch)
                 variables = {"DKV_REVISION": str(revision)}
                 await self._run(variables, lines.encode(), f"revision {revision}")
             collecting.result()
@@ -101,7 +103,7 @@ class Reactor:
         if self._deadline < math.inf:
             raise click.Abort
         if code:
-            note(f"{shown(self._words[0])} ended with exit code {code} for {about}")
+            print_note(f"{escape(self._words[0])} ended with exit code {code} for {about}")
 
     def _left(self) -> float:
         return self._deadline - guard.now()

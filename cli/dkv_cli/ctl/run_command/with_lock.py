@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.client import AsyncClient, AsyncElection, LeaseLost
+from dkv.formatting.text import escape
 from dkv_cli.ctl.run_command.guard_control import Guarded
 from dkv_cli.ctl.run_command.signals import receive_signals
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import emit, note, shown
+from dkv_cli.output import print_note, print_result
 
 # The library gives a lock up after 90 % of its TTL. It lasts for this much longer even if clocks
 # differ by 5 %, and SIGKILL comes then.
@@ -39,7 +40,7 @@ class Holder:
     def __init__(self, claim: Claim, form: str) -> None:
         self._claim = claim
         self._form = form
-        self._title = f"the {claim.what} `{shown(claim.name)}`"
+        self._title = f"the {claim.what} `{escape(claim.name)}`"
         self._command: Guarded | None = None
         self._task: asyncio.Task[int] | None = None
 
@@ -71,8 +72,8 @@ class Holder:
             if (code := await self._command.wait()) is not None:
                 return code
         else:
-            message = f"{shown(claim.name)}  {claim.what} held, token {token}"
-            emit(
+            message = f"{escape(claim.name)}  {claim.what} held, token {token}"
+            print_result(
                 self._form,
                 {"name": claim.name, "token": token},
                 str(token) if self._form == "raw" else message,
@@ -93,7 +94,7 @@ class Holder:
 
     def _note_wait(self) -> None:
         if sys.stderr.isatty():
-            note(f"waiting for {self._title}")
+            print_note(f"waiting for {self._title}")
 
     def _signalled(self, number: int) -> None:
         if self._command is not None:

@@ -6,7 +6,7 @@ import pytest
 
 from dkv.backup.rotation import Rotation
 from dkv.host.files import FileError
-from dkv_cli.files import writing
+from dkv.host.output_files import open_output
 
 CLUSTER = bytes(16)
 OTHER = bytes(15) + b"\1"
@@ -42,7 +42,7 @@ def test_the_draft_of_a_killed_run_is_deleted_but_not_that_of_a_running_one(tmp_
     foreign = tmp_path / "export.01234567.partial"
     for path in (foreign, Path(f"{killed.path}.01234567.partial")):
         path.touch()
-    with writing(running.path):
+    with open_output(running.path):
         new.remove_unfinished()
     assert {*tmp_path.iterdir()} == {running.path, foreign}
 

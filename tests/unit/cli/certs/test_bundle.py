@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from dkv.admin.contexts import save_context, use_context
+from dkv.admin.identity import load_caller_identity
 from dkv.client import CertificateError, Client, Code, Misconfigured
 from dkv.client.bundle import BUNDLE_BYTES_MAX, load_bundle
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
-from dkv_cli.ctl.contexts import save_context, use_context
-from dkv_cli.ctl.options import Choices
-from dkv_cli.ctl.own_identity import own_identity
+from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
 from tests.unit.cli.certs.test_command import CertificateDirectory
 
@@ -226,9 +226,9 @@ def test_a_bundle_can_be_given_as_text(
 ) -> None:
     directory.run(*MAKE, "--endpoint=a:1")
     monkeypatch.setenv("DKVCTL_BUNDLE", BUNDLE.read_text().strip())
-    options = Choices().client_options()
+    options = GlobalOptions().client_options()
     assert options["endpoints"] == ["a:1"]
-    assert own_identity(options).certificate.name == "web"
+    assert load_caller_identity(options).certificate.name == "web"
     for text in (options["bundle"], BUNDLE.read_text(), BUNDLE.read_bytes()):
         files = files_of(text)
         assert files.load(now()) == files_of(BUNDLE).load(now())

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from dkv.client.credentials import CredentialFiles
 from dkv_cli.ctl.main import cli
-from dkv_cli.ctl.options import Choices
+from dkv_cli.ctl.options import GlobalOptions
 from tests.support.processes.cluster import make_certificates
 
 
@@ -23,7 +23,7 @@ def test_a_key_may_come_through_a_pipe(tmp_path: Path) -> None:
     source, sink = os.pipe()
     os.write(sink, (tmp_path / "admin.key").read_bytes())
     os.close(sink)
-    run = Choices()
+    run = GlobalOptions()
     run.endpoint = ("a:1",)
     run.cert = tmp_path / "admin.cert"
     run.cacert = tmp_path / "trust"

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.client import Compare, Do, If
-from dkv_cli.ctl.txn_parser import read_compare, read_operation
-from dkv_cli.output import shown
+from dkv.formatting.text import escape
+from dkv_cli.ctl.txn_parser import parse_compare, parse_operation
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from dkv_cli.output import shown
     ],
 )
 def test_a_compare_is_read(text: bytes, meant: Compare) -> None:
-    assert repr(read_compare(text)) == repr(meant)
+    assert repr(parse_compare(text)) == repr(meant)
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_a_compare_is_read(text: bytes, meant: Compare) -> None:
     ],
 )
 def test_an_operation_is_read(text: bytes, meant: Do) -> None:
-    assert repr(read_operation(text).do) == repr(meant)
+    assert repr(parse_operation(text).do) == repr(meant)
 
 
 @pytest.mark.parametrize(
@@ -65,12 +65,12 @@ def test_an_operation_is_read(text: bytes, meant: Do) -> None:
     ],
 )
 def test_unclear_text_is_refused(text: bytes) -> None:
-    for read in (read_compare, read_operation):
+    for read in (parse_compare, parse_operation):
         with pytest.raises(click.UsageError):
             read(text)
 
 
 @given(st.binary() | st.text().map(str.encode))
 def test_a_key_can_be_typed_as_it_is_printed(key: bytes) -> None:
-    typed = shown(key).replace('"', r"\"")
-    assert read_operation(f'get "{typed}"'.encode()).subject == key
+    typed = escape(key).replace('"', r"\"")
+    assert parse_operation(f'get "{typed}"'.encode()).subject == key

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dkv.errors import Code, DkvError, Misconfigured, request_error
-from dkv_cli.ctl.main import TASKS, cli
-from dkv_cli.exit_codes import Exit, ended
+from dkv_cli.ctl.main import COMMANDS_BY_SECTION, cli
+from dkv_cli.exit_codes import Exit, to_command_error
 
 Run = Callable[..., Result]
 
@@ -201,11 +201,11 @@ def test_an_option_wins_over_the_environment_over_the_context(run: Run) -> None:
 )
 def test_an_error_has_its_exit_code(code: Code, applied: str, ending: Exit) -> None:
     error: DkvError = request_error(code, "words", applied)  # type: ignore[arg-type]
-    assert ended(error).exit_code == ending
+    assert to_command_error(error).exit_code == ending
 
 
 def test_a_bad_setting_is_a_usage_error() -> None:
-    assert ended(Misconfigured("words")).exit_code == Exit.USAGE
+    assert to_command_error(Misconfigured("words")).exit_code == Exit.USAGE
 
 
 def test_each_shell_has_a_completion(run: Run) -> None:
@@ -215,7 +215,10 @@ def test_each_shell_has_a_completion(run: Run) -> None:
 
 def test_the_help_lists_every_command_once_under_its_task(run: Run) -> None:
     sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", run("--help").stdout, re.MULTILINE))
-    listed = {task: re.findall(r"^  (\S+) +\w", sections[task], re.MULTILINE) for task in TASKS}
+    listed = {
+        task: re.findall(r"^  (\S+) +\w", sections[task], re.MULTILINE)
+        for task in COMMANDS_BY_SECTION
+    }
     assert listed["Coordinate programs"] == ["lock", "elect", "lease"]
     assert sorted(name for names in listed.values() for name in names) == sorted(cli.commands)
     assert "--endpoint" in sections["Options"]

@@ -6,9 +6,9 @@ import pytest
 
 from dkv.bench.generator import Result
 from dkv.bench.latency import Latencies
+from dkv.formatting.text import format_duration
 from dkv_cli.bench import report
 from dkv_cli.bench.report import Measured, bars
-from dkv_cli.output import time_words
 from tests.unit.dkv.bench.test_costs import AFTER, BEFORE
 
 PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
@@ -95,7 +95,7 @@ def test_a_run_without_operations_does_not_divide_by_zero() -> None:
     [(0, "0 us"), (999, "999 us"), (1_500, "1.50 ms"), (250_000, "250 ms"), (2_500_000, "2.50 s")],
 )
 def test_a_time_has_a_unit_that_fits(us: int, words: str) -> None:
-    assert time_words(us) == words
+    assert format_duration(us) == words
 
 
 def test_the_longest_bar_is_the_most_frequent_and_none_is_invisible() -> None:

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from dkv.admin.contexts import save_context, use_context
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client.contexts import Context
 from dkv.client.target import VARIABLES, Named, find_target
 from dkv_cli.certs.bundle import write_bundle
-from dkv_cli.ctl.contexts import save_context, use_context
 from dkv_cli.ctl.main import cli
-from dkv_cli.ctl.options import Choices
+from dkv_cli.ctl.options import GlobalOptions
 from tests.support.processes.cluster import make_certificates
 
 
@@ -119,7 +119,7 @@ def test_a_variable_has_the_passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
     make = "certs client web --dir=a --lock --bundle=locked --endpoint=x:1"
     CliRunner().invoke(cli, make, input="sesame\nsesame\n")
     set_variables(monkeypatch, "BUNDLE=locked PASSPHRASE=sesame")
-    assert used_by() == used_by(**Choices().client_options()) == "x:1 web"
+    assert used_by() == used_by(**GlobalOptions().client_options()) == "x:1 web"
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_a_bundle_may_come_through_a_pipe() -> None:
     source, sink = os.pipe()
     os.write(sink, Path("a/full").read_bytes())
     os.close(sink)
-    run = Choices()
+    run = GlobalOptions()
     run.bundle = Path(f"/dev/fd/{source}")
     used = [used_by(**run.client_options()) for _ in range(2)]
     os.close(source)

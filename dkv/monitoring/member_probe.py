@@ -5,14 +5,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from dkv.admin.identity import load_caller_identity
 from dkv.client import Client, RequestError
 from dkv.health import REPLICATION, MemberHealth
-from dkv_cli.ctl.own_identity import own_identity
 
 _POLL_S = 0.05  # between two questions to the leader
 
 
-def exercise_disks(kv: Client, options: dict[str, Any]) -> None:
+def send_probe_write(kv: Client, options: dict[str, Any]) -> None:
     """Make every member write to its log, because an idle member does not notice a hung disk.
 
     Opening and closing a session changes no key and no revision. Errors are ignored: the survey
@@ -22,7 +22,7 @@ def exercise_disks(kv: Client, options: dict[str, Any]) -> None:
         kv: The client. If its role is reader, nothing is sent: it would be logged as denied.
         options: The options with which the client was created.
     """
-    identity = own_identity(options)
+    identity = load_caller_identity(options)
     if identity is not None and identity.certificate.role == "reader":
         return
     with suppress(RequestError):
@@ -30,18 +30,18 @@ def exercise_disks(kv: Client, options: dict[str, Any]) -> None:
         kv.ask("close_session", session=session)
 
 
-def tested_survey(kv: Client, options: dict[str, Any]) -> dict[str, Any]:
-    """Return a `fresh_survey` that shows which members have stored the write of `exercise_disks`.
+def probe_members(kv: Client, options: dict[str, Any]) -> dict[str, Any]:
+    """Return a `poll_member_list` that shows which members have stored the write of `send_probe_write`.
 
     Raises:
         RequestError: No leader answered.
     """
     kv.ask("member_list")  # without a leader, fail after one timeout instead of two
-    exercise_disks(kv, options)
-    return fresh_survey(lambda: kv.ask("member_list"), options["timeout"])
+    send_probe_write(kv, options)
+    return poll_member_list(lambda: kv.ask("member_list"), options["timeout"])
 
 
-def fresh_survey(
+def poll_member_list(
     ask: Callable[[], dict[str, Any]],
     timeout_s: float,
     now_s: Callable[[], float] = time.monotonic,

@@ -35,19 +35,19 @@ def is_stream(path: Path) -> bool:
     return inherited_descriptor(path, 0) is not None
 
 
-def is_output(path: Path) -> bool:
+def is_stdout(path: Path) -> bool:
     """Whether this is standard output. Then messages for people go to standard error."""
     return inherited_descriptor(path, 1) == 1
 
 
 @contextmanager
-def writing(
-    path: Path, *, replace: bool = False, mode: int = 0o600, otherwise: str = "move it away"
+def open_output(
+    path: Path, *, replace: bool = False, mode: int = 0o600, exists_hint: str = "move it away"
 ) -> Iterator[IO[bytes]]:
     """A stream that becomes the file `path`, complete and durable, when the block ends.
 
     If the block ends with an exception, an older file stays as it was. `replace`: an older file may
-    be replaced; the new one gets its mode. `otherwise`: what a person can do if it may not. Raises
+    be replaced; the new one gets its mode. `exists_hint`: what a person can do if it may not. Raises
     `FileError`.
     """
     try:
@@ -56,7 +56,7 @@ def writing(
     except BrokenPipeError:  # the reader has closed the pipe; the caller handles that
         raise
     except FileExistsError:
-        message = f"{path} exists already: give another name, or {otherwise}"
+        message = f"{path} exists already: give another name, or {exists_hint}"
         raise FileError(message) from None
     except OSError as error:
         message = f"{path} cannot be written: {error.strerror}"
@@ -82,7 +82,7 @@ def _growing(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     if os.path.lexists(target) and not replace:
         raise FileExistsError
     directory, name = os.path.split(target)
-    remove_abandoned(directory, lambda found: found == name[:_NAME_LETTERS])
+    remove_abandoned_temp_files(directory, lambda found: found == name[:_NAME_LETTERS])
     draft = f"{directory}/{name[:_NAME_LETTERS]}.{os.urandom(4).hex()}{_PARTIAL}"
     try:
         handle = _make_draft(draft, mode)
@@ -91,7 +91,7 @@ def _growing(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
             stream.flush()
             _take_over(handle, target)
             os.fsync(handle)
-            _give_name(draft, target, replace)  # still locked, so no other run deletes it
+            _move_into_place(draft, target, replace)  # still locked, so no other run deletes it
     except BaseException:
         with suppress(OSError):
             os.unlink(draft)
@@ -114,7 +114,7 @@ def _make_draft(draft: str, mode: int) -> int:
         os.close(handle)  # another run deleted it as abandoned before it was locked
 
 
-def remove_abandoned(directory: str, is_meant: Callable[[str], object]) -> None:
+def remove_abandoned_temp_files(directory: str, is_meant: Callable[[str], object]) -> None:
     """Delete temporary files that no run is writing: their runs were killed. `is_meant` chooses
     them by the first 50 letters of their final names. Raises `OSError`."""
     for found in os.listdir(directory):
@@ -141,7 +141,7 @@ def _take_over(handle: int, target: str) -> None:
         os.fchmod(handle, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
 
 
-def _give_name(draft: str, target: str, replace: bool) -> None:
+def _move_into_place(draft: str, target: str, replace: bool) -> None:
     """Move the draft to its final name. Raises `FileExistsError` if another file has appeared there
     and may not be replaced."""
     if replace:
@@ -157,19 +157,6 @@ def _give_name(draft: str, target: str, replace: bool) -> None:
         os.rename(draft, target)
     else:
         os.unlink(draft)
-
-
-def memory_file(content: bytes) -> int:
-    """Return the descriptor of a nameless file that never reaches a disk, at its beginning."""
-    if hasattr(os, "memfd_create"):
-        handle = os.memfd_create("dkvctl")
-    else:  # portable builds of Python, such as conda's, lack it
-        handle = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
-    os.fchmod(handle, 0o600)
-    with open(handle, "wb", closefd=False) as file:
-        file.write(content)
-        file.seek(0)
-    return handle
 
 
 def _is_special(path: Path) -> bool:

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from dkv.admin.contexts import delete_context, offer_context, save_context, use_context
 from dkv.client.contexts import Context, all_contexts, current_name, find_context
 from dkv.errors import Misconfigured
-from dkv_cli.ctl.contexts import delete_context, offer_context, save_context, use_context
 
 PRODUCTION = Context("production", ("kv.example:3000",), "/p/me.cert", "/p/me.key", "/p/trust")
 LOCAL = Context("local", ("127.0.0.1:3000",), "/l/admin.cert", "/l/admin.key", "/l/trust")

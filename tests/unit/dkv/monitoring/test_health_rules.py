@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.health import MAX_LAG_ENTRIES
-from dkv.monitoring.health_rules import own_problem, seen_by_leader
+from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
 
 
 def member(role: str = "voter", **more: Any) -> dict[str, Any]:
@@ -23,7 +23,7 @@ def member(role: str = "voter", **more: Any) -> dict[str, Any]:
     ],
 )
 def test_a_member_that_does_its_duty_is_healthy(well: dict[str, Any]) -> None:
-    assert seen_by_leader(well) == ""
+    assert problem_seen_by_leader(well) == ""
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_a_member_that_does_its_duty_is_healthy(well: dict[str, Any]) -> None:
 def test_a_member_that_does_not_is_reported_with_the_reason(
     ill: dict[str, Any], words: str
 ) -> None:
-    assert seen_by_leader(ill).startswith(words)
+    assert problem_seen_by_leader(ill).startswith(words)
 
 
 def status(**changes: Any) -> dict[str, Any]:
@@ -62,7 +62,7 @@ def status(**changes: Any) -> dict[str, Any]:
 
 
 def test_a_node_is_also_judged_by_its_own_status() -> None:
-    assert own_problem(status()) == ""
+    assert self_reported_problem(status()) == ""
     for change, words in (
         ({"leader": "", "waits": "it knows no leader and hears nothing of n2"}, "knows no leader"),
         ({"leader": ""}, "knows no leader"),
@@ -72,15 +72,15 @@ def test_a_node_is_also_judged_by_its_own_status() -> None:
         ({"space_level": 2}, "has a full disk"),
         ({"quota_reached": True}, "has reached its quota"),
     ):
-        assert own_problem(status(**change)).startswith(words)
+        assert self_reported_problem(status(**change)).startswith(words)
     full = {**status(), "node": {"connections": {"full": 1}}}
-    assert own_problem(full).startswith("refuses new clients")
+    assert self_reported_problem(full).startswith("refuses new clients")
 
 
 def test_a_log_that_is_in_one_turn_for_seconds_is_a_problem() -> None:
     def problem(began_us: int) -> str:
         others = {"consensus": {"leader": "n1"}, "machine": {}, "gateway": {"now_us": 9_000_000}}
-        return own_problem({**others, "log": {"turn_began_us": began_us}})
+        return self_reported_problem({**others, "log": {"turn_began_us": began_us}})
 
     assert problem(0) == problem(8_000_000) == ""
     assert "check the disk" in problem(5_000_000)

@@ -11,11 +11,17 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code, RequestError, request_error
+from dkv.import_export.export_format import (
+    ExportProblem,
+    KeyValue,
+    SizeLimits,
+    SkippedItem,
+    read_lines,
+)
 from dkv_cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
-from dkv_cli.ctl.export_format import Flaw, Limits, Pair, Skip, read_lines
-from dkv_cli.progress import Bar
+from dkv_cli.progress import ProgressBar
 
-LIMITS = Limits(key_bytes=20, value_bytes=10)
+LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
 
 def _walk(directory: Path, prefix: bytes = b"") -> dict[Any, Any]:
@@ -83,15 +89,15 @@ def test_a_hostile_file_name_is_printed_escaped(tmp_path: Path) -> None:
 
 
 # -- JSON lines ----------------------------------------------------------------------------------
-def _lines(*lines: bytes, prefix: bytes = b"") -> list[Pair | Skip | Flaw]:
+def _lines(*lines: bytes, prefix: bytes = b"") -> list[KeyValue | SkippedItem | ExportProblem]:
     return list(read_lines(io.BytesIO(b"\n".join(lines)), prefix, LIMITS))
 
 
 def test_lines_have_the_format_that_list_prints() -> None:
     text = b'{"key": "a", "revision": 7, "value": "x"}'
     assert _lines(text, b"", b'{"key": {"base64": "/w=="}, "value": ""}', prefix=b"p/") == [
-        Pair(b"p/a", b"x"),
-        Pair(b"p/\xff", b""),
+        KeyValue(b"p/a", b"x"),
+        KeyValue(b"p/\xff", b""),
     ]
 
 
@@ -114,9 +120,9 @@ def test_lines_have_the_format_that_list_prints() -> None:
 )
 def test_a_bad_line_is_named_and_the_next_one_is_imported(line: bytes) -> None:
     bad, good = _lines(line, b'{"key": "a", "value": "x"}')
-    assert isinstance(bad, Skip)
+    assert isinstance(bad, SkippedItem)
     assert bad.name == "line 1"
-    assert good == Pair(b"a", b"x")
+    assert good == KeyValue(b"a", b"x")
 
 
 # -- the puts ------------------------------------------------------------------------------------
@@ -141,14 +147,14 @@ class FakeCluster:
         self.kept[key] = value
 
 
-def _put(cluster: FakeCluster, source: Iterable[Pair | Skip]) -> ImportCounts:
-    counts = ImportCounts(Bar())
+def _put(cluster: FakeCluster, source: Iterable[KeyValue | SkippedItem]) -> ImportCounts:
+    counts = ImportCounts(ProgressBar())
     asyncio.run(put_all(cluster, iter(source), counts))  # type: ignore[arg-type]
     return counts
 
 
-def _pairs(count: int) -> list[Pair]:
-    return [Pair(b"%d" % i, b"v") for i in range(count)]
+def _pairs(count: int) -> list[KeyValue]:
+    return [KeyValue(b"%d" % i, b"v") for i in range(count)]
 
 
 def test_many_puts_are_under_way_but_never_more_than_the_limit() -> None:
@@ -160,14 +166,14 @@ def test_many_puts_are_under_way_but_never_more_than_the_limit() -> None:
 
 def test_the_last_of_several_values_of_a_key_stays() -> None:
     cluster = FakeCluster()
-    _put(cluster, [Pair(b"k", b"%d" % i) for i in range(200)])
+    _put(cluster, [KeyValue(b"k", b"%d" % i) for i in range(200)])
     assert cluster.kept == {b"k": b"199"}
 
 
 def test_an_invalid_put_is_skipped_and_the_others_go_on() -> None:
     refused = request_error(Code.TOO_LARGE, "too large", "no")
     cluster = FakeCluster(lambda key: refused if key == b"3" else None)
-    counts = _put(cluster, [*_pairs(100), Skip("x", "y")])
+    counts = _put(cluster, [*_pairs(100), SkippedItem("x", "y")])
     assert (counts.put, counts.skipped, counts.error) == (99, 2, None)
 
 
@@ -188,4 +194,4 @@ def test_keys_of_unknown_outcome_are_remembered() -> None:
 
 def test_the_output_of_list_can_be_imported() -> None:
     line = json.dumps({"key": "a", "value": {"base64": "AP8="}, "version": 1}).encode()
-    assert _lines(line) == [Pair(b"a", b"\0\xff")]
+    assert _lines(line) == [KeyValue(b"a", b"\0\xff")]

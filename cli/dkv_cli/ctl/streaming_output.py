@@ -9,11 +9,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from threading import Thread
 
+from dkv.formatting.json_values import JsonObject
 from dkv_cli.exit_codes import Exit
-from dkv_cli.output import Record, Table, emit_rows
+from dkv_cli.output import Table, print_rows
 
 
-class Stream:
+class RowStream:
     """Prints rows one by one. The format json is like jsonl, because an array would never end.
 
     The process ends as soon as the reader of its pipe does, so the command must have nothing to
@@ -29,12 +30,12 @@ class Stream:
             if stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode):
                 Thread(target=_end_with_reader, daemon=True).start()
 
-    def add(self, record: Record, cells: Record) -> None:
+    def add(self, record: JsonObject, cells: JsonObject) -> None:
         """Print `record` as JSON, or `cells` in the columns."""
         if self._form == "table":
             self._table.add([cells])
         else:
-            emit_rows(self._form, [record], self._columns, lambda _record: cells)
+            print_rows(self._form, [record], self._columns, lambda _record: cells)
         sys.stdout.flush()
 
 

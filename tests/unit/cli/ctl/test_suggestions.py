@@ -5,8 +5,8 @@ from itertools import takewhile
 import pytest
 from click.testing import CliRunner
 
-from dkv_cli.ctl.foreign_spellings import SPELLINGS
 from dkv_cli.ctl.main import cli
+from dkv_cli.ctl.suggestions import EQUIVALENTS
 from dkv_cli.exit_codes import Exit
 from tests.unit.cli.test_help_texts import COMMANDS
 
@@ -21,7 +21,7 @@ def _options(command: str) -> set[str]:
     return {"--help"} | {name for param in COMMANDS[command].params for name in param.opts}
 
 
-@pytest.mark.parametrize(("spelling", "ours"), SPELLINGS.items())
+@pytest.mark.parametrize(("spelling", "ours"), EQUIVALENTS.items())
 def test_a_spelling_is_foreign_and_its_advice_is_not(spelling: str, ours: str) -> None:
     said = _refusal(spelling)
     assert "No such " in said

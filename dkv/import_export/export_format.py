@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import IO, Any, NamedTuple
 
-from dkv_cli.output import from_json, json_text
+from dkv.formatting.json_values import bytes_from_json, dump_json
 
 _BEGIN = "dkv_export"
 _END = "dkv_export_end"
@@ -32,28 +32,28 @@ _CHANGED = (
 )
 
 
-class Limits(NamedTuple):
+class SizeLimits(NamedTuple):
     """The cluster's limits for a key and a value."""
 
     key_bytes: int
     value_bytes: int
 
 
-class Pair(NamedTuple):
+class KeyValue(NamedTuple):
     """A key to import."""
 
     key: bytes
     value: bytes
 
 
-class Skip(NamedTuple):
+class SkippedItem(NamedTuple):
     """A line or file that is not imported, and the reason."""
 
     name: str
     why: str
 
 
-class Flaw(NamedTuple):
+class ExportProblem(NamedTuple):
     """Ends the reading: the reason why the lines are incomplete or were changed."""
 
     why: str
@@ -78,7 +78,7 @@ class _Sum:
 
 
 # -- writing -------------------------------------------------------------------------------------
-class JsonLinesWriter:
+class ExportWriter:
     """Writes an export to an open file. It is complete when `finish` has returned."""
 
     def __init__(self, file: IO[bytes], revision: int) -> None:
@@ -97,13 +97,15 @@ class JsonLinesWriter:
         self._write({_END: _FORMAT, **self._sum.fields()})
 
     def _write(self, fields: dict[str, Any]) -> bytes:
-        line = json_text(fields).encode() + b"\n"
+        line = dump_json(fields).encode() + b"\n"
         self._file.write(line)
         return line
 
 
 # -- reading -------------------------------------------------------------------------------------
-def read_lines(file: IO[bytes], prefix: bytes, limits: Limits) -> Iterator[Pair | Skip | Flaw]:
+def read_lines(
+    file: IO[bytes], prefix: bytes, limits: SizeLimits
+) -> Iterator[KeyValue | SkippedItem | ExportProblem]:
     """Read lines of {"key": ..., "value": ...}; other fields are ignored. `prefix` is added before
     each key."""
     longest = _CHARACTERS_PER_BYTE * (limits.key_bytes + limits.value_bytes) + 1024
@@ -117,7 +119,7 @@ def read_lines(file: IO[bytes], prefix: bytes, limits: Limits) -> Iterator[Pair 
         if isinstance(fields, dict) and (_BEGIN in fields or _END in fields):
             flaw = _judge(export, fields)
             if flaw:
-                yield Flaw(flaw)
+                yield ExportProblem(flaw)
                 return
             export = _Sum() if _BEGIN in fields else None
         elif line.strip():
@@ -125,13 +127,13 @@ def read_lines(file: IO[bytes], prefix: bytes, limits: Limits) -> Iterator[Pair 
                 export.add(line, *rest)
             if is_long:
                 why = "too long to be a key and a value within the limits"
-                yield Skip(f"line {number}", why)
+                yield SkippedItem(f"line {number}", why)
             else:
                 yield _pair(f"line {number}", fields, prefix, limits)
     if export is not None:
-        yield Flaw(_CUT_SHORT)
+        yield ExportProblem(_CUT_SHORT)
     elif not number:
-        yield Flaw("it is empty")
+        yield ExportProblem("it is empty")
 
 
 def _rest(file: IO[bytes], longest: int) -> Iterator[bytes]:
@@ -164,19 +166,19 @@ def _judge(export: _Sum | None, fields: dict[str, Any]) -> str:
     return f"{_CHANGED} (it had {expected['keys']} keys)"
 
 
-def _pair(name: str, fields: Any, prefix: bytes, limits: Limits) -> Pair | Skip:
+def _pair(name: str, fields: Any, prefix: bytes, limits: SizeLimits) -> KeyValue | SkippedItem:
     if not isinstance(fields, dict) or not {"key", "value"} <= set(fields):
-        return Skip(name, 'not a JSON object with "key" and "value"')
+        return SkippedItem(name, 'not a JSON object with "key" and "value"')
     try:
-        pair = Pair(prefix + from_json(fields["key"]), from_json(fields["value"]))
+        pair = KeyValue(prefix + bytes_from_json(fields["key"]), bytes_from_json(fields["value"]))
     except ValueError:
-        return Skip(name, 'key and value must each be a string, or {"base64": "..."}')
-    if why := oversize(pair, limits):
-        return Skip(name, why)
-    return pair if pair.key else Skip(name, "its key is empty")
+        return SkippedItem(name, 'key and value must each be a string, or {"base64": "..."}')
+    if why := size_problem(pair, limits):
+        return SkippedItem(name, why)
+    return pair if pair.key else SkippedItem(name, "its key is empty")
 
 
-def oversize(pair: Pair, limits: Limits) -> str:
+def size_problem(pair: KeyValue, limits: SizeLimits) -> str:
     """Which limit the key or its value exceeds, in words; empty if none."""
     for what, size, most in (
         ("key", len(pair.key), limits.key_bytes),

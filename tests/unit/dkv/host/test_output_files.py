@@ -10,11 +10,11 @@ import pytest
 
 from dkv.errors import Misconfigured
 from dkv.host.files import FileError, input_name, open_input
-from dkv_cli.files import _give_name, is_output, writing
+from dkv.host.output_files import _move_into_place, is_stdout, open_output
 
 
 def _write(path: Path, content: bytes, **how: bool) -> None:
-    with writing(path, **how) as file:
+    with open_output(path, **how) as file:
         file.write(content)
 
 
@@ -29,7 +29,7 @@ def _mode(path: Path) -> int:
 # -- one writer ------------------------------------------------------------------------------------
 def test_a_file_gets_its_name_once_it_is_whole(tmp_path: Path) -> None:
     path = tmp_path / "a"
-    with writing(path) as file:
+    with open_output(path) as file:
         file.write(b"new")
         file.flush()
         assert not path.exists()
@@ -43,7 +43,7 @@ def test_a_failure_leaves_only_the_old_file(tmp_path: Path, error: type[BaseExce
     path = tmp_path / "a"
     path.write_bytes(b"old")
     for place in (path, tmp_path / "new"):
-        with pytest.raises(BaseException), writing(place, replace=True) as file:  # noqa: B017, PT011, PT012
+        with pytest.raises(BaseException), open_output(place, replace=True) as file:  # noqa: B017, PT011, PT012
             file.write(b"half")
             raise error
     assert path.read_bytes() == b"old"
@@ -54,7 +54,7 @@ def test_an_older_file_is_replaced_only_on_request(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
     path.chmod(0o640)
-    with pytest.raises(FileError, match=r"a exists already: .* or move it away"), writing(path):
+    with pytest.raises(FileError, match=r"a exists already: .* or move it away"), open_output(path):
         pytest.fail("it must be refused before the work")
     _write(path, b"new", replace=True)
     assert path.read_bytes() == b"new"
@@ -81,9 +81,9 @@ def test_the_longest_file_name_leaves_room_for_its_draft(tmp_path: Path) -> None
 def test_two_writers_at_once_do_not_harm_each_other(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
-    with writing(path, replace=True) as first:
+    with open_output(path, replace=True) as first:
         first.write(b"fir")
-        with pytest.raises(ValueError, match="broken"), writing(path, replace=True) as second:  # noqa: PT012
+        with pytest.raises(ValueError, match="broken"), open_output(path, replace=True) as second:  # noqa: PT012
             second.write(b"sec")
             raise ValueError("broken off")
         assert path.read_bytes() == b"old"
@@ -95,7 +95,7 @@ def test_two_writers_at_once_do_not_harm_each_other(tmp_path: Path) -> None:
 
 def test_the_first_of_two_writers_that_replace_nothing_wins(tmp_path: Path) -> None:
     path = tmp_path / "a"
-    with pytest.raises(FileError, match="exists already"), writing(path) as slow:  # noqa: PT012
+    with pytest.raises(FileError, match="exists already"), open_output(path) as slow:  # noqa: PT012
         slow.write(b"slow")
         _write(path, b"quick")
     assert path.read_bytes() == b"quick"
@@ -109,9 +109,9 @@ def test_nothing_is_replaced_without_hard_links_either(tmp_path: Path) -> None:
     draft.mkdir()
     target.write_bytes(b"old")
     with pytest.raises(FileExistsError):
-        _give_name(str(draft), str(target), replace=False)
+        _move_into_place(str(draft), str(target), replace=False)
     target.unlink()
-    _give_name(str(draft), str(target), replace=False)
+    _move_into_place(str(draft), str(target), replace=False)
     assert _names(tmp_path) == ["target"]
 
 
@@ -150,8 +150,8 @@ def test_an_open_file_is_written_at_its_current_position(tmp_path: Path) -> None
 
 
 def test_standard_streams_have_several_names() -> None:
-    assert all(map(is_output, map(Path, ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"))))
-    assert not any(map(is_output, map(Path, ("/tmp/-", "/dev/stderr", "/dev/fd/x"))))
+    assert all(map(is_stdout, map(Path, ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"))))
+    assert not any(map(is_stdout, map(Path, ("/tmp/-", "/dev/stderr", "/dev/fd/x"))))
     assert input_name(Path("-")) == input_name(Path("/dev/stdin")) == "standard input"
 
 
@@ -164,7 +164,10 @@ def test_a_file_that_cannot_be_read_or_written_is_reported_in_a_sentence(tmp_pat
         with pytest.raises(Misconfigured, match=words), open_input(path):
             pytest.fail("there is nothing to read")
     for path in (tmp_path, tmp_path / "none" / "a"):
-        with pytest.raises(Misconfigured, match="cannot be written"), writing(path, replace=True):
+        with (
+            pytest.raises(Misconfigured, match="cannot be written"),
+            open_output(path, replace=True),
+        ):
             pytest.fail("there is no place to write")
 
 

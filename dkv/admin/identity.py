@@ -13,25 +13,25 @@ from dkv.security.trust_file import load_trust
 _BYTES_MAX = 64 * 1024
 
 
-class OwnIdentity(NamedTuple):
+class CallerIdentity(NamedTuple):
     """The caller's certificate, and the public key of the cluster's authority."""
 
     certificate: Certificate
     authority: bytes
 
 
-def own_identity(options: dict[str, Any]) -> OwnIdentity | None:
+def load_caller_identity(options: dict[str, Any]) -> CallerIdentity | None:
     """Return the identity in the options of a `Client`; None if it has no certificate."""
     if options.get("insecure"):
         return None
     if options.get("bundle"):
         bundle = load_bundle(options["bundle"])
-        return OwnIdentity(bundle.certificate, bundle.trust.authority)
+        return CallerIdentity(bundle.certificate, bundle.trust.authority)
     authority = load_trust(Path(options["cacert"])).authority
-    return OwnIdentity(certificate_in(Path(options["cert"]), authority), authority)
+    return CallerIdentity(read_signed_certificate(Path(options["cert"]), authority), authority)
 
 
-def certificate_in(path: Path, authority: bytes) -> Certificate:
+def read_signed_certificate(path: Path, authority: bytes) -> Certificate:
     """Return the certificate in a file, or the client's in a bundle, whatever its dates. Raises
     `CertificateError` unless this authority has signed it."""
     blobs = unarmored(LABEL, read_file(path, bytes_max=_BYTES_MAX), str(path))

@@ -16,7 +16,7 @@ from dkv.client.contexts import (
 )
 from dkv.client.target import VARIABLES
 from dkv.errors import Misconfigured
-from dkv_cli.files import writing
+from dkv.host.output_files import open_output
 
 
 def save_context(context: Context) -> None:
@@ -46,7 +46,7 @@ def _write(path: Path, text: str) -> None:
     except OSError as error:
         message = f"the folder for contexts, {path.parent}, cannot be made: {error.strerror}"
         raise Misconfigured(message) from None
-    with writing(path, replace=True) as file:
+    with open_output(path, replace=True) as file:
         file.write(f"{text}\n".encode())
 
 

@@ -9,10 +9,10 @@ from itertools import takewhile
 
 import click
 
-from dkv_cli.exit_codes import sentences
+from dkv.formatting.text import join_sentences
 
 # A command, with words that follow it anywhere; or an option of any command.
-SPELLINGS = {
+EQUIVALENTS = {
     spelling: ours
     for spellings, ours in (
         # keys
@@ -66,13 +66,13 @@ SPELLINGS = {
 }
 
 
-def with_advice(error: click.UsageError, typed: Sequence[str]) -> click.UsageError:
+def add_suggestion(error: click.UsageError, typed: Sequence[str]) -> click.UsageError:
     """The error, with dkv's spelling added if the typed words have a foreign one."""
     spelling = _spelling_in(typed)
     if not spelling:
         return error
-    advice = f"Instead of `{spelling}`, use: {SPELLINGS[spelling]}"
-    return click.UsageError(sentences(error.message, advice), error.ctx)
+    advice = f"Instead of `{spelling}`, use: {EQUIVALENTS[spelling]}"
+    return click.UsageError(join_sentences(error.message, advice), error.ctx)
 
 
 def _spelling_in(typed: Sequence[str]) -> str:
@@ -80,7 +80,7 @@ def _spelling_in(typed: Sequence[str]) -> str:
     words = [word.partition("=")[0] for word in takewhile(lambda word: word != "--", typed)]
     found = {
         spelling: (len(parts), -sum(map(words.index, parts)))
-        for spelling in SPELLINGS
+        for spelling in EQUIVALENTS
         if set(parts := spelling.split()) <= set(words)
         and (spelling.startswith("-") or parts[0] == words[0])
     }

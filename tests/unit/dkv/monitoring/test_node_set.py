@@ -5,7 +5,7 @@ import socket
 import time
 
 from dkv.ids import Address
-from dkv.monitoring.node_set import out_of_reach
+from dkv.monitoring.node_set import find_unreachable
 
 
 def test_a_slow_name_server_puts_no_node_out_of_reach() -> None:
@@ -15,4 +15,4 @@ def test_a_slow_name_server_puts_no_node_out_of_reach() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         addresses = [f"n1:{server.getsockname()[1]}", "n2:1"]
-        assert list(asyncio.run(out_of_reach(addresses, 60, look_up))) == ["n2:1"]
+        assert list(asyncio.run(find_unreachable(addresses, 60, look_up))) == ["n2:1"]

@@ -10,9 +10,9 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from dkv.errors import Code, request_error
+from dkv.formatting.json_values import JsonObject
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
-from dkv_cli.output import Record
 
 
 class Step(NamedTuple):
@@ -35,7 +35,7 @@ class Step(NamedTuple):
         """How many more voters may fail; negative: writes are impossible."""
         return self.alive - self.majority
 
-    def record(self) -> Record:
+    def record(self) -> JsonObject:
         return {
             "step": self.what,
             "voters": len(self.voters),

@@ -1,0 +1,1 @@
+"""Text and JSON representations that `dkvctl`, the dashboard and export files share."""
