@@ -32,7 +32,7 @@ def reasons() -> Iterator[Row]:
 
 def metric_names() -> Iterator[Row]:
     yield "name", "type", "meaning"
-    for name, kind, meaning, labels in metrics.TABLE:
+    for name, kind, meaning, labels in metrics.METRICS:
         yield f"`{name}{{{','.join(labels)}}}`" if labels else f"`{name}`", kind, meaning
 
 

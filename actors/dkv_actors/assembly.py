@@ -101,25 +101,25 @@ def _assemble(
     settings = plan.settings
     peer_list = plan.peer_list
     hard = open_log(plan, log_store, watermark_store, rng)
-    store = stores.state_store(hard.disk)
-    found = start_checks.examine(log_store, watermark_store, store.meta())
+    store = stores.state_store(hard.disk_id)
+    found = start_checks.verify(log_store, watermark_store, store.meta())
     _compare(plan, found)
     boot = generate_id(rng)
     limits = found.limits
     cluster = found.seed.cluster_id()
     directory = str(settings.data_dir)
-    identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_check, directory)
+    identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_checksum, directory)
     raft = Raft(found.start, boot, settings.raft, rng)
     consensus = Consensus(raft, identity, peer_list, plan.serial_of, plan.joined)
     log = Log(
         log_store,
         watermark_store,
         disk_space,
-        found.hard,
+        found.hard_state,
         found.watermark,
         found.last,
         found.recent,
-        found.configuring,
+        found.config_indexes,
         Counters(),
     )
     state = State(store, limits, cluster, gaps=genesis_gaps(found.seed))
@@ -132,7 +132,7 @@ def _assemble(
         limits,
         Admission(limits, plan.verify, counters),
         lambda: {
-            "node": {"name": settings.name, "disk": hard.disk, "boot": boot, **plan.facts()},
+            "node": {"name": settings.name, "disk": hard.disk_id, "boot": boot, **plan.facts()},
             "consensus": consensus.facts(),
             "log": log.facts(),
             "machine": machine.facts(),
@@ -144,13 +144,13 @@ def _assemble(
         plan.read_key,
         settings.slow_us,
     )
-    return Actors(consensus, log, machine, gateway, boot, hard.disk, limits, found.seed)
+    return Actors(consensus, log, machine, gateway, boot, hard.disk_id, limits, found.seed)
 
 
 def is_formed(log_store: LogStore) -> bool:
     """Whether a directory's log has a configuration: then this node is a member, or was one."""
     try:
-        hard = log_store.hard()
+        hard = log_store.hard_state()
         if hard is None:
             return False
         return hard.configuration().is_formed or any(
@@ -169,19 +169,19 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         Fault: The log cannot be read.
     """
     try:
-        hard = log_store.hard()
+        hard = log_store.hard_state()
         if hard is None:
             return True
         config = hard.configuration()
         checksum = hard.base.checksum
         for entry in log_store.entries(hard.base.index + 1, INT_MAX):
-            if config.get_disk_id(hard.name) == hard.disk or not is_intact(entry, checksum):
+            if config.get_disk_id(hard.name) == hard.disk_id or not is_intact(entry, checksum):
                 return False
             config = apply_entry(entry, config)
             checksum = entry.checksum
     except log_store.errors as error:
         raise log_store.fault(error) from error
-    return config.get_disk_id(hard.name) != hard.disk and not config.has_removed(hard.disk)
+    return config.get_disk_id(hard.name) != hard.disk_id and not config.has_removed(hard.disk_id)
 
 
 def open_log(
@@ -191,7 +191,7 @@ def open_log(
     if it is another node's, or if the disk fails."""
     settings = plan.settings
     try:
-        hard = log_store.hard() or _create(plan, log_store, watermark_store, rng)
+        hard = log_store.hard_state() or _create(plan, log_store, watermark_store, rng)
     except log_store.errors as error:
         raise log_store.fault(error) from error
     if hard.name != settings.name:
@@ -233,7 +233,7 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
             f"{directory} belongs to a cluster with another authority, or only one of the two uses "
             "--insecure: check --certs and --data-dir",
         )
-    if found.hard.joining:
+    if found.hard_state.joining:
         return  # a node that joins gets everything else from its cluster
     if ours.token != theirs.token:
         raise FatalError(

@@ -209,7 +209,7 @@ class PeerFilter:
         """The letters of a member that are for consensus. Some are for this filter. Those of
         leaders and candidates count only with our FORMED."""
         config = self.raft.config
-        is_of_ours = envelope.formed == config.formed_checksum or not config.bootstrapped_index
+        is_of_ours = envelope.formed == config.formed_checksum or not config.opened_index
         if is_of_ours and _FOR_THIS_FILTER.isdisjoint(map(type, letters)):
             return letters  # as nearly always
         found = []
@@ -278,7 +278,7 @@ class PeerFilter:
         if self.replaced.get(sender.name) != sender.disk:
             self.replaced[sender.name] = sender.disk
             self._say_replaced(sender)
-        self._answer(sender, DiskReplaced(opened=self.raft.config.bootstrapped_index > 0))
+        self._answer(sender, DiskReplaced(opened=self.raft.config.opened_index > 0))
         return self._drop("peer_disk_replaced")
 
     def _say_replaced(self, sender: Peer) -> None:
@@ -294,7 +294,7 @@ class PeerFilter:
                 f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced))} were members and "
                 f"are gone; this disk holds what it had. Put the old data directories back"
             )
-            if not raft.config.bootstrapped_index:
+            if not raft.config.opened_index:
                 message += (
                     ", or, as the cluster never opened and nothing was acknowledged, empty all"
                 )

@@ -26,7 +26,7 @@ def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
     the feature level that all members know. The cluster's nonce is this node's boot id, which is
     drawn at random at each start."""
     config = raft.config
-    if config.bootstrapped_index or raft.commit_index < lead.first:
+    if config.opened_index or raft.commit_index < lead.first:
         return
     level = membership_rules.common_level(raft, lead)
     if level and all(p.match_index >= config.formed_index for p in lead.progress.values()):

@@ -60,7 +60,7 @@ class Configuration:
     records: tuple[MemberRecord, ...]
     formed_index: int = 0
     formed_checksum: bytes = NO_CHECKSUM  # the checksum of the FORMED entry
-    bootstrapped_index: int = 0
+    opened_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()
     feature_level: int = BOOTSTRAP_LEVEL
@@ -90,7 +90,7 @@ class Configuration:
     @property
     def has_obsolete_level(self) -> bool:
         """Whether the cluster is bootstrapped, at a feature level that is no longer supported."""
-        return self.bootstrapped_index > 0 and self.feature_level < MIN_SUPPORTED_LEVEL
+        return self.opened_index > 0 and self.feature_level < MIN_SUPPORTED_LEVEL
 
     @property
     def votes_needed(self) -> int:
@@ -162,7 +162,7 @@ def apply_entry(entry: Entry, configuration: Configuration) -> Configuration:
     if entry.kind == Kind.OPENED:
         level = read_level(entry.payload)
         return replace(
-            configuration, bootstrapped_index=entry.index, index=entry.index, feature_level=level
+            configuration, opened_index=entry.index, index=entry.index, feature_level=level
         )
     if entry.kind == Kind.MEMBERS:
         level, records, removed = unpack(entry.payload, use_list=False)
@@ -220,7 +220,7 @@ class ConfigurationHistory:
 
 def pack_configuration(config: Configuration) -> bytes:
     """The configuration as bytes, for snapshots and for a log without its head."""
-    entries = (config.formed_index, config.formed_checksum, config.bootstrapped_index, config.index)
+    entries = (config.formed_index, config.formed_checksum, config.opened_index, config.index)
     return pack((config.feature_level, config.records, config.removed, *entries))
 
 

@@ -25,7 +25,7 @@ def trim(raft: Raft) -> None:
         raft.log_size.trim_index_for(tail_bytes, min(raft.min_match, applied)),
         raft.log_size.trim_index_for(keep.bytes, applied),
     )
-    if not 0 < raft.config.bootstrapped_index <= through:
+    if not 0 < raft.config.opened_index <= through:
         return  # the log must not begin after an unfinished formation
     if through > raft.writes.trimmed:
         raft.writes.trimmed = through

@@ -69,7 +69,7 @@ def do_chores(raft: Raft) -> None:
         raft.role.leader is not None
         and not (transfer.is_under_way(raft) or raft.leaving_us)
         and raft.has_caught_up
-        and 0 < config.bootstrapped_index <= config.index <= raft.commit_index
+        and 0 < config.opened_index <= config.index <= raft.commit_index
         and config.feature_level >= raft.settings.advertised_release.level
     )
 

@@ -67,7 +67,7 @@ def _parameter(name: str, prefix: str | None, param: click.Parameter) -> Iterato
 
 # -- what programs read --------------------------------------------------------------------------
 def metric_names() -> Iterator[str]:
-    for name, kind, _words, labels in metrics.TABLE:
+    for name, kind, _words, labels in metrics.METRICS:
         yield f"{name} {kind}"
         yield from (f"{name} label {label}" for label in labels)
 

@@ -186,7 +186,7 @@ class Invariants:
     def _is_on_majority(self, config: Configuration, entry: Entry) -> bool:
         """Count the disks of a configuration's voters. dkv's own count is not used: it may be
         wrong."""
-        disks = {x.disk.hard.disk: x.disk for x in self._nodes.values() if x.disk.hard}
+        disks = {x.disk.hard.disk_id: x.disk for x in self._nodes.values() if x.disk.hard}
         names = {name: x.disk for name, x in self._nodes.items()}  # before FORMED
         voting = [seat for seat in config.records if seat.is_voter]
         holding = [
@@ -237,7 +237,7 @@ class Invariants:
 
     def _remembers(self, node: Any, acknowledged: tuple[tuple[int, int], ...]) -> None:
         trusted = [x.disk for x in self._nodes.values() if x.name not in self.distrusted]
-        disks = {disk.hard.disk: disk for disk in trusted if disk.hard}
+        disks = {disk.hard.disk_id: disk for disk in trusted if disk.hard}
         for disk, index in acknowledged:
             held = disk not in disks or index in disks[disk].entries or index <= disks[disk].last
             self._hold(held, node.name, "remembers more than disk", disk, "holds", index)

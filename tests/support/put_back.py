@@ -16,7 +16,12 @@ def is_remembered(world: Any, name: str, image: SimDisk) -> bool:
     disks = [node.disk for node in world.nodes.values() if node.disk.hard]
     config = max(map(_configuration, disks), key=lambda c: c.index)
     seat = config.record(name)
-    if seat is None or not seat.is_voter or image.hard is None or image.hard.disk != seat.disk_id:
+    if (
+        seat is None
+        or not seat.is_voter
+        or image.hard is None
+        or image.hard.disk_id != seat.disk_id
+    ):
         return False
     trusted = [n for n in config.voters if n != name and n not in world.invariants.distrusted]
     remember = [n for n in trusted if _remembered(world.nodes[n].disk, seat.disk_id) > image.last]

@@ -39,7 +39,7 @@ from dkv_actors.storage.interfaces import (
     LogStore,
     Watermark,
     WatermarkStore,
-    rebased,
+    rebase_hard_state,
 )
 
 MAX_FETCH_BYTES = 4 * MIB  # of entries that are read at once; two entries may be larger
@@ -153,7 +153,11 @@ class Log:
             )
         hard = self._hard
         watermark = self._watermark
-        if hard.term != watermark.hard_term or hard.vote != watermark.vote or is_stopping:
+        if (
+            hard.term != watermark.current_term
+            or hard.voted_for != watermark.voted_for
+            or is_stopping
+        ):
             self._write_watermark()
         if self._number > number:
             out.append((CONSENSUS, Persisted(self._number)))
@@ -188,9 +192,9 @@ class Log:
                 self._configuring.append(entry.index)
             self._written_bytes += len(entry.payload)
             self._unchecked_bytes += len(entry.payload) + _OVERHEAD_BYTES
-        if write.term != self._hard.term or write.vote != self._hard.vote:
-            self._hard = self._hard._replace(term=write.term, vote=write.vote)
-            self._log_store.keep(self._hard)
+        if write.term != self._hard.term or write.vote != self._hard.voted_for:
+            self._hard = self._hard._replace(term=write.term, voted_for=write.vote)
+            self._log_store.set_hard_state(self._hard)
         if write.acknowledged:
             self._acknowledged = write.acknowledged
         while recent and recent[0][0] <= write.commit:
@@ -209,7 +213,9 @@ class Log:
 
     def _write_watermark(self) -> None:
         """Call this only after the commit."""
-        watermark = Watermark(*self._reached, self._hard.term, self._hard.vote, self._acknowledged)
+        watermark = Watermark(
+            *self._reached, self._hard.term, self._hard.voted_for, self._acknowledged
+        )
         self._watermark_store.write(watermark)
         self._watermark = watermark
         self._must_sync = False
@@ -220,7 +226,7 @@ class Log:
         watermark records this with a checksum that no log can have, so that every restart fails."""
         self._log_store.commit()
         hard = self._hard
-        claim = Watermark(msg.index, hard.term, b"\xff" * 8, hard.term, hard.vote)
+        claim = Watermark(msg.index, hard.term, b"\xff" * 8, hard.term, hard.voted_for)
         self._watermark_store.write(claim)
         self._watermark_store.write(claim)  # into both slots, so that no older claim remains
         raise FatalError(ExitCode.STORAGE_FAULT, msg.message)
@@ -259,21 +265,21 @@ class Log:
         while self._configuring and self._configuring[0] <= through:
             index = self._configuring.popleft()
             (past,) = self._read(index, index)
-            hard = hard.configured(configuration.apply_entry(past, hard.configuration()))
+            hard = hard.with_configuration(configuration.apply_entry(past, hard.configuration()))
         if not hard.formed_index:  # only entries that every member has are deleted
             raise _damaged(through, "and with it the first configuration")
-        self._hard = hard._replace(base=position_of(entry), base_tick=entry.tick)
-        self._log_store.cut(through)
-        self._log_store.keep(self._hard)
+        self._hard = hard._replace(base=position_of(entry), base_cluster_time_ms=entry.tick)
+        self._log_store.trim(through)
+        self._log_store.set_hard_state(self._hard)
         return self._hard.base
 
     def _rebase(self, msg: Installed) -> None:
         """Empty the log and let it begin after an installed snapshot."""
         base = Position(msg.index, msg.term, msg.checksum)
         assert base.index > self._reached[0], (base, self._reached)
-        self._hard = rebased(self._hard, base, msg.tick, msg.configuration)
+        self._hard = rebase_hard_state(self._hard, base, msg.tick, msg.configuration)
         self._log_store.replace(1, ())
-        self._log_store.keep(self._hard)
+        self._log_store.set_hard_state(self._hard)
         self._last = base.index
         self._reached = base
         self._recent.clear()
@@ -287,7 +293,7 @@ class Log:
         watermark = self._watermark
         if self._reached[0] != watermark.index or self._acknowledged != watermark.acknowledged:
             self._write_watermark()
-        self._log_store.tidy(idle=is_idle)
+        self._log_store.maybe_checkpoint(idle=is_idle)
         has_shrunk = self._written_bytes < _STEP_BYTES and self._log_store.shrink()
         self._check_space(out)
         if self._must_sync and not self._space:  # on a full disk even an overwrite can fail

@@ -23,9 +23,9 @@ from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.logger import LEVELS
 
-CHILD = "the etcd port"  # its name in the log, and in `Stopped`
-LINES_MAX = 100  # of the child's output in the log, per period; a traceback fits
-LINE_BYTES_MAX = 2_048
+CHILD_NAME = "the etcd port"  # its name in the log, and in `Stopped`
+MAX_LINES_PER_PERIOD = 100  # of the child's output in the log, per period; a traceback fits
+MAX_LINE_BYTES = 2_048
 _PERIOD_S = 10.0
 _READ_BYTES = 65_536  # what a pipe holds
 _READ_PAUSE_S = 0.02  # so that a flood takes little of the processor
@@ -38,17 +38,17 @@ _MISSED_HEARTBEATS_MAX = 15
 _MISSED_AT_START_MAX = 120  # loading the program can be slow on a busy machine
 
 
-class ChildPlan(NamedTuple):
+class ChildSpec(NamedTuple):
     """`module` is the child's program, and `first_line` returns its input. It listens at `listen`.
     `warning` is logged once, unless it is empty."""
 
     module: str
-    first_line: Callable[[NodeCredentials], bytes]
+    encode_config: Callable[[NodeCredentials], bytes]
     listen: Address
     warning: str = ""
 
 
-class Child(threading.Thread):
+class ChildSupervisor(threading.Thread):
     """The thread that keeps the child running. It reports log lines, and `Stopped` as the last."""
 
     def __init__(
@@ -60,11 +60,11 @@ class Child(threading.Thread):
         self._report = report
         self._line: bytes | None = line  # of the child that shall run; None: none shall
         self._changed = threading.Condition()
-        self._output = Output(report)
+        self._output = OutputForwarder(report)
         self._is_output_open = False
         self._expect_heartbeat()
 
-    def use(self, line: bytes | None) -> None:
+    def configure(self, line: bytes | None) -> None:
         """Replace the child, unless it has got this line. None ends it for good. Does not wait."""
         with self._changed:
             self._line = line
@@ -79,11 +79,11 @@ class Child(threading.Thread):
                 if time.monotonic() - began_s >= _SHORT_RUN_S:
                     pause_s = _PAUSE_S_MIN
                 self.restarts += 1
-                self._say(f"{CHILD} {how}; it starts again in {pause_s:g} s")
+                self._say(f"{CHILD_NAME} {how}; it starts again in {pause_s:g} s")
                 with self._changed:
                     self._changed.wait_for(lambda: self._line != line, pause_s)
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        self._report(Stopped(CHILD))
+        self._report(Stopped(CHILD_NAME))
 
     def _run_once(self, line: bytes) -> str:
         """Run a child until it ends or is not wanted any more. Returns how it has ended."""
@@ -113,7 +113,7 @@ class Child(threading.Thread):
         try:
             code = process.wait(_GRACE_S)
         except subprocess.TimeoutExpired:
-            self._say(f"{CHILD} did not end within {_GRACE_S:g} s, and is killed")
+            self._say(f"{CHILD_NAME} did not end within {_GRACE_S:g} s, and is killed")
             process.kill()
             code = process.wait()
         reader.join()
@@ -129,7 +129,9 @@ class Child(threading.Thread):
         output.register(process.stdout, select.POLLIN)
         # Many short waits, because one long wait would also expire while the machine is paused.
         if not any(output.poll(HEARTBEAT_S * 1_000) for _ in range(missed_max)):
-            self._say(f"{CHILD} has not responded for {missed_max * HEARTBEAT_S:g} s; killing it")
+            self._say(
+                f"{CHILD_NAME} has not responded for {missed_max * HEARTBEAT_S:g} s; killing it"
+            )
             process.kill()
 
     def _read(self, process: subprocess.Popen[bytes]) -> None:
@@ -144,9 +146,9 @@ class Child(threading.Thread):
                 if HEARTBEAT in data:
                     missed_max = _MISSED_HEARTBEATS_MAX
                     self._expect_heartbeat()
-                self._output.take(data.replace(HEARTBEAT, b""), time.monotonic())
+                self._output.feed(data.replace(HEARTBEAT, b""), time.monotonic())
                 time.sleep(_READ_PAUSE_S)
-        self._output.end(time.monotonic())
+        self._output.flush(time.monotonic())
         with self._changed:
             self._is_output_open = False
             self._changed.notify()
@@ -155,7 +157,7 @@ class Child(threading.Thread):
         self._report(LogLine("warning", "etcd", message))
 
 
-class Output:
+class OutputForwarder:
     """Makes log lines of the child's output. A line is `[severity, message]` in JSON, or any other
     text, which counts as a warning. Long lines are cut, and too many are left out."""
 
@@ -165,25 +167,27 @@ class Output:
         self._room = 0
         self._period_ends_s = 0.0
 
-    def take(self, data: bytes, now_s: float) -> None:
+    def feed(self, data: bytes, now_s: float) -> None:
         if now_s >= self._period_ends_s:
-            self._room = LINES_MAX
+            self._room = MAX_LINES_PER_PERIOD
             self._period_ends_s = now_s + _PERIOD_S
         whole, _, rest = (self._unfinished + data).rpartition(b"\n")
-        self._unfinished = rest[:LINE_BYTES_MAX]
+        self._unfinished = rest[:MAX_LINE_BYTES]
         if not whole or self._room < 0:
             return
         lines = whole.split(b"\n", self._room)
         for line in lines[: self._room]:
-            self._report(_log_line(line[:LINE_BYTES_MAX].decode(errors="replace")))
+            self._report(_log_line(line[:MAX_LINE_BYTES].decode(errors="replace")))
         self._room -= len(lines)
         if self._room < 0:
-            message = f"{CHILD} writes too much: its lines are left out for up to {_PERIOD_S:g} s"
+            message = (
+                f"{CHILD_NAME} writes too much: its lines are left out for up to {_PERIOD_S:g} s"
+            )
             self._report(LogLine("warning", "etcd", message))
 
-    def end(self, now_s: float) -> None:
+    def flush(self, now_s: float) -> None:
         """The child has ended, perhaps within a line."""
-        self.take(b"\n", now_s)
+        self.feed(b"\n", now_s)
 
 
 def _log_line(text: str) -> LogLine:

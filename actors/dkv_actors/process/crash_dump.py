@@ -30,7 +30,7 @@ BATCH = [
 """
 
 
-class Failed(NamedTuple):
+class ActorFailed(NamedTuple):
     """An actor raised an exception while it handled this batch."""
 
     actor: str
@@ -38,7 +38,7 @@ class Failed(NamedTuple):
     error: BaseException
 
 
-class Crashed(Exception):
+class ActorCrashError(Exception):
     """An actor raised an unexpected exception, which is a bug. `path` is the file with its
     batch."""
 
@@ -47,7 +47,7 @@ class Crashed(Exception):
         super().__init__(f"the {actor} actor failed: {type(error).__name__}: {error}{where}")
 
 
-def write_crash(
+def write_crash_dump(
     directory: Path, node: str, actor: str, batch: list[Any], error: BaseException
 ) -> Path | None:
     """Write the dump into `directory`. Returns its path, or None if it could not be written."""

@@ -40,7 +40,7 @@ from dkv_actors.assembly import Actors
 from dkv_actors.net.mailbox import POLLIN, Budget, Context, Mailbox
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import ClientPort, PeerPort
-from dkv_actors.process.crash_dump import Failed
+from dkv_actors.process.crash_dump import ActorFailed
 from dkv_actors.process.watchdog import Watchdog
 
 _PEER_BUDGET = Budget(256, 4 * MIB)
@@ -111,7 +111,7 @@ class EventLoop:
         try:
             self._serve()
         except BaseException as error:
-            self._report(Failed("transport", [], error))
+            self._report(ActorFailed("transport", [], error))
         self._slow_turns.put(None)
         second.join()
 
@@ -193,7 +193,7 @@ class EventLoop:
             outbox = actor.handle(batch, host.now)
         except BaseException as error:
             host.has_ended = True
-            self._report(Failed(actor.name.value, batch, error))
+            self._report(ActorFailed(actor.name.value, batch, error))
             return []
         host.due_us = actor.deadline
         host.took_us = took_us = time.monotonic_ns() // 1_000 - host.now.us

@@ -16,10 +16,10 @@ class GcSettings:
     """`facts` has the number of runs, and the longest pause in microseconds."""
 
     def __init__(self) -> None:
-        self.facts = {"runs": 0, "pause_us_max": 0}
+        self.stats = {"runs": 0, "pause_us_max": 0}
         self._began_ns = 0
 
-    def settle(self) -> None:
+    def apply(self) -> None:
         """Exempt all present objects from collection. Call this once, when the node is built."""
         gc.collect()
         gc.freeze()
@@ -32,5 +32,5 @@ class GcSettings:
             self._began_ns = now_ns
             return
         pause_us = (now_ns - self._began_ns) // 1_000
-        self.facts["runs"] += 1
-        self.facts["pause_us_max"] = max(self.facts["pause_us_max"], pause_us)
+        self.stats["runs"] += 1
+        self.stats["pause_us_max"] = max(self.stats["pause_us_max"], pause_us)

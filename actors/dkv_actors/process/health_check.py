@@ -8,14 +8,14 @@ from dkv.messages.messages import Probe
 from dkv_actors.gateway.readiness import ReadinessProbe
 
 
-class Starting:
+class StartupHealthCheck:
     """Stands in for `HealthCheck` until the event loop runs: the node is alive, and `why` says why
     it is not ready."""
 
-    why = "it reads its files"
+    reason = "it reads its files"
 
     def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
-        return {check: self.why if check == "read" else "" for check in checks}
+        return {check: self.reason if check == "read" else "" for check in checks}
 
 
 class HealthCheck:

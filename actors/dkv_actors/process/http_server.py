@@ -29,7 +29,7 @@ from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
 from dkv.limits import KIB
-from dkv_actors.process.health_check import HealthCheck, Starting
+from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
 
 _REQUEST_BYTES_MAX = 8_192
 _TIMEOUT_S = 2.0  # for each: reading a request, sending the answer
@@ -101,7 +101,7 @@ class HttpServer(threading.Thread):
     `render` returns the metrics. The owner may replace it and `check` at any time."""
 
     def __init__(
-        self, address: Address, render: Callable[[], bytes], check: HealthCheck | Starting
+        self, address: Address, render: Callable[[], bytes], check: HealthCheck | StartupHealthCheck
     ) -> None:
         super().__init__(name="monitor", daemon=True)
         self.check = check

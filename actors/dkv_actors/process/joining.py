@@ -16,7 +16,7 @@ from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration
 
 
-class Introduction(NamedTuple):
+class ClusterInfo(NamedTuple):
     """What a member says about the cluster. `keys` has the members' Curve keys, if known."""
 
     seed: ClusterSeed
@@ -29,14 +29,14 @@ class JoinPendingError(Exception):
     an operator can type."""
 
 
-class Joining(Protocol):
+class JoinClient(Protocol):
     """Each call is one attempt of a few seconds at most. It raises `JoinPendingError`, or `Fault` for a
     refusal that waiting cannot change."""
 
-    def introduce(self) -> Introduction:
+    def discover(self) -> ClusterInfo:
         """Ask any member about the cluster."""
 
-    def join(self, disk: int, introduction: Introduction) -> Configuration:
+    def join(self, disk: int, introduction: ClusterInfo) -> Configuration:
         """Register this disk, and return the committed configuration that includes it.
 
         Raises:

@@ -18,7 +18,7 @@ from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
 
 
-class Members:
+class MemberAddresses:
     """`addresses` maps names to peer addresses. `joined` is the cluster's configuration
     when this node joined. `resolver` begins with the IP addresses that the last run had found."""
 
@@ -33,7 +33,7 @@ class Members:
             self._warn(f"{error}; addresses are not remembered")
         self.addresses = self._initial_addresses(is_member=is_member)
         packed = self._remembered("joined")
-        self.joined = unpack_configuration(packed) if packed else None
+        self.join_config = unpack_configuration(packed) if packed else None
         self._client_addresses = {name: str(a) for name, a in settings.advertised.items()}
         self.resolver = Resolver(self._remembered("numbers"))
         for address in self.addresses.values():
@@ -56,7 +56,7 @@ class Members:
     def adopt(self, joined: Configuration) -> None:
         """Use the configuration that this node got by joining. Its options may still name members
         that have moved or left."""
-        self.joined = joined
+        self.join_config = joined
         self.addresses = {
             record.name: record.peer_address for record in joined.records if record.peer_address
         }
@@ -77,9 +77,9 @@ class Members:
         }
         if addresses != self.addresses and not peer_list.unconfirmed:
             self.addresses = addresses
-            self.remember()
+            self.save()
 
-    def remember(self) -> None:
+    def save(self) -> None:
         """Write everything into the local settings. A failure is only logged."""
         if self._file is None:
             return
@@ -90,7 +90,7 @@ class Members:
                 for name, (host, _colon, port) in parts.items()
                 if port.isdecimal()
             },
-            "joined": pack_configuration(self.joined) if self.joined else b"",
+            "joined": pack_configuration(self.join_config) if self.join_config else b"",
             "numbers": self.resolver.cache,
             "listening": str(self._settings.listen_peer),
         }

@@ -39,11 +39,11 @@ class MetricDescription(NamedTuple):
 
     name: str
     kind: str
-    message: str
+    help: str
     labels: tuple[str, ...] = ()
 
 
-TABLE = tuple(
+METRICS = tuple(
     MetricDescription(*row)
     for row in (
         ("dkv_build_info", "gauge", "Always 1: version and name of the node.", ("version", "node")),
@@ -213,16 +213,16 @@ _OF_TURNS = ("turns", "letters", "busy_us", "turn_us_max")
 _REFUSED = "refused_"  # prefix of the gateway's counters
 
 
-class Sources(NamedTuple):
+class MetricSources(NamedTuple):
     """Where the numbers come from. The functions must be safe on any thread, and never wait."""
 
     node: str
     counters: Mapping[str, Counters]  # by actor
-    facts: Mapping[str, Callable[[], dict[str, Any]]]  # by actor, and of the "connections"
+    status: Mapping[str, Callable[[], dict[str, Any]]]  # by actor, and of the "connections"
     histograms: Mapping[str, Callable[[], Histogram]]  # by metric
     requests: RequestStats
     handshakes: Counters
-    ends: Callable[[], dict[str, int]]
+    certificate_expiries: Callable[[], dict[str, int]]
     directory: Path
     etcd_restarts: Callable[[], int] = int
     stalled: Callable[[], list[str]] = list
@@ -231,7 +231,7 @@ class Sources(NamedTuple):
 class Exposition(Collector):
     """The metrics of a node. `text` reads them anew at each call."""
 
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: MetricSources) -> None:
         self._sources = sources
         self._storage_reader: Thread | None = None
         self._registry = CollectorRegistry(auto_describe=False)
@@ -242,7 +242,7 @@ class Exposition(Collector):
         return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        families = {meaning.name: _family(meaning) for meaning in TABLE}
+        families = {meaning.name: _family(meaning) for meaning in METRICS}
         for name, labels, value in self._samples():
             families[name].add_metric(labels, value)
         for name, labels, histogram in self._histograms():
@@ -252,7 +252,7 @@ class Exposition(Collector):
     def _samples(self) -> Iterator[tuple[str, list[str], float]]:
         sources = self._sources
         yield "dkv_build_info", [__version__, sources.node], 1
-        for source, read in sources.facts.items():
+        for source, read in sources.status.items():
             facts = read()
             for name, fact in _GAUGES[source].items():
                 yield name, [], int(facts[fact]) if isinstance(fact, str) else int(fact(facts))
@@ -263,7 +263,7 @@ class Exposition(Collector):
         yield "dkv_gateway_slow_requests_total", [], sources.requests.slow
         for event, count in sources.handshakes.as_dict().items():
             yield "dkv_handshakes_total", [event], count
-        for certificate, end in sources.ends().items():
+        for certificate, end in sources.certificate_expiries().items():
             yield "dkv_certificate_end_timestamp_seconds", [certificate], end
         yield "dkv_etcd_restarts_total", [], sources.etcd_restarts()
         stalled = sources.stalled()
@@ -294,7 +294,7 @@ def _family(meaning: MetricDescription) -> Any:
         "gauge": GaugeMetricFamily,
         "histogram": HistogramMetricFamily,
     }
-    return kinds[meaning.kind](meaning.name, meaning.message, labels=meaning.labels)
+    return kinds[meaning.kind](meaning.name, meaning.help, labels=meaning.labels)
 
 
 def _counts(actor: str, facts: Mapping[str, int]) -> Iterator[tuple[str, list[str], float]]:

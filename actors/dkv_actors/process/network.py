@@ -17,7 +17,7 @@ from dkv_actors.net.mailbox import Context
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ClientPort, PeerPort
 from dkv_actors.process.event_loop import EventLoop
-from dkv_actors.process.member_addresses import Members
+from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 
 _LAST_REPLIES_S = 0.6
@@ -30,7 +30,7 @@ class Network:
         self,
         settings: Settings,
         credentials: NodeCredentials,
-        members: Members,
+        members: MemberAddresses,
         actors: Actors,
         report: Callable[[Any], None],
     ) -> None:

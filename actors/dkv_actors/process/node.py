@@ -28,18 +28,18 @@ from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
 from dkv_actors.assembly import Actors
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.child import CHILD, Child, ChildPlan
-from dkv_actors.process.crash_dump import Crashed, Failed, write_crash
+from dkv_actors.process.child import CHILD_NAME, ChildSpec, ChildSupervisor
+from dkv_actors.process.crash_dump import ActorCrashError, ActorFailed, write_crash_dump
 from dkv_actors.process.gc_settings import GcSettings
-from dkv_actors.process.health_check import HealthCheck, Starting
-from dkv_actors.process.joining import Joining
+from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
+from dkv_actors.process.joining import JoinClient
 from dkv_actors.process.logger import Logger
 from dkv_actors.process.network import Network
-from dkv_actors.process.signals import SignalThread, end_by
-from dkv_actors.process.start import look_for_cluster, start
+from dkv_actors.process.signals import SignalThread, exit_with_signal
+from dkv_actors.process.start import detect_existing_cluster, start
 from dkv_actors.reminder import Reminder
 from dkv_actors.settings import Settings, check_settings
-from dkv_actors.storage import former
+from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import DataDirectory
 
 if TYPE_CHECKING:
@@ -54,21 +54,21 @@ _CHECK_FILES_S = 1.0
 _CHECK_DISK_S = 2.0  # at most this often, and only while somebody asks about the node's health
 
 # An int is a signal.
-Event = LogLine | Stopped | Failed | PeerList | Probe | CheckDisk | StateCommitted | int
+Event = LogLine | Stopped | ActorFailed | PeerList | Probe | CheckDisk | StateCommitted | int
 
 
 class Node:
     """One run of a node. The process must end after it."""
 
-    def __init__(self, settings: Settings, logger: Logger, etcd: ChildPlan | None = None) -> None:
+    def __init__(self, settings: Settings, logger: Logger, etcd: ChildSpec | None = None) -> None:
         check_settings(settings)
         self._etcd = etcd
-        self._child: Child | None = None
+        self._child: ChildSupervisor | None = None
         self._settings = settings
         self._logger = logger
         self._events: SimpleQueue[Event] = SimpleQueue()
         self._is_running = self._is_stopping = self._has_served = False
-        self._starting = Starting()
+        self._starting = StartupHealthCheck()
         self._reminder = Reminder(0)
         self._disk = 0  # once the actors have the log
         self._failed: set[str] = set()  # actors
@@ -78,7 +78,7 @@ class Node:
         self._logged_stall = ""
         self._began_us = time.monotonic_ns() // 1_000
 
-    def run(self, joining: Joining | None) -> None:
+    def run(self, joining: JoinClient | None) -> None:
         """Start the node, and run it until a signal stops it. `joining` asks a running cluster;
         None if this node knows nobody to ask.
 
@@ -99,13 +99,13 @@ class Node:
                     self._start_again(why)
                 raise
 
-    def _run(self, joining: Joining | None) -> None:
+    def _run(self, joining: JoinClient | None) -> None:
         settings = self._settings
         credentials = self._credentials
         report = self._events.put
         http = self._serve_http()
         if self._etcd is not None:  # a port that is taken ends the start, as the others do
-            listen(self._etcd.listen, CHILD, "--listen-etcd").close()
+            listen(self._etcd.listen, CHILD_NAME, "--listen-etcd").close()
         self._members, actors = start(
             settings,
             credentials,
@@ -127,8 +127,10 @@ class Node:
             http.render = lambda: exposition().text()
             http.check = HealthCheck(report, actors.gateway.readiness, self._check_health)
         if joining is not None and actors.consensus.is_bootstrapping():
-            found = (actors, joining, lambda why: report(Failed("start", [], why)))
-            threading.Thread(target=look_for_cluster, args=found, name="look", daemon=True).start()
+            found = (actors, joining, lambda why: report(ActorFailed("start", [], why)))
+            threading.Thread(
+                target=detect_existing_cluster, args=found, name="look", daemon=True
+            ).start()
         try:
             self._start_child()
             self._watch()
@@ -149,16 +151,16 @@ class Node:
             return
         if self._etcd.warning:
             self._logger.say("warning", "etcd", self._etcd.warning)
-        line = self._etcd.first_line(self._credentials)
-        self._child = Child(self._etcd.module, line, self._events.put)
+        line = self._etcd.encode_config(self._credentials)
+        self._child = ChildSupervisor(self._etcd.module, line, self._events.put)
         self._child.start()
 
     def _waits(self, why: str) -> None:
         """Log why this node has not joined: a new reason at once, the same one ever more rarely."""
         now_us = time.monotonic_ns() // 1_000
         message = f"this node waits to join: {why}"
-        if message != self._starting.why:
-            self._starting.why = message
+        if message != self._starting.reason:
+            self._starting.reason = message
             self._reminder = Reminder(now_us)
         elif not self._reminder.is_due(now_us):
             return
@@ -167,14 +169,14 @@ class Node:
     def _start_again(self, why: EvictedError) -> None:
         """Have the next start set the files aside, and make that start now, by `exec`. Returns if
         the node shall end instead: it was told to stop, or was removed while it served."""
-        former.disown(self._directory.directory, self._disk or self._directory.disk())
+        archive.mark_evicted(self._directory.path, self._disk or self._directory.disk_id())
         self._is_running = False
         if not (self._has_served or self._is_stopping):
             self._logger.say("warning", "disowned", f"{why}. This node starts again, to join")
             if self._child is not None:  # the next program would not know of it
-                self._child.use(None)
+                self._child.configure(None)
                 self._child.join(_STOP_TIMEOUT_S)
-            self._signals.start_program_again()
+            self._signals.reexec()
 
     # -- monitoring ------------------------------------------------------------------------------
     def _watch_parts(self, actors: Actors) -> None:
@@ -217,7 +219,7 @@ class Node:
                 "event_loop_us": time.thread_time_ns() // 1_000,
             },
             "stalled": self._check_health(),
-            "collector": self._gc.facts,
+            "collector": self._gc.stats,
             "unreachable": self._network.links.unreachable(),
             "connections": self._network.zap_handler.facts(),
         }
@@ -233,14 +235,14 @@ class Node:
         return server
 
     def _exposition(self, actors: Actors) -> "Exposition":
-        from dkv_actors.process.metrics import Exposition, Sources
+        from dkv_actors.process.metrics import Exposition, MetricSources
 
         consensus = actors.consensus
         gateway = actors.gateway
         directory = self._directory
         log_store = directory.log
         assert log_store is not None
-        sources = Sources(
+        sources = MetricSources(
             self._settings.name,
             {a.name.value: a.counters for a in (gateway, consensus, actors.log, actors.machine)},
             {
@@ -259,7 +261,7 @@ class Node:
             gateway.stats,
             self._network.zap_handler.counters,
             lambda: self._credentials.keys.ends,
-            directory.directory,
+            directory.path,
             lambda: self._child.restarts if self._child else 0,
             self._check_health,
         )
@@ -276,9 +278,9 @@ class Node:
             )
             self._logger.say("warning", "insecure", message)
         self._busy_since_us = time.monotonic_ns() // 1_000
-        self._members.remember()
+        self._members.save()
         self._warn_of_certificates()
-        self._gc.settle()
+        self._gc.apply()
         watched = f", metrics at {settings.metrics}" if settings.metrics else ""
         self._logger.say(
             "info",
@@ -326,7 +328,7 @@ class Node:
                 self._network.loop.post(Local.LOG, event)
             case StateCommitted():
                 self._network.loop.post(Local.MACHINE, event)
-            case Failed():
+            case ActorFailed():
                 self._fail(event)
             case PeerList():
                 self._network.zap_handler.peers = self._credentials.keys.admitted(event)
@@ -334,19 +336,19 @@ class Node:
             case _:
                 pass
 
-    def _fail(self, failed: Failed) -> None:
+    def _fail(self, failed: ActorFailed) -> None:
         self._failed.add(failed.actor)
         if isinstance(failed.error, DkvError):
             raise failed.error
-        path = write_crash(self._directory.directory, self._settings.name, *failed)
-        raise Crashed(failed.actor, failed.error, path)
+        path = write_crash_dump(self._directory.path, self._settings.name, *failed)
+        raise ActorCrashError(failed.actor, failed.error, path)
 
     def _signalled(self, number: int) -> None:
         """Handle a signal, on the signals' thread. During the start, and at a second signal, end
         the process at once; nothing is lost by that."""
         if number != signal.SIGHUP:
             if self._is_stopping:
-                end_by(number)
+                exit_with_signal(number)
             self._is_stopping = True
             if not self._is_running:
                 self._logger.say("info", "stopped", "this node had not begun to serve")
@@ -366,7 +368,7 @@ class Node:
         zap_handler.peers = {**zap_handler.peers, **keys.peers}
         self._network.loop.post(Local.CONSENSUS, self._members.peer_list(keys))
         if self._etcd is not None and self._child is not None:  # it pins the server's key
-            self._child.use(self._etcd.first_line(self._credentials))
+            self._child.configure(self._etcd.encode_config(self._credentials))
         self._logger.say("info", "reload", "certificates and keys were read again")
         self._warn_of_certificates()
 
@@ -395,8 +397,8 @@ class Node:
             "info", "stopping", "finishing requests; send the signal again to stop at once"
         )
         if self._child is not None:
-            self._child.use(None)
-            self._await(CHILD)
+            self._child.configure(None)
+            self._await(CHILD_NAME)
         for which in _STOP_ORDER:
             self._network.loop.post(which, Stop())
             self._await(which.value)
@@ -421,5 +423,5 @@ class Node:
         for which in (Local.MACHINE, Local.LOG):
             if which.value not in self._failed:
                 self._network.loop.post(which, Stop())
-                with suppress(DkvError, Crashed):  # report only the first error
+                with suppress(DkvError, ActorCrashError):  # report only the first error
                     self._await(which.value)

@@ -28,7 +28,7 @@ class SignalThread(threading.Thread):
         while self._is_wanted:
             self._on_signal(signal.sigwait(self._numbers))
 
-    def start_program_again(self) -> None:
+    def reexec(self) -> None:
         """Replace the process by `exec` of its own command line. No signal is lost: one that this
         thread has taken is handled first, and a later one stays blocked until the new program
         waits for it. SIGHUP wakes the thread, so it must be one of its signals, and harmless."""
@@ -38,7 +38,7 @@ class SignalThread(threading.Thread):
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
-def end_by(number: int) -> None:
+def exit_with_signal(number: int) -> None:
     """End the process at once, as if by this signal. Supervisors accept that as an orderly end, but
     take exit code 143 for a failure. Call this on the signals' thread."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})

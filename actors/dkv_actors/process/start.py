@@ -3,7 +3,7 @@
 its log has a configuration   It is a member.
 else, a founder               It begins to found at once. That needs the vote of every founder,
                               so it cannot succeed beside a cluster that exists. Meanwhile the
-                              node looks for such a cluster (`look_for_cluster`).
+                              node looks for such a cluster (`detect_existing_cluster`).
 else, or once disowned        It waits until a cluster takes it in.
 """
 
@@ -21,11 +21,11 @@ from dkv.raft.configuration import Configuration
 from dkv.security.certificate import serial_of
 from dkv_actors.assembly import Actors, Plan, assemble, is_formed, lacks_own_entry, open_log
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.joining import Introduction, Joining, JoinPendingError
+from dkv_actors.process.joining import ClusterInfo, JoinClient, JoinPendingError
 from dkv_actors.process.logger import Logger
-from dkv_actors.process.member_addresses import Members
+from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
-from dkv_actors.storage import former
+from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import LogStore, WatermarkStore
 from dkv_actors.storage.log_db import WAL_BYTES
@@ -38,12 +38,12 @@ def start(
     settings: Settings,
     credentials: NodeCredentials,
     directory: DataDirectory,
-    joining: Joining | None,
+    joining: JoinClient | None,
     logger: Logger,
     report: Callable[[LogLine], None],
     facts: Callable[[], dict[str, Any]],
     waits: Callable[[str], None],
-) -> tuple[Members, Actors]:
+) -> tuple[MemberAddresses, Actors]:
     """Return the members and the actors. A node that has yet to join waits here until the cluster
     has taken it in, and tells `waits` why after each attempt. `report` takes log lines from other
     threads. `facts` returns what `status` says about the process.
@@ -53,25 +53,27 @@ def start(
     disk_space = directory.disk_space(
         lambda message: report(LogLine("warning", "unprotected", message))
     )
-    if kept := former.set_aside(directory.directory):
+    if kept := archive.archive_evicted(directory.path):
         message = f"the cluster does not count this node's old data any more; it is in {kept} now"
         logger.say("warning", "set_aside", message)
     log_store = directory.log_store()
     is_member = is_formed(log_store)
-    if (hard := log_store.hard()) is not None:
+    if (hard := log_store.hard_state()) is not None:
         settings = settings._replace(joining=hard.joining)
-    elif settings.joining or former.was_disowned(directory.directory):
+    elif settings.joining or archive.was_evicted(directory.path):
         settings = settings._replace(joining=True)
-    members = Members(settings, logger, is_member=is_member)
+    members = MemberAddresses(settings, logger, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
-    if hard is None or (members.joined and not members.joined.is_member(hard.name, hard.disk)):
-        members.joined = None  # it was saved for another disk
+    if hard is None or (
+        members.join_config and not members.join_config.is_member(hard.name, hard.disk_id)
+    ):
+        members.join_config = None  # it was saved for another disk
     # A node that was stopped while it caught up continues with the saved configuration. Asking
     # again needs a leader, and the election may need this node's vote.
-    must_join = settings.joining and members.joined is None and lacks_own_entry(log_store)
+    must_join = settings.joining and members.join_config is None and lacks_own_entry(log_store)
     if must_join and joining is None:
         raise Misconfigured(
-            f"the node in {directory.directory} must join a cluster, but knows no member to ask: name "
+            f"the node in {directory.path} must join a cluster, but knows no member to ask: name "
             "the members in --initial-cluster. If it has lost its data, also run `dkvctl member "
             f"replace {settings.name}`. Only to bootstrap a new cluster, use an empty directory "
             "and no --initial-cluster-state"
@@ -90,41 +92,41 @@ def start(
         seed = introduction.seed
         settings = settings._replace(limits=introduction.limits)
         members.adopt(joined)
-        members.remember()
+        members.save()
         message = f"{settings.name} is a member now, as a learner until it has caught up"
         logger.say("info", "joining", message)
 
-    plan = Plan(settings, seed, members.peer_list(credentials.keys), members.joined, facts)
+    plan = Plan(settings, seed, members.peer_list(credentials.keys), members.join_config, facts)
     if credentials.is_secure:
         plan = plan._replace(
             verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
         )
     actors = assemble(plan, log_store, watermark_store, disk_space, directory, SystemRandom())
-    log_store.prepare(disk_space.to_prepare(WAL_BYTES))
+    log_store.preallocate_wal(disk_space.limit_preallocation(WAL_BYTES))
     return members, actors
 
 
 def _join(
     settings: Settings,
     authority: bytes,
-    joining: Joining,
+    joining: JoinClient,
     log_store: LogStore,
     watermark_store: WatermarkStore,
-) -> tuple[Introduction, Configuration]:
+) -> tuple[ClusterInfo, Configuration]:
     """Try both steps once: the cluster may have changed since the last attempt."""
-    introduction = joining.introduce()
+    introduction = joining.discover()
     seed = introduction.seed
     if seed.authority != authority:
         raise FatalError(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
     plan = Plan(settings._replace(limits=introduction.limits), seed, PeerList(()))
     hard = open_log(plan, log_store, watermark_store, SystemRandom())
-    if hard.genesis_check != genesis(seed, introduction.limits).checksum:
+    if hard.genesis_checksum != genesis(seed, introduction.limits).checksum:
         raise EvictedError(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
-    return introduction, joining.join(hard.disk, introduction)
+    return introduction, joining.join(hard.disk_id, introduction)
 
 
-def look_for_cluster(
-    actors: Actors, joining: Joining, found: Callable[[EvictedError], None]
+def detect_existing_cluster(
+    actors: Actors, joining: JoinClient, found: Callable[[EvictedError], None]
 ) -> None:
     """While a founder's log has no configuration, ask whether its cluster is open already, and tell
     `found` if so. Run this on a thread of its own.
@@ -138,7 +140,7 @@ def look_for_cluster(
         if not actors.consensus.is_bootstrapping():
             return
         with suppress(JoinPendingError, DkvError):
-            answer = joining.introduce()
+            answer = joining.discover()
             theirs = answer.seed
             is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
             is_ours = is_ours and ours.salt in (b"", theirs.salt)

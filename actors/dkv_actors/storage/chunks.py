@@ -11,7 +11,7 @@ from zlib import crc32
 
 from dkv.kv.version import VersionTuple, pack_versions, version_bytes
 
-THIN_BYTES = 3_000  # a smaller chunk is thin
+UNDERFULL_BYTES = 3_000  # a smaller chunk is thin
 _FULL_BYTES = 4_000  # a row of this size fits into a page
 _AIM_BYTES = 3_850  # the same on average, if the sizes of the rows differ a little
 _LARGE_BYTES = 8_192  # a larger version has a chunk of its own
@@ -31,13 +31,13 @@ def is_large(versions: list[VersionTuple]) -> bool:
     return version_bytes(versions[0]) > _LARGE_BYTES
 
 
-def grouped(
+def split_into_chunks(
     versions: Iterable[VersionTuple], full_bytes: int = _FULL_BYTES
 ) -> list[list[VersionTuple]]:
     """Divide consecutive versions into chunks. A chunk rather exceeds a page than stays thin:
     SQLite fills the pages of a long row completely."""
     groups: list[list[VersionTuple]] = []
-    thin_bytes = max(THIN_BYTES, full_bytes * THIN_BYTES // _FULL_BYTES)
+    thin_bytes = max(UNDERFULL_BYTES, full_bytes * UNDERFULL_BYTES // _FULL_BYTES)
     held = full_bytes  # by the last group
     for version in versions:
         size = len(version[1]) + len(version[2] or b"") + 32  # as `version_bytes`, without a call
@@ -51,8 +51,8 @@ def grouped(
     return groups
 
 
-def regrouped(versions: list[VersionTuple]) -> list[list[VersionTuple]]:
+def rebalance_chunks(versions: list[VersionTuple]) -> list[list[VersionTuple]]:
     """Divide what is left of some chunks anew. Small versions take less space than `version_bytes`
     says, so this measures how many of them fill a page."""
     full_bytes = _AIM_BYTES * chunk_bytes(versions) // len(pack_versions(versions))
-    return grouped(versions, min(max(full_bytes, THIN_BYTES), _LARGE_BYTES))
+    return split_into_chunks(versions, min(max(full_bytes, UNDERFULL_BYTES), _LARGE_BYTES))

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.files import sync_directory
-from dkv_actors.storage.disk_space import FileDiskSpace, has_room
+from dkv_actors.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -27,15 +27,15 @@ from dkv_actors.storage.watermark import FileWatermarkStore
 _WRITTEN = ("watermark", "log.db*", "state*.db*", "reserve", "local_settings.db*", "crash-*.py")
 
 
-def written_in(directory: Path) -> list[Path]:
+def list_node_files(directory: Path) -> list[Path]:
     """The files in a folder that a node may have written. Other files do not matter: a new volume
     may contain `lost+found` or `.snapshot`."""
     return sorted({path for pattern in _WRITTEN for path in directory.glob(pattern)})
 
 
-def check_vacant(directory: Path) -> None:
+def check_no_node_files(directory: Path) -> None:
     """Raise `Misconfigured` if a folder may contain a node's data."""
-    found = written_in(directory)
+    found = list_node_files(directory)
     if found:
         names = ", ".join(path.name for path in found[:4])
         raise Misconfigured(
@@ -85,7 +85,7 @@ class DataDirectory:
         """Raises `Fault` if the folder cannot be written or is in use. `warn` gets a sentence when
         a damaged file was renamed. `wake` is called, from any thread, when a commit of the state
         has ended."""
-        self.directory = directory
+        self.path = directory
         self._warn = warn
         self._wake = wake
         self.guard = FileGuard(directory)
@@ -117,16 +117,16 @@ class DataDirectory:
             holder = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
             raise FatalError(
                 ExitCode.LOCKED,
-                f"{self.directory} is in use by another process{f' ({holder})' if holder else ''}: "
+                f"{self.path} is in use by another process{f' ({holder})' if holder else ''}: "
                 "each node needs a data directory of its own",
             ) from error
 
     def log_store(self) -> SqliteLogStore:
-        log_store = SqliteLogStore(self.directory / "log.db", self.guard)
-        if log_store.is_new and any(self.directory.glob("state*.db")):
+        log_store = SqliteLogStore(self.path / "log.db", self.guard)
+        if log_store.is_new and any(self.path.glob("state*.db")):
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
-                f"{self.directory} has a state.db, but its log.db is empty. If log.db was moved away, "
+                f"{self.path} has a state.db, but its log.db is empty. If log.db was moved away, "
                 "put it back. If `dkv restore` was interrupted, empty the directory and restore "
                 "again. Otherwise this disk has lost data that it acknowledged: replace the member",
             )
@@ -134,34 +134,34 @@ class DataDirectory:
         self.log = log_store
         return log_store
 
-    def disk(self) -> int:
+    def disk_id(self) -> int:
         """The disk id in the open log; 0 if it has none. No actor may be running."""
-        hard = self.log.hard() if self.log else None
-        return hard.disk if hard else 0
+        hard = self.log.hard_state() if self.log else None
+        return hard.disk_id if hard else 0
 
     def watermark_store(self) -> FileWatermarkStore:
-        watermark_store = FileWatermarkStore(self.directory / "watermark")
-        self.guard.add(self.directory / "watermark")
+        watermark_store = FileWatermarkStore(self.path / "watermark")
+        self.guard.add(self.path / "watermark")
         return watermark_store
 
     def disk_space(self, warn: Callable[[str], None]) -> FileDiskSpace:
-        return FileDiskSpace(self.directory, self._unsettled, self._prepared, warn)
+        return FileDiskSpace(self.path, self._unsettled, self._prepared, warn)
 
     def _unsettled(self) -> int:
-        return sum(store.unsettled_bytes for store in self._stores)
+        return sum(store.pending_bytes for store in self._stores)
 
     def _prepared(self) -> int:
-        return self.log.prepared_bytes if self.log else 0
+        return self.log.preallocated_bytes if self.log else 0
 
     def has_room(self, size: int) -> bool:
-        return has_room(self.directory, size + self._unsettled())
+        return has_free_space(self.path, size + self._unsettled())
 
     # -- the state, and a snapshot that is being received ------------------------------------------
     def state_store(self, disk: int) -> SqliteStateStore:
         """Open the newest intact state, and delete older ones. (A file is never renamed to
         state.db, because its WAL would keep the old name.)"""
         self._disk = disk
-        self._state, others, damaged = open_state(self.directory, disk, self.guard, self._wake)
+        self._state, others, damaged = open_state(self.path, disk, self.guard, self._wake)
         for path, fault in damaged.items():
             self._set_aside(path, fault)
         unfinished = [t for t in others if not t.meta().applied and t.path.name != "state.db"]
@@ -190,7 +190,7 @@ class DataDirectory:
     def stage(self, number: int) -> SqliteStateStore:
         self.discard()
         self._await_deletions()  # one may be of this name
-        path = self.directory / f"state.{number}.db"
+        path = self.path / f"state.{number}.db"
         self._staged = SqliteStateStore(path, self._disk, self.guard, self._wake)
         self._stores.append(self._staged)
         return self._staged
@@ -218,7 +218,7 @@ class DataDirectory:
             store.close(orderly=False)
             for path in (store.path.with_name(f"{store.path.name}-wal"), store.path):
                 path.unlink(missing_ok=True)
-            sync_directory(self.directory)
+            sync_directory(self.path)
         finally:
             self._deleting_since_us = 0
 

@@ -27,18 +27,18 @@ LOW = 1
 CRITICAL = 2
 
 
-def mark_of(disk: os.statvfs_result) -> int:
+def low_water_mark(disk: os.statvfs_result) -> int:
     """The low-water mark: if fewer bytes are free, writes that need space are refused."""
     return min(MAX_LOW_WATER_BYTES, disk.f_blocks * disk.f_frsize // LOW_WATER_DIVISOR)
 
 
-def has_room(directory: Path, size: int) -> bool:
+def has_free_space(directory: Path, size: int) -> bool:
     """Whether the free space stays above the mark after `size` more bytes."""
     try:
         disk = os.statvfs(directory)
     except OSError:  # the folder is gone: the next write reports that
         return False
-    return disk.f_bavail * disk.f_frsize >= mark_of(disk) + size
+    return disk.f_bavail * disk.f_frsize >= low_water_mark(disk) + size
 
 
 class FileDiskSpace:
@@ -60,7 +60,7 @@ class FileDiskSpace:
         self._prepared = prepared
         self._reserve = directory / "reserve"
         self._reserved = self._reserve.exists()
-        self.mark = mark_of(os.statvfs(directory))
+        self.mark = low_water_mark(os.statvfs(directory))
         self.measure()
 
     @property
@@ -82,11 +82,11 @@ class FileDiskSpace:
             self._allocate()
         return LOW if free + self._prepared() < self.mark else ENOUGH
 
-    def to_prepare(self, size: int) -> int:
+    def limit_preallocation(self, size: int) -> int:
         """How many of `size` bytes may be written in advance. On a small disk these are fewer, and
         none if the free space would fall below the mark."""
         size = min(size, self._reserve_bytes)
-        return size if has_room(self._directory, size + self._unsettled()) else 0
+        return size if has_free_space(self._directory, size + self._unsettled()) else 0
 
     def _release(self) -> None:
         if self._reserved:

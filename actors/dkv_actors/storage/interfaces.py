@@ -16,7 +16,7 @@ from dkv.raft.configuration import Configuration, initial_configuration, read_re
 from dkv.release import BOOTSTRAP_LEVEL
 
 DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
-DIRECTORY_FORMAT_MAX = 3  # the same layout; dkv 0.4 writes it when it restores grants
+MAX_DIRECTORY_FORMAT = 3  # the same layout; dkv 0.4 writes it when it restores grants
 
 
 class HardState(NamedTuple):
@@ -29,21 +29,21 @@ class HardState(NamedTuple):
 
     format: int
     name: str
-    disk: int
+    disk_id: int
     joining: bool
     genesis: bytes  # payload of the first entry: the cluster's seed and cluster-wide limits
-    genesis_check: bytes
+    genesis_checksum: bytes
     term: int = 0
-    vote: int = 0
+    voted_for: int = 0
     base: Position = Position(0, 0, NO_CHECKSUM)
-    base_tick: int = 0
+    base_cluster_time_ms: int = 0
     formed_index: int = 0
-    formed: bytes = NO_CHECKSUM
+    formed_checksum: bytes = NO_CHECKSUM
     members: bytes = b""
     opened_index: int = 0
-    changed_index: int = 0
+    config_index: int = 0
     removed: bytes = b""
-    level: int = BOOTSTRAP_LEVEL
+    feature_level: int = BOOTSTRAP_LEVEL
 
     def configuration(self) -> Configuration:
         """The configuration as of `base`; one without members if no entry had defined one."""
@@ -53,34 +53,40 @@ class HardState(NamedTuple):
             read_records(unpack(packed, use_list=False)) if packed else ()
             for packed in (self.members, self.removed)
         ]
-        index = max(self.formed_index, self.opened_index, self.changed_index)
+        index = max(self.formed_index, self.opened_index, self.config_index)
         return Configuration(
-            records, self.formed_index, self.formed, self.opened_index, index, removed, self.level
+            records,
+            self.formed_index,
+            self.formed_checksum,
+            self.opened_index,
+            index,
+            removed,
+            self.feature_level,
         )
 
-    def configured(self, config: Configuration) -> "HardState":
+    def with_configuration(self, config: Configuration) -> "HardState":
         return self._replace(
             formed_index=config.formed_index,
-            formed=config.formed_checksum,
+            formed_checksum=config.formed_checksum,
             members=pack(config.records),
-            opened_index=config.bootstrapped_index,
-            changed_index=config.index,
+            opened_index=config.opened_index,
+            config_index=config.index,
             removed=pack(config.removed),
-            level=config.feature_level,
+            feature_level=config.feature_level,
         )
 
-    def packed(self) -> bytes:
+    def encode(self) -> bytes:
         """As bytes, for log.db."""
         return pack(self)
 
 
-def rebased(hard: HardState, base: Position, tick: int, packed: bytes) -> HardState:
+def rebase_hard_state(hard: HardState, base: Position, tick: int, packed: bytes) -> HardState:
     """The hard state of a log that begins after `base`. `packed` is the configuration as of there.
     The term becomes at least the base's, without a vote if it rises."""
     if hard.term < base.term:
-        hard = hard._replace(term=base.term, vote=0)
-    return hard.configured(configuration.unpack_configuration(packed))._replace(
-        base=base, base_tick=tick
+        hard = hard._replace(term=base.term, voted_for=0)
+    return hard.with_configuration(configuration.unpack_configuration(packed))._replace(
+        base=base, base_cluster_time_ms=tick
     )
 
 
@@ -92,7 +98,7 @@ class LogStore(Protocol):
     def errors(self) -> type[Exception]:
         """The exception that methods raise when the disk fails; `fault` turns it into a `Fault`."""
 
-    def hard(self) -> HardState | None:
+    def hard_state(self) -> HardState | None:
         """The directory's hard state; None if its creation was never finished."""
 
     def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
@@ -104,9 +110,9 @@ class LogStore(Protocol):
     def replace(self, cut_from: int, entries: Iterable[Entry]) -> None:
         """Delete the entries from `cut_from` on (0: none), then add these."""
 
-    def keep(self, hard: HardState) -> None: ...
+    def set_hard_state(self, hard: HardState) -> None: ...
 
-    def cut(self, through: int) -> None:
+    def trim(self, through: int) -> None:
         """Delete the entries up to this index. (The caller must `keep` the new base in the same
         transaction.)"""
 
@@ -119,7 +125,7 @@ class LogStore(Protocol):
     def sizes(self) -> dict[str, int]:
         """For `status`: bytes on disk, and the time that syncs took, if known."""
 
-    def tidy(self, *, idle: bool) -> None:
+    def maybe_checkpoint(self, *, idle: bool) -> None:
         """Run a checkpoint if that is due. Call this only between transactions."""
 
     def shrink(self) -> bool:
@@ -136,8 +142,8 @@ class Watermark(NamedTuple):
     index: int
     term: int
     checksum: bytes
-    hard_term: int
-    vote: int
+    current_term: int
+    voted_for: int
     acknowledged: tuple[Held, ...] = ()
 
 

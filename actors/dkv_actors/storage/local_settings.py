@@ -26,7 +26,7 @@ from sqlitedict import SqliteDict
 
 from dkv.errors import ExitCode, FatalError
 from dkv.packing import pack, unpack
-from dkv_actors.storage.sqlite import damage_in, fault_of
+from dkv_actors.storage.sqlite import find_corruption, storage_error
 
 T = TypeVar("T")
 _TIMEOUT_S = 5.0
@@ -45,7 +45,7 @@ class LocalSettings:
         self._path = path
         self._warn = warn
         self._values: dict[str, Any] = {}
-        why = _limited(path, lambda: damage_in(path))
+        why = _limited(path, lambda: find_corruption(path))
         if why:  # do not let sqlitedict open it: some errors end its thread silently
             self._replace_file(why)
             return
@@ -150,7 +150,7 @@ def _limited(path: Path, do: Callable[[], T]) -> T:
         message = f"{path}: writing takes longer than {_TIMEOUT_S:.0f} s (is the disk full?)"
         raise FatalError(ExitCode.DISK_UNWRITABLE, message)
     if errors:
-        raise fault_of(path, errors[0]) from errors[0]
+        raise storage_error(path, errors[0]) from errors[0]
     return outcome[0]
 
 

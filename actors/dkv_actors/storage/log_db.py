@@ -14,8 +14,8 @@ from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry, Position, chain
 from dkv.packing import unpack
 from dkv_actors.storage.file_guard import FileGuard
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, DIRECTORY_FORMAT_MAX, HardState
-from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, MAX_DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error
 
 _CACHE_KIB = 8 * 1024
 CHECKPOINT_PAGES = 4_000  # dirty ones in the WAL; acknowledgements then wait 30 to 40 ms
@@ -49,7 +49,7 @@ class SqliteLogStore:
         self._last_sync_us = self._synced_ns = 0  # duration and end of the last sync
 
     # -- creation --------------------------------------------------------------------------------
-    def hard(self) -> HardState | None:
+    def hard_state(self) -> HardState | None:
         if self._db.is_empty():
             return None
         row = self._db.execute("SELECT state, chk FROM hard").fetchone()
@@ -69,11 +69,11 @@ class SqliteLogStore:
                 f"{self._db.path.parent} is too old for this version of dkv: run `dkvctl snapshot "
                 "save` with the version that made it, and `dkv restore` with dkv 0.4",
             )
-        if found > DIRECTORY_FORMAT_MAX:
+        if found > MAX_DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"{self._db.path.parent} has format {found}, but this version of dkv reads up to "
-                f"{DIRECTORY_FORMAT_MAX}: install the version that made it",
+                f"{MAX_DIRECTORY_FORMAT}: install the version that made it",
             )
         hard = HardState(found, *fields)
         return hard._replace(base=Position(*hard.base))
@@ -82,18 +82,18 @@ class SqliteLogStore:
         self._begin()
         for statement in _SCHEMA.split(";\n"):
             self._db.execute(statement)
-        self.keep(hard)
+        self.set_hard_state(hard)
         self.replace(0, entries)
         self.commit()
 
-    def prepare(self, wal_bytes: int) -> None:
+    def preallocate_wal(self, wal_bytes: int) -> None:
         """Empty the WAL, and let it have this size before entries come. A sync takes longer if it
         makes the file grow."""
         try:
             self._db.checkpoint()
             self._db.grow_wal(wal_bytes)
         except (sqlite3.Error, OSError) as error:
-            raise fault_of(self._db.path, error) from error
+            raise storage_error(self._db.path, error) from error
         self._dirty_pages = 0
         self._prepared_pages = wal_bytes // PAGE_BYTES
 
@@ -116,14 +116,14 @@ class SqliteLogStore:
             self._added.append(entry)
             self._dirty_pages += 2 + len(entry.payload) // PAGE_BYTES
 
-    def cut(self, through: int) -> None:
+    def trim(self, through: int) -> None:
         self._begin()
         self._db.execute("DELETE FROM entries WHERE idx <= ?", (through,))
         self._dirty_pages += 16
 
-    def keep(self, hard: HardState) -> None:
+    def set_hard_state(self, hard: HardState) -> None:
         self._begin()
-        packed = hard.packed()
+        packed = hard.encode()
         self._db.execute(
             "INSERT OR REPLACE INTO hard VALUES (1, ?, ?)", (packed, _hard_checksum(packed))
         )
@@ -142,7 +142,7 @@ class SqliteLogStore:
         is its own transaction, because each statement releases the interpreter's lock and must wait
         for it again."""
         if not self._added and not self._db.connection.in_transaction:
-            self._db.check_names()  # entries that were saved earlier may be acknowledged now
+            self._db.check_paths()  # entries that were saved earlier may be acknowledged now
             return 0
         self._db.check_lengths()
         began_ns = time.monotonic_ns()
@@ -155,10 +155,10 @@ class SqliteLogStore:
         self._last_sync_us = (self._synced_ns - began_ns) // 1_000
         self.syncs.add(self._last_sync_us)
         self._dirty_pages += 2
-        self._db.check_names()
+        self._db.check_paths()
         return self._last_sync_us
 
-    def tidy(self, *, idle: bool) -> None:
+    def maybe_checkpoint(self, *, idle: bool) -> None:
         if self._dirty_pages > (CHECKPOINT_PAGES // 4 if idle else CHECKPOINT_PAGES):
             self._db.checkpoint()
             self._dirty_pages = 0
@@ -176,18 +176,18 @@ class SqliteLogStore:
         return True
 
     @property
-    def unsettled_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """By how many bytes the file may grow when its WAL is copied into it."""
         return self._dirty_pages * PAGE_BYTES
 
     @property
-    def prepared_bytes(self) -> int:
+    def preallocated_bytes(self) -> int:
         """How much of the prepared WAL is left for entries."""
         return max(self._prepared_pages - self._dirty_pages, 0) * PAGE_BYTES
 
     def fault(self, error: Exception) -> FatalError:
         assert isinstance(error, sqlite3.Error)
-        return fault_of(self._db.path, error)
+        return storage_error(self._db.path, error)
 
     def sizes(self) -> dict[str, int]:
         ago_ns = time.monotonic_ns() - self._synced_ns if self._synced_ns else 0

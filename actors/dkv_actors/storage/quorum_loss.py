@@ -31,7 +31,7 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.sqlite import fault_of
+from dkv_actors.storage.sqlite import storage_error
 from dkv_actors.storage.watermark import FileWatermarkStore
 
 
@@ -42,7 +42,7 @@ class Survivor(NamedTuple):
     revisions by index, from `applied` on. `cluster` is the cluster's id; empty if the log ends
     before it is known."""
 
-    hard: HardState
+    hard_state: HardState
     cluster: bytes
     last: Position
     watermark: int
@@ -54,7 +54,7 @@ class Survivor(NamedTuple):
     revisions: dict[int, int]
 
     @property
-    def unsure(self) -> int:
+    def unconfirmed_entries(self) -> int:
         """The number of entries at the end that this node did not know to be committed."""
         return self.last.index - self.committed
 
@@ -76,21 +76,21 @@ class Loss(NamedTuple):
     `shared` is the last entry that both have. `entries` and `revisions` count what only the better
     one has after that; `strange` counts the entries that only the chosen one has."""
 
-    shared: int
+    common_index: int
     entries: int
     revisions: int
-    strange: int
+    divergent_entries: int
 
 
 @contextmanager
-def forwarded(directory: Path) -> Iterator[tuple[Survivor, State]]:
+def replay_directory(directory: Path) -> Iterator[tuple[Survivor, State]]:
     """Check a copy of a data directory as a start does, and apply the rest of its log. Raises
     `Fault` if its files do not fit together."""
     try:
         with ExitStack() as opened:
             yield _bring_forward(directory, opened)
     except SqliteLogStore.errors as error:
-        raise fault_of(directory, error) from error
+        raise storage_error(directory, error) from error
 
 
 def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]:
@@ -98,24 +98,24 @@ def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]
     watermark_store = FileWatermarkStore(directory / "watermark")
     opened.callback(log_store.close)
     opened.callback(watermark_store.close)
-    hard = log_store.hard()
+    hard = log_store.hard_state()
     if hard is None:
         message = "this directory has no data, because its creation was never finished"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
-    store, others, _damaged = open_state(directory, hard.disk)
+    store, others, _damaged = open_state(directory, hard.disk_id)
     for each in (store, *others):
         opened.callback(each.close, orderly=False)
     applied = store.meta().applied
-    found = start_checks.examine(log_store, watermark_store, store.meta())
+    found = start_checks.verify(log_store, watermark_store, store.meta())
     state = State(store, found.limits, found.seed.cluster_id(), gaps=genesis_gaps(found.seed))
     if not state.is_checked:
         finish(check_store(store, state.keys))
-    base = found.hard.base
+    base = found.hard_state.base
     checksums = {base.index: base.checksum}
     checksums |= {e.index: e.checksum for e in log_store.entries(base.index + 1, found.last.index)}
     revisions = _apply(state, log_store, found.last.index)
     survivor = Survivor(
-        found.hard,
+        found.hard_state,
         state.incarnation.cluster if state.is_identified else b"",
         found.last,
         found.watermark.index,
@@ -145,10 +145,10 @@ def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]
 
 
 # -- comparison ----------------------------------------------------------------------------------
-def furthest(survivors: Sequence[Survivor]) -> int:
+def most_up_to_date(survivors: Sequence[Survivor]) -> int:
     """The position of the survivor that has the most. Raises `Misconfigured` if they belong to
     different clusters."""
-    founded = {survivor.hard.genesis_check for survivor in survivors}
+    founded = {survivor.hard_state.genesis_checksum for survivor in survivors}
     if len(founded) > 1 or len({survivor.cluster for survivor in survivors} - {b""}) > 1:
         raise Misconfigured(
             "the directories belong to different clusters (`dkv inspect` shows the cluster id of "
@@ -158,10 +158,14 @@ def furthest(survivors: Sequence[Survivor]) -> int:
     return lasts.index(max(lasts))
 
 
-def loss(chosen: Survivor, best: Survivor) -> Loss:
+def compute_loss(chosen: Survivor, best: Survivor) -> Loss:
     end = min(chosen.last.index, best.last.index)
     shared = next(
-        (i for i in range(end, chosen.hard.base.index - 1, -1) if _both_hold(i, chosen, best)),
+        (
+            i
+            for i in range(end, chosen.hard_state.base.index - 1, -1)
+            if _both_hold(i, chosen, best)
+        ),
         chosen.committed,
     )
     revision = chosen.revisions.get(shared, chosen.revision)

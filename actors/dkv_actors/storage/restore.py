@@ -37,7 +37,7 @@ from dkv.kv.revision_gaps import RESTORABLE_REVISION_MAX, Gap, RevisionGaps, fal
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import VersionTuple, version_bytes
 from dkv.messages.entries import Entry, Position, genesis
-from dkv_actors.storage.data_dir import DataDirectory, check_vacant, written_in
+from dkv_actors.storage.data_dir import DataDirectory, check_no_node_files, list_node_files
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     HardState,
@@ -46,8 +46,8 @@ from dkv_actors.storage.interfaces import (
     WatermarkStore,
 )
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.sqlite import fault_of
-from dkv_actors.storage.start_checks import NOTHING
+from dkv_actors.storage.sqlite import storage_error
+from dkv_actors.storage.start_checks import EMPTY_WATERMARK
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.watermark import FileWatermarkStore
 
@@ -76,21 +76,21 @@ def restore(
             _clear_locked(directory)
         if _was_made(data_directory, name, seed, contents):
             return False
-        check_vacant(directory)
+        check_no_node_files(directory)
         try:
             _fill_directory(data_directory, name, seed, contents, parts, generate_id(rng))
         except BaseException as error:
             _undo(directory, was_there=was_there)
             if isinstance(error, SqliteStateStore.errors):
-                raise fault_of(directory, error) from error
+                raise storage_error(directory, error) from error
             raise
     return True
 
 
-def clear_if_blank(directory: Path) -> bool:
+def clear_if_unused(directory: Path) -> bool:
     """Whether no node has data in this folder. If so, delete what a killed restore or a node that
     waited to join has left there. A folder that is in use or cannot be read counts as a node's."""
-    if not written_in(directory):
+    if not list_node_files(directory):
         return True
     with suppress(FatalError), closing(DataDirectory(directory)):
         return _clear_locked(directory)
@@ -98,7 +98,7 @@ def clear_if_blank(directory: Path) -> bool:
 
 
 def _clear_locked(directory: Path) -> bool:
-    """`clear_if_blank` for a folder that this process has locked. The file `unfinished` excuses a
+    """`clear_if_unused` for a folder that this process has locked. The file `unfinished` excuses a
     state, but never a log or a watermark: a node may have started beside that file."""
     if any(directory.glob("state*.db*")) and not (directory / _UNFINISHED).exists():
         return False
@@ -106,7 +106,7 @@ def _clear_locked(directory: Path) -> bool:
         closing(SqliteLogStore(directory / "log.db")) as log,
         closing(FileWatermarkStore(directory / "watermark")) as mark,
     ):
-        if log.hard() is not None or mark.read() not in (None, NOTHING):
+        if log.hard_state() is not None or mark.read() not in (None, EMPTY_WATERMARK):
             return False
     _discard(directory)
     return True
@@ -123,7 +123,7 @@ def _undo(directory: Path, *, was_there: bool) -> None:
 
 def _discard(directory: Path) -> None:
     """Delete the files of an unfinished restore."""
-    for path in (*written_in(directory), directory / _UNFINISHED):
+    for path in (*list_node_files(directory), directory / _UNFINISHED):
         path.unlink(missing_ok=True)
 
 
@@ -132,15 +132,15 @@ def _was_made(
 ) -> bool:
     """Whether the same restore has created this directory for this member. Its node may have run
     since."""
-    if not (data_directory.directory / "log.db").exists():
+    if not (data_directory.path / "log.db").exists():
         return False
     try:
         with closing(data_directory.log_store()) as log_store:
-            hard = log_store.hard()
+            hard = log_store.hard_state()
     except FatalError:
         return False  # damaged or different, so not the result of this restore
     first = _genesis(seed, contents)
-    return hard is not None and (hard.name, hard.genesis_check) == (name, first.checksum)
+    return hard is not None and (hard.name, hard.genesis_checksum) == (name, first.checksum)
 
 
 def _fill_directory(
@@ -151,21 +151,19 @@ def _fill_directory(
     parts: Iterable[list[VersionTuple]],
     disk: int,
 ) -> None:
-    unfinished = data_directory.directory / _UNFINISHED
+    unfinished = data_directory.path / _UNFINISHED
     unfinished.touch(mode=0o600)
-    sync_directory(data_directory.directory)
+    sync_directory(data_directory.path)
     with ExitStack() as opened:
         log_store = data_directory.log_store()
         watermark_store = data_directory.watermark_store()
         state_store = data_directory.state_store(disk)
         for store in (log_store, watermark_store, state_store):
             opened.callback(store.close)
-        fill(state_store, seed, contents, parts)
+        write_state(state_store, seed, contents, parts)
         unfinished.unlink()
-        sync_directory(
-            data_directory.directory
-        )  # before the log exists: with a log it is never deleted
-        begin_log(log_store, watermark_store, name, disk, seed, contents)
+        sync_directory(data_directory.path)  # before the log exists: with a log it is never deleted
+        create_log(log_store, watermark_store, name, disk, seed, contents)
 
 
 def _provisional_revision(seed: ClusterSeed, contents: Contents) -> int:
@@ -178,14 +176,14 @@ def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
     return genesis(seed._replace(backup=contents.digest + gaps.pack()), contents.origin.limits)
 
 
-def base_of(seed: ClusterSeed, contents: Contents) -> Position:
+def base_position(seed: ClusterSeed, contents: Contents) -> Position:
     """The position after which the new cluster's log begins. It is the same on all members."""
     origin = contents.origin
     first = _genesis(seed, contents)
     return Position(origin.index, origin.term, first.checksum)
 
 
-def fill(
+def write_state(
     store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
 ) -> None:
     """Write the state. It may be committed in steps, because no node starts without a log."""
@@ -211,7 +209,7 @@ def fill(
 
 def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
     origin = contents.origin
-    base = base_of(seed, contents)
+    base = base_position(seed, contents)
     return Meta(
         disk=disk,
         applied=base.index,
@@ -230,7 +228,7 @@ def first_session(seed: ClusterSeed) -> int:
     return int.from_bytes(seed.cluster_id()[:8]) >> 2
 
 
-def begin_log(
+def create_log(
     log_store: LogStore,
     watermark_store: WatermarkStore,
     name: str,
@@ -240,18 +238,18 @@ def begin_log(
 ) -> None:
     """Write an empty log that begins after the base, and a watermark at the base. This makes the
     folder a data directory, so it must be the last step."""
-    base = base_of(seed, contents)
+    base = base_position(seed, contents)
     first = _genesis(seed, contents)
     watermark_store.write(Watermark(*base, base.term, 0))
     hard = HardState(
         format=DIRECTORY_FORMAT,
         name=name,
-        disk=disk,
+        disk_id=disk,
         joining=False,
         genesis=first.payload,
-        genesis_check=first.checksum,
+        genesis_checksum=first.checksum,
         term=base.term,
         base=base,
-        base_tick=contents.tick,
+        base_cluster_time_ms=contents.tick,
     )
     log_store.create(hard, ())

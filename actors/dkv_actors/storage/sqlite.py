@@ -68,7 +68,7 @@ class Database:
             try:
                 self._open(cache_kib, opened)
             except (sqlite3.Error, OSError) as error:
-                raise fault_of(path, error) from error
+                raise storage_error(path, error) from error
             except UnicodeDecodeError as error:  # sqlite3 cannot decode a damaged schema
                 message = f"{path}: its schema is damaged. Keep this data directory for inspection"
                 raise FatalError(ExitCode.STORAGE_FAULT, message) from error
@@ -173,7 +173,7 @@ class Database:
                 "before it acknowledged more. Start it again: it then says whether data is lost",
             )
 
-    def check_names(self) -> None:
+    def check_paths(self) -> None:
         """Call this after a commit, before it is acknowledged. Raises `Fault` if a file of the
         folder was deleted, renamed or replaced. Before that it runs a checkpoint: if the WAL was
         deleted, its content would be lost otherwise."""
@@ -257,7 +257,7 @@ class Database:
         self._opened.close()
 
 
-def damage_in(path: Path) -> str:
+def find_corruption(path: Path) -> str:
     """What SQLite finds wrong with a file, which must not be open; empty if it is intact."""
     if not path.exists():
         return ""
@@ -265,11 +265,11 @@ def damage_in(path: Path) -> str:
         with closing(sqlite3.connect(path)) as file:
             (found,) = file.execute("PRAGMA integrity_check(1)").fetchone()
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        return str(error) if fault_of(path, error).exit_code is ExitCode.STORAGE_FAULT else ""
+        return str(error) if storage_error(path, error).exit_code is ExitCode.STORAGE_FAULT else ""
     return "" if found == "ok" else str(found)
 
 
-def fault_of(path: Path, error: BaseException) -> FatalError:
+def storage_error(path: Path, error: BaseException) -> FatalError:
     """The `Fault` for an error of SQLite or the file system. Any such error ends the node: the
     transaction is gone, and a failed fsync must not be repeated (the kernel has dropped the
     pages)."""

@@ -32,19 +32,25 @@ from dkv.raft.configuration import initial_configuration
 from dkv.raft.core import RecoveredState
 from dkv.raft.log_size import LogSize
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
-from dkv_actors.storage.interfaces import HardState, LogStore, Watermark, WatermarkStore, rebased
+from dkv_actors.storage.interfaces import (
+    HardState,
+    LogStore,
+    Watermark,
+    WatermarkStore,
+    rebase_hard_state,
+)
 
-NOTHING = Watermark(0, 0, NO_CHECKSUM, 0, 0)
+EMPTY_WATERMARK = Watermark(0, 0, NO_CHECKSUM, 0, 0)
 
 
 class Recovered(NamedTuple):
     """What was read from a directory that passed all checks."""
 
-    hard: HardState
+    hard_state: HardState
     watermark: Watermark
     last: Position
     recent: tuple[Position, ...]  # entries after the watermark's
-    configuring: tuple[int, ...]  # the indexes of entries that change the configuration
+    config_indexes: tuple[int, ...]  # the indexes of entries that change the configuration
     start: RecoveredState
     seed: ClusterSeed
     limits: ClusterLimits
@@ -60,15 +66,15 @@ def create(
     watermark shows that there was a log.
     """
     watermark = watermark_store.read()
-    if watermark not in (None, NOTHING):
+    if watermark not in (None, EMPTY_WATERMARK):
         raise _fault("the log is gone, but the file 'watermark' shows that it had entries")
-    watermark_store.write(NOTHING)
+    watermark_store.write(EMPTY_WATERMARK)
     log_store.create(hard, (first,))
 
 
-def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> Recovered:
+def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> Recovered:
     """Check the directory and return its content. Raises `Fault` that says what does not fit."""
-    hard = log_store.hard()
+    hard = log_store.hard_state()
     assert hard is not None, "a directory is created before it is examined"
     watermark = watermark_store.read()
     if watermark is None:
@@ -83,7 +89,7 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         hard = _begin_after_state(log_store, hard, meta)
         reader = _read(log_store, hard, watermark, meta)
     _check_state(hard, meta, reader.at_applied)
-    seed, limits = seed_of(hard)
+    seed, limits = read_seed(hard)
     return Recovered(
         hard,
         watermark,
@@ -96,9 +102,9 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
     )
 
 
-def seed_of(hard: HardState) -> tuple[ClusterSeed, ClusterLimits]:
+def read_seed(hard: HardState) -> tuple[ClusterSeed, ClusterLimits]:
     """The seed and the limits of the cluster for which a directory was created."""
-    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))
+    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_checksum))
 
 
 def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta) -> "_LogReader":
@@ -127,7 +133,7 @@ def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:
     """Whether state.db was installed from a snapshot, and the node ended before the log was emptied
     for it. (The watermark's entry is committed. If that entry were newer than the state, the log
     would hold the state's entry too.)"""
-    if not meta.installed or meta.installed != meta.applied or meta.disk != reader.hard.disk:
+    if not meta.installed or meta.installed != meta.applied or meta.disk != reader.hard.disk_id:
         return False
     held = reader.at_applied == (meta.applied, meta.term, meta.checksum)
     newer = meta.applied > max(reader.hard.base.index, reader.watermark.index)
@@ -136,21 +142,21 @@ def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:
 
 def _begin_after_state(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
     base = Position(meta.applied, meta.term, meta.checksum)
-    hard = rebased(hard, base, meta.tick, meta.configuration)
+    hard = rebase_hard_state(hard, base, meta.tick, meta.configuration)
     log_store.replace(1, ())
-    log_store.keep(hard)
+    log_store.set_hard_state(hard)
     log_store.commit()
     return hard
 
 
 def _compare_promises(hard: HardState, watermark: Watermark) -> None:
-    if hard.term > watermark.hard_term:
+    if hard.term > watermark.current_term:
         return  # a crash between the commit and the watermark's write: no letter was sent yet
-    if hard.term == watermark.hard_term and watermark.vote in (0, hard.vote):
+    if hard.term == watermark.current_term and watermark.voted_for in (0, hard.voted_for):
         return
     raise _fault(
         f"the log's term and vote (term {hard.term}) are older than those in the file 'watermark' "
-        f"(term {watermark.hard_term}): log.db was replaced by an older copy"
+        f"(term {watermark.current_term}): log.db was replaced by an older copy"
     )
 
 
@@ -161,7 +167,7 @@ class _LogReader:
         self.hard = hard
         self.watermark = watermark
         self.last = hard.base
-        self.tick = hard.base_tick
+        self.tick = hard.base_cluster_time_ms
         self.entries: list[Entry] = []  # from the watermark's entry on
         self.runs: list[tuple[int, int]] = []
         self.config_history = [hard.configuration()]
@@ -196,10 +202,10 @@ class _LogReader:
             self.config_history[0] = initial_configuration(seed.names)
         return RecoveredState(
             name=hard.name,
-            disk_id=hard.disk,
+            disk_id=hard.disk_id,
             joining=hard.joining,
             term=hard.term,
-            voted_for=hard.vote,
+            voted_for=hard.voted_for,
             base=hard.base,
             term_runs=tuple(self.runs),
             entries=tuple(self.entries),
@@ -215,7 +221,7 @@ class _LogReader:
 def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
     """Compare state.db with the log. `held` is the log's entry at the index that state.db applied
     last."""
-    if meta.disk != hard.disk:
+    if meta.disk != hard.disk_id:
         raise _fault("state.db and log.db come from different data directories")
     if meta.diverged:
         raise FatalError(

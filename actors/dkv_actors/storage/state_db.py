@@ -25,9 +25,15 @@ from dkv.kv.store import SLICE_BYTES, Meta
 from dkv.kv.version import Link, Version, VersionTuple, unpack_links, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
-from dkv_actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_checksum, is_large, regrouped
+from dkv_actors.storage.chunks import (
+    UNDERFULL_BYTES,
+    chunk_bytes,
+    chunk_checksum,
+    is_large,
+    rebalance_chunks,
+)
 from dkv_actors.storage.file_guard import FileGuard
-from dkv_actors.storage.sqlite import PAGE_BYTES, Database, fault_of
+from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
 from dkv_actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
 
 _CACHE_KIB = 8 * 1024  # a commit empties the reader's cache, which takes 5 ms with 64 MiB
@@ -58,7 +64,7 @@ class SqliteStateStore:
         self._new = Changes({}, {})
         self._given = Changes({}, {})
         self._new_bytes = self._given_bytes = 0  # of the values in them
-        self._writes = False  # a commit goes on
+        self._is_committing = False  # a commit goes on
         # Id and checksum of each chunk, as one integer. The checksum of a changed chunk has no
         # meaning until the chunk is in the file again.
         self._chunks = SortedSet(0)
@@ -111,7 +117,7 @@ class SqliteStateStore:
                 if not is_valid or chunk_checksum(first, body) != checksum:
                     raise self._damaged(f"the chunk at version {first}")
                 self._chunks.add(first << _CHECKSUM_BITS | checksum)
-                if len(body) < THIN_BYTES:
+                if len(body) < UNDERFULL_BYTES:
                     self._thinned.add(first)
                 links = unpack_links(body)
                 found += links
@@ -238,8 +244,10 @@ class SqliteStateStore:
             if len(run) < 2:
                 continue
             has_changed = any(chunk >> _CHECKSUM_BITS in self._new.chunks for chunk in run)
-            if has_changed or min(map(chunk_bytes, run.values())) < THIN_BYTES:
-                groups = regrouped([version for chunk in sorted(run) for version in run[chunk]])
+            if has_changed or min(map(chunk_bytes, run.values())) < UNDERFULL_BYTES:
+                groups = rebalance_chunks(
+                    [version for chunk in sorted(run) for version in run[chunk]]
+                )
                 for chunk in run:
                     self._remove(chunk)
                 for group in groups:
@@ -257,12 +265,12 @@ class SqliteStateStore:
         sides = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)
         for chunk, beyond in sides:
             while chunk and (
-                size < THIN_BYTES or (size < room and chunk >> _CHECKSUM_BITS in self._thinned)
+                size < UNDERFULL_BYTES or (size < room and chunk >> _CHECKSUM_BITS in self._thinned)
             ):
                 self._thinned.discard(chunk >> _CHECKSUM_BITS)
                 versions = self._content(chunk)
                 more = chunk_bytes(versions)
-                read_bytes += max(more, THIN_BYTES)
+                read_bytes += max(more, UNDERFULL_BYTES)
                 if is_large(versions):
                     break
                 run[chunk] = versions
@@ -282,17 +290,17 @@ class SqliteStateStore:
         self._given_bytes = self._new_bytes
         self._new_bytes = 0
         self._meta = meta
-        self._writes = True
+        self._is_committing = True
         self._writer.begin(Transaction(self._given, meta, changed, ended))
 
     def settle(self, *, wait: bool = False) -> bool:
-        while (wait and self._writes) or not self._writer.ended.empty():
+        while (wait and self._is_committing) or not self._writer.ended.empty():
             ended = self._writer.ended.get()
             if isinstance(ended, BaseException):
                 self._writer.ended.put(ended)  # it stays the answer
                 raise ended
             self._note(ended)
-        return not self._writes
+        return not self._is_committing
 
     def _note(self, written: Written) -> None:
         """A commit has ended: from now on, the file has these chunks."""
@@ -306,7 +314,7 @@ class SqliteStateStore:
             self._chunks.add(first << _CHECKSUM_BITS | checksum)
         self._given = Changes({}, {})
         self._given_bytes = 0
-        self._writes = False
+        self._is_committing = False
 
     def mark_diverged(self, meta: Meta) -> None:
         self.settle(wait=True)
@@ -324,7 +332,7 @@ class SqliteStateStore:
         )
 
     @property
-    def unsettled_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """By how many bytes WAL and file may grow: what is not in the file yet goes into both."""
         count = len(self._new.versions) + len(self._given.versions)
         waiting = self._new_bytes + self._given_bytes + count * _KEY_BYTES
@@ -332,7 +340,7 @@ class SqliteStateStore:
 
     def fault(self, error: Exception) -> FatalError:
         assert isinstance(error, sqlite3.Error)
-        return fault_of(self._db.path, error)
+        return storage_error(self._db.path, error)
 
     def sizes(self) -> dict[str, int]:
         pages = self._writer.pages

@@ -20,7 +20,12 @@ from dkv.kv.records import record_checksum
 from dkv.kv.store import Meta
 from dkv.kv.version import VersionTuple, pack_versions
 from dkv.packing import pack
-from dkv_actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_checksum, grouped
+from dkv_actors.storage.chunks import (
+    UNDERFULL_BYTES,
+    chunk_bytes,
+    chunk_checksum,
+    split_into_chunks,
+)
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
 FORMAT = 5
@@ -144,7 +149,7 @@ class StateWriter:
         db.execute("COMMIT")
         self.durations.add((time.monotonic_ns() - began_ns) // 1_000)
         self.dirty_pages += 2
-        db.check_names()
+        db.check_paths()
         self._note_pages()
         return written
 
@@ -160,7 +165,7 @@ class StateWriter:
     def _write_chunks(self, changes: Changes) -> Written:
         self._delete("chunks", sorted(changes.chunks))
         changed = sorted(chunk for chunk in changes.chunks.items() if chunk[1])
-        new = [(group[0][0], group) for group in grouped(changes.versions.values())]
+        new = [(group[0][0], group) for group in split_into_chunks(changes.versions.values())]
         chunks = changed + new
         written: Written = []
         # After each statement this thread waits for the interpreter's lock, so chunks share one.
@@ -171,7 +176,7 @@ class StateWriter:
                 body = pack_versions(versions)
                 checksum = chunk_checksum(first, body)
                 values += first, body, checksum
-                is_thin = len(body) < THIN_BYTES and chunk_bytes(versions) < THIN_BYTES
+                is_thin = len(body) < UNDERFULL_BYTES and chunk_bytes(versions) < UNDERFULL_BYTES
                 written.append((first, checksum, is_thin))
                 self.dirty_pages += 1 + len(body) // PAGE_BYTES
             rows = ", ".join(["(?, ?, ?)"] * (len(values) // 3))

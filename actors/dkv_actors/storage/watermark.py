@@ -21,7 +21,7 @@ from dkv.host.files import is_same_file, sync_directory
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import Held
 from dkv_actors.storage.interfaces import Watermark
-from dkv_actors.storage.sqlite import fault_of
+from dkv_actors.storage.sqlite import storage_error
 
 SLOT_BYTES = 4096
 _MAGIC = b"dkvwitn1"
@@ -40,7 +40,7 @@ class FileWatermarkStore:
             self._directory = os.stat(path.parent)
             self._open()
         except OSError as error:
-            raise fault_of(path, error) from error
+            raise storage_error(path, error) from error
 
     def _open(self) -> None:
         is_new = not self._path.exists()
@@ -65,16 +65,16 @@ class FileWatermarkStore:
         digest = raw[_SLOT.size : size]
         if len(body) < _SLOT.size or _sum(body) != digest:
             return None
-        magic, sequence, index, term, hard_term, vote, check = _SLOT.unpack(body)
+        magic, sequence, index, term, current_term, vote, check = _SLOT.unpack(body)
         if magic != _MAGIC:
             return None
         acknowledged = _read_acknowledged(body, raw[size:])
-        return sequence, Watermark(index, term, check, hard_term, vote, acknowledged)
+        return sequence, Watermark(index, term, check, current_term, vote, acknowledged)
 
     def write(self, watermark: Watermark) -> None:
-        index, term, check, hard_term, vote, acknowledged = watermark
+        index, term, check, current_term, vote, acknowledged = watermark
         self._sequence += 1
-        body = _SLOT.pack(_MAGIC, self._sequence, index, term, hard_term, vote, check)
+        body = _SLOT.pack(_MAGIC, self._sequence, index, term, current_term, vote, check)
         slot = body + _sum(body) + _packed_acknowledged(body, acknowledged)
         try:
             if self._is_deleted():  # the log is still intact
@@ -84,7 +84,7 @@ class FileWatermarkStore:
                 raise OSError(ENOSPC, os.strerror(ENOSPC))
             os.fdatasync(self._file)
         except OSError as error:
-            raise fault_of(self._path, error) from error
+            raise storage_error(self._path, error) from error
 
     def _is_deleted(self) -> bool:
         """Whether the file has left its folder. If the folder was moved, the file went with it."""

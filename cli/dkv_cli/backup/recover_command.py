@@ -15,8 +15,15 @@ import click
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.formatting.text import format_count
 from dkv.host.output_files import is_stdout, open_output
-from dkv_actors.storage.data_dir import check_vacant
-from dkv_actors.storage.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
+from dkv_actors.storage.data_dir import check_no_node_files
+from dkv_actors.storage.quorum_loss import (
+    Loss,
+    Survivor,
+    compute_loss,
+    most_up_to_date,
+    replay_directory,
+    save,
+)
 from dkv_cli.backup.restore_command import cluster_options, draw_salt, make_member, restore_options
 from dkv_cli.node.inspect import copy_of
 from dkv_cli.output import reserve_stdout_for
@@ -92,16 +99,20 @@ def _check_places(file: Path | None, made: Path | None) -> None:
                 f"it before it was interrupted, continue with `dkv restore {path}`"
             )
     if made is not None:
-        check_vacant(made)
+        check_no_node_files(made)
 
 
 def _save(directory: Path, file: Path) -> None:
-    with copy_of(directory) as copy, open_output(file) as growing, forwarded(copy) as (it, state):
+    with (
+        copy_of(directory) as copy,
+        open_output(file) as growing,
+        replay_directory(copy) as (it, state),
+    ):
         save(state, growing, time.time_ns() // 1_000_000, it.unconfirmed)
     click.echo(f"\nTaken: {directory}, {format_count(it.keys, 'key')}, revision {it.revision}.")
-    if it.unsure:
+    if it.unconfirmed_entries:
         click.echo(
-            f"This includes {format_count(it.unsure, 'entry', 'entries')} at the end of its log, which "
+            f"This includes {format_count(it.unconfirmed_entries, 'entry', 'entries')} at the end of its log, which "
             "may or may not have been committed."
         )
 
@@ -118,17 +129,17 @@ def _choose(directories: tuple[Path, ...], source: Path | None, *, strict: bool)
     unusable: dict[Path, FatalError] = {}
     for directory in directories:
         try:
-            with copy_of(directory) as copy, forwarded(copy) as (survivor, _state):
+            with copy_of(directory) as copy, replay_directory(copy) as (survivor, _state):
                 intact[directory] = survivor
         except FatalError as fault:
             if fault.exit_code is ExitCode.LOCKED:
                 raise
             unusable[directory] = fault
-    best = list(intact)[furthest(list(intact.values()))] if intact else None
+    best = list(intact)[most_up_to_date(list(intact.values()))] if intact else None
     for directory in directories:
         click.echo(f"{directory}")
         if directory in intact and best is not None:
-            _describe(intact[directory], loss(intact[directory], intact[best]))
+            _describe(intact[directory], compute_loss(intact[directory], intact[best]))
         else:
             click.echo(f"  cannot be used: {unusable[directory]}")
     chosen = source or best
@@ -149,17 +160,17 @@ def _refused(unusable: dict[Path, FatalError], directory: Path) -> FatalError:
 
 
 def _describe(survivor: Survivor, lost: Loss) -> None:
-    hard = survivor.hard
+    hard = survivor.hard_state
     last = survivor.last
     facts = {
         "node": hard.name,
-        "disk id": f"{hard.disk:016x}",
+        "disk id": f"{hard.disk_id:016x}",
         "term": hard.term,
         "log base": hard.base.index,
         "last entry": f"index {last.index}, term {last.term}",
         "watermark": f"entry {survivor.watermark} was committed",
         "applied": survivor.applied,
-        "not known committed": f"{format_count(survivor.unsure, 'entry', 'entries')} at the end",
+        "not known committed": f"{format_count(survivor.unconfirmed_entries, 'entry', 'entries')} at the end",
         "revision": survivor.revision,
         "keys": survivor.keys,
         "would lose": words_of(lost),
@@ -174,12 +185,12 @@ def words_of(lost: Loss) -> str:
     if not lost.entries:
         return "nothing that another directory here holds"
     message = (
-        f"{format_count(lost.entries, 'entry', 'entries')} after entry {lost.shared}, "
+        f"{format_count(lost.entries, 'entry', 'entries')} after entry {lost.common_index}, "
         f"{format_count(lost.revisions, 'revision')}"
     )
-    if lost.strange:
+    if lost.divergent_entries:
         message += (
-            f"; {lost.strange} of its own entries {'is' if lost.strange == 1 else 'are'} "
+            f"; {lost.divergent_entries} of its own entries {'is' if lost.divergent_entries == 1 else 'are'} "
             "missing in the newest data"
         )
     return message

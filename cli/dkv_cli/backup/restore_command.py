@@ -29,7 +29,7 @@ from dkv.ids import ClusterSeed, check_name
 from dkv.kv.revision_gaps import clock_revision
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
 from dkv.security.trust_file import load_trust
-from dkv_actors.storage.restore import clear_if_blank
+from dkv_actors.storage.restore import clear_if_unused
 from dkv_actors.storage.restore import restore as make_directory
 from dkv_cli.access_summary import access_summary
 from dkv_cli.exclusive_options import resolve_exclusive_options
@@ -229,7 +229,7 @@ def _why_not(options: RestoreOptions, directory: Path, until: datetime) -> str:
     for a short time, and a command that stays in a pod's template becomes harmless by itself."""
     if check_name(options.name, "--name") not in options.initial_members():
         return f"{options.name} is no founder, and gets its data from the cluster"
-    if not clear_if_blank(directory):
+    if not clear_if_unused(directory):
         return f"{directory} has a node's data"
     left = until - datetime.now(UTC)
     if left > timedelta(hours=MAX_RESTORE_AHEAD_HOURS):

@@ -14,7 +14,7 @@ from dkv.host.files import open_input
 from dkv.ids import WILDCARD_HOSTS, Address, check_name, parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.child import ChildPlan
+from dkv_actors.process.child import ChildSpec
 from dkv_actors.settings import Settings
 from dkv_cli.extras import missing_extra
 
@@ -27,7 +27,7 @@ def check_extra() -> None:
         raise Misconfigured(missing_extra("the etcd port", "etcd"))
 
 
-def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildPlan:
+def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildSpec:
     """The plan for the options of `dkv`. Raises `DkvError` if the port could not work."""
     listen = parse_address(given["listen_etcd"], "--listen-etcd", needs_host=False)
     _check_apart(listen, settings)
@@ -54,7 +54,7 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildPlan:
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 
     warning = f"the etcd port is open: anybody who reaches {listen} can read and write every key"
-    return ChildPlan("dkv.etcd.main", first_line, listen, warning if is_open else "")
+    return ChildSpec("dkv.etcd.main", first_line, listen, warning if is_open else "")
 
 
 def _check_apart(listen: Address, settings: Settings) -> None:

@@ -116,11 +116,11 @@ def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) ->
     hard = _hard_state(log_store)
     report |= {
         "node": hard.name,
-        "disk": f"{hard.disk:016x}",
+        "disk": f"{hard.disk_id:016x}",
         "format": hard.format,
         "joined": hard.joining,
         "term": hard.term,
-        "vote": f"{hard.vote:016x}" if hard.vote else None,
+        "vote": f"{hard.voted_for:016x}" if hard.voted_for else None,
         "log_base": hard.base.index,
     }
     watermark_store = FileWatermarkStore(directory / "watermark")
@@ -128,9 +128,9 @@ def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) ->
     report["watermark"] = watermark and {
         "index": watermark.index,
         "term": watermark.term,
-        "promised_term": watermark.hard_term,
+        "promised_term": watermark.current_term,
     }
-    store = open_state(directory, hard.disk)[0]
+    store = open_state(directory, hard.disk_id)[0]
     meta = store.meta()
     report |= {
         "applied": meta.applied,
@@ -139,7 +139,7 @@ def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) ->
         "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
         **access_summary(dict(store.sessions()).get(ACCESS, b"")),
     }
-    report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta), store)
+    report |= _cluster_of(start_checks.verify(log_store, watermark_store, meta), store)
     if meta.diverged:
         message = "this replica's state differs from that of the other members: it must be replaced"
         raise FatalError(ExitCode.DIVERGED, message)
@@ -166,7 +166,7 @@ def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
 
 
 def _hard_state(log_store: SqliteLogStore) -> HardState:
-    hard = log_store.hard()
+    hard = log_store.hard_state()
     if hard is None:
         message = "the creation of this directory was never finished: it can be emptied"
         raise FatalError(ExitCode.STORAGE_FAULT, message)

@@ -11,7 +11,7 @@ from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconf
 from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration, MemberRecord, unpack_configuration
-from dkv_actors.process.joining import Introduction, JoinPendingError
+from dkv_actors.process.joining import ClusterInfo, JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
@@ -47,7 +47,7 @@ class Joiner:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
 
-    def introduce(self) -> Introduction:
+    def discover(self) -> ClusterInfo:
         self._own_addresses()  # report a missing --host before anything is written
         found = self._ask("introduce")
         members = [m for m in found["members"] if m["name"] != self._settings.name]
@@ -57,13 +57,13 @@ class Joiner:
             )
         salt = found["salt"]
         backup = found["backup"]
-        return Introduction(
+        return ClusterInfo(
             ClusterSeed(found["authority"], found["token"], tuple(found["names"]), salt, backup),
             ClusterLimits(**found["limits"]),
             {m["name"]: m["key"] for m in members if m["key"]},
         )
 
-    def join(self, disk: int, introduction: Introduction) -> Configuration:
+    def join(self, disk: int, introduction: ClusterInfo) -> Configuration:
         settings, (peer, client) = self._settings, self._own_addresses()
         where = {"peer_address": peer, "client_address": client}
         level = settings.raft.release.level

@@ -20,7 +20,7 @@ from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
-from dkv_actors.process.child import CHILD
+from dkv_actors.process.child import CHILD_NAME
 from dkv_actors.reminder import Reminder
 from dkv_cli.certs.command import complete_certificates
 from dkv_cli.node.etcd_options import check_extra
@@ -125,7 +125,7 @@ class LocalEtcd:
 
 
 def _check_free(address: Address) -> None:
-    listen(address, CHILD, "--etcd-port").close()
+    listen(address, CHILD_NAME, "--etcd-port").close()
 
 
 def _shortest(path: Path) -> str:

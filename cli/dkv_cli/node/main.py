@@ -38,8 +38,8 @@ from dkv_cli.node.addresses import nodes_of
 from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE
 
 if TYPE_CHECKING:
-    from dkv_actors.process.child import ChildPlan
-    from dkv_actors.process.crash_dump import Crashed
+    from dkv_actors.process.child import ChildSpec
+    from dkv_actors.process.crash_dump import ActorCrashError
     from dkv_actors.process.logger import Logger
 
 WAYS = """\
@@ -364,7 +364,7 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     if all(ctx.get_parameter_source(name) is _DEFAULT for name in given):
         click.echo(WAYS, nl=False)
         return
-    from dkv_actors.process.crash_dump import Crashed
+    from dkv_actors.process.crash_dump import ActorCrashError
     from dkv_actors.process.logger import Logger
     from dkv_actors.process.node import Node  # here, because only a node needs most of dkv
     from dkv_cli.node.join import Joiner
@@ -387,7 +387,7 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     logger = Logger(settings.name, given["log_level"], given["log_format"])
     try:
         Node(settings, logger, etcd).run(Joiner(settings) if settings.contacts else None)
-    except (DkvError, Crashed) as error:
+    except (DkvError, ActorCrashError) as error:
         _end(error, logger)
 
 
@@ -476,7 +476,7 @@ def _limits_of(given: dict[str, Any]) -> ClusterLimits:
     return ClusterLimits(*(given[field] for field in ClusterLimits._fields))
 
 
-def _etcd(given: dict[str, Any], typed: set[str], settings: Settings) -> "ChildPlan | None":
+def _etcd(given: dict[str, Any], typed: set[str], settings: Settings) -> "ChildSpec | None":
     if given["listen_etcd"].strip():
         from dkv_cli.node.etcd_options import etcd_plan
 
@@ -544,7 +544,7 @@ def _files(given: dict[str, Any]) -> CertificateFiles | None:
 
 
 # -- the end of a run ----------------------------------------------------------------------------
-def _end(error: "DkvError | Crashed", logger: "Logger | None" = None) -> None:
+def _end(error: "DkvError | ActorCrashError", logger: "Logger | None" = None) -> None:
     """Print why the run failed, and end the process without waiting for the node's threads.
 
     With `--log-format json` the sentence is a line of the log, for programs that read it."""

@@ -73,8 +73,8 @@ CATALOGUE = (
             Edit(
                 log.Log,
                 "_write",
-                "self._hard._replace(term=write.term, vote=write.vote)",
-                "self._hard._replace(term=write.term, vote=0)",
+                "self._hard._replace(term=write.term, voted_for=write.vote)",
+                "self._hard._replace(term=write.term, voted_for=0)",
             ),
         ),
     ),
@@ -86,7 +86,7 @@ CATALOGUE = (
             Edit(
                 log.Log,
                 "_turn",
-                "hard.term != watermark.hard_term or hard.vote != watermark.vote or ",
+                "hard.term != watermark.current_term\n            or hard.voted_for != watermark.voted_for\n            or ",
                 "",
             ),
         ),
@@ -252,7 +252,7 @@ CATALOGUE = (
                 "True",
             ),
             Edit(sender_status.MemberRegister, "of", "if envelope.disk in disks", "if True"),
-            Edit(peer_filter.PeerFilter, "_read", "or not config.bootstrapped_index", "or True"),
+            Edit(peer_filter.PeerFilter, "_read", "or not config.opened_index", "or True"),
             Edit(core.Raft, "peer", "disk in (0, heard.disk)", "heard.disk"),
             Edit(
                 progress.Progress,

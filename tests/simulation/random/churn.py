@@ -60,7 +60,7 @@ class Churn:
         found = []
         for seat in self.config().records:
             hard = self.world.nodes[seat.name].disk.hard if seat.name in self.world.nodes else None
-            if hard is not None and hard.disk == seat.disk_id:
+            if hard is not None and hard.disk_id == seat.disk_id:
                 found.append(seat.name)
         return found
 
@@ -68,7 +68,7 @@ class Churn:
         """Return whether a member has missed changes, and knows only one of the present members.
         Without that one it could never return (docs/operations/members.md)."""
         disks = [self.world.nodes[name].disk for name in self.present() if name not in self.lost]
-        present = {disk.hard.disk for disk in disks if disk.hard}
+        present = {disk.hard.disk_id for disk in disks if disk.hard}
         for disk in disks:
             index = max((index for index in self._seen if index <= disk.last), default=0)
             if 0 < index < self._last.index:
@@ -115,7 +115,7 @@ class Churn:
 
     def _where(self, name: str) -> dict[str, Any]:
         hard = self.world.nodes[name].disk.hard
-        disk = hard.disk if hard else 0
+        disk = hard.disk_id if hard else 0
         return {
             "name": name,
             "disk": disk,

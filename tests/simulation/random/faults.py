@@ -219,7 +219,7 @@ class Faults:
     def _put_back(self, name: str, disk: SimDisk, image: SimDisk, part: str) -> None:
         if name in self.lost or self.world.nodes[name].disk is not disk:
             return
-        if not (image.hard and disk.hard and image.hard.disk == disk.hard.disk):
+        if not (image.hard and disk.hard and image.hard.disk_id == disk.hard.disk_id):
             return  # the member was replaced meanwhile
         self.world.crash(name)
         if part == "log":

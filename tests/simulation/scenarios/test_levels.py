@@ -147,8 +147,8 @@ def test_the_level_outlives_the_entry_that_raised_it() -> None:
     """After the log's head was cut, the hard state has it, and snapshots with the members."""
     world, leader = upgraded(6)
     config = world.nodes[leader].raft.config
-    hard = HardState(DIRECTORY_FORMAT, leader, 1, False, b"", b"").configured(config)
-    kept = HardState(*msgpack.unpackb(hard.packed(), use_list=False))
+    hard = HardState(DIRECTORY_FORMAT, leader, 1, False, b"", b"").with_configuration(config)
+    kept = HardState(*msgpack.unpackb(hard.encode(), use_list=False))
     assert kept.configuration() == config
     assert unpack_configuration(pack_configuration(config)) == config
 
@@ -159,4 +159,4 @@ def test_a_new_cluster_serves_its_first_client_at_the_level_of_its_members(seed:
     leader = world.serve()
     assert world.outcomes(leader, ("put_new", b"k", b"v"))[0].ok
     config = world.nodes[leader].raft.config
-    assert config.index == config.bootstrapped_index
+    assert config.index == config.opened_index

@@ -204,7 +204,7 @@ def test_a_learner_that_lost_its_disk_joins_with_another() -> None:
     world.start_node("n4")
     assert role_of(world, leader, "n4") == "learner"
     (seat,) = [m for m in world.come("n4", leader)["members"] if m["name"] == "n4"]
-    assert (seat["role"], seat["disk"]) == ("learner", world.nodes["n4"].disk.hard.disk)
+    assert (seat["role"], seat["disk"]) == ("learner", world.nodes["n4"].disk.hard.disk_id)
 
 
 # == removing members ============================================================================

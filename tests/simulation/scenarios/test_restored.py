@@ -10,7 +10,7 @@ from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, s
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
 from dkv.release import FEATURE_LEVEL_3
-from dkv_actors.storage.restore import begin_log, fill
+from dkv_actors.storage.restore import create_log, write_state
 from tests.simulation.scenarios.test_held_level import hold
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 from tests.support.world import World
@@ -47,8 +47,8 @@ def restore(world: World, name: str, data: bytes, salt: bytes = SALT) -> Content
     disk = world.nodes[name].disk
     number = 50 + world.names.index(name)
     store = MemoryStateStore(disk, number)
-    fill(store, founding, contents, BackupReader(io.BytesIO(data), "f").versions())
-    begin_log(MemoryLogStore(disk), MemoryWatermarkStore(disk), name, number, founding, contents)
+    write_state(store, founding, contents, BackupReader(io.BytesIO(data), "f").versions())
+    create_log(MemoryLogStore(disk), MemoryWatermarkStore(disk), name, number, founding, contents)
     return contents
 
 

@@ -111,7 +111,7 @@ def test_a_forgotten_term_and_vote_are_found_by_the_watermark() -> None:
     found = scene(6)
     disk = found.latest
     assert disk.hard is not None
-    disk.hard = disk.hard._replace(term=disk.hard.term - 1, vote=0)
+    disk.hard = disk.hard._replace(term=disk.hard.term - 1, voted_for=0)
     assert "older than those in the file 'watermark'" in refused_with(found, disk)
 
 

@@ -225,6 +225,6 @@ class ScriptCluster:
         if not disk:
             return "nobody"
         for name, node in self.world.nodes.items():
-            if node.disk.hard is not None and node.disk.hard.disk == disk:
+            if node.disk.hard is not None and node.disk.hard.disk_id == disk:
                 return name
         return "an unknown disk"

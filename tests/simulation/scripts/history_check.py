@@ -63,7 +63,7 @@ def _is_gone(cluster: ScriptCluster, node: Any) -> bool:
         {disk for _name, disk in cluster.world.nodes[leader].raft.config.members} if leader else {}
     )
     hard = node.disk.hard
-    return node.ended.exit_code is ExitCode.REMOVED and (hard is None or hard.disk not in disks)
+    return node.ended.exit_code is ExitCode.REMOVED and (hard is None or hard.disk_id not in disks)
 
 
 def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:

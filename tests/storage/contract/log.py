@@ -82,7 +82,7 @@ class LogPair:
         return found
 
     def _observe(self) -> None:
-        hard = self.both("hard state", lambda log_store: log_store.hard())
+        hard = self.both("hard state", lambda log_store: log_store.hard_state())
         if hard is not None:
             self.both("rows", lambda log_store: list(log_store.entries(0, _ALL)))
         same("watermark", *(store.read() for store in self.watermark_stores))
@@ -127,17 +127,17 @@ class LogPair:
         held = self.entries
         if held:
             last = dice.choice(held[:6])
-            hard = self.hard._replace(base=position_of(last), base_tick=last.tick)
+            hard = self.hard._replace(base=position_of(last), base_cluster_time_ms=last.tick)
 
             def cut(log_store: Any) -> None:
-                log_store.cut(last.index)
-                log_store.keep(hard)
+                log_store.trim(last.index)
+                log_store.set_hard_state(hard)
 
             self.both("cut", cut)
 
     def _vote(self, dice: Random) -> None:
-        hard = self.hard._replace(term=dice.randint(0, 2**60), vote=dice.choice((0, 7, 2**62)))
-        self.both("vote", lambda log_store: log_store.keep(hard))
+        hard = self.hard._replace(term=dice.randint(0, 2**60), voted_for=dice.choice((0, 7, 2**62)))
+        self.both("vote", lambda log_store: log_store.set_hard_state(hard))
 
     def _sync(self, _dice: Random) -> None:
         self.both("sync", _commit)
@@ -171,7 +171,7 @@ class LogPair:
         idle = dice.random() < 0.5
         self.both("sync", _commit)
         self.real._dirty_pages += dice.choice((0, CHECKPOINT_PAGES + 1))
-        self.both("tidy", lambda log_store: log_store.tidy(idle=idle))
+        self.both("tidy", lambda log_store: log_store.maybe_checkpoint(idle=idle))
 
     def _kill(self, _dice: Random) -> None:
         """Leave the files as a killed process does, with their WAL."""

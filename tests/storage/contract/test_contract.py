@@ -53,15 +53,17 @@ def test_a_store_in_memory_behaves_as_the_real_one(
 class _LaterJournal(MemoryLogStore):
     """Saves a vote only with the next write."""
 
-    def keep(self, hard: HardState) -> None:
-        super().keep(hard._replace(vote=self.disk.hard.vote if self.disk.hard else 0))
+    def set_hard_state(self, hard: HardState) -> None:
+        super().set_hard_state(
+            hard._replace(voted_for=self.disk.hard.voted_for if self.disk.hard else 0)
+        )
 
 
 class _LooseJournal(MemoryLogStore):
     """Keeps uncommitted changes at a crash."""
 
-    def cut(self, through: int) -> None:
-        super().cut(through)
+    def trim(self, through: int) -> None:
+        super().trim(through)
         self.disk.undo.clear()
 
 

@@ -45,9 +45,9 @@ def turn(disk: SimDisk) -> None:
     watermark_store = MemoryWatermarkStore(disk)
     assert watermark_store.read() == SEEN
     log_store.replace(0, (SECOND,))
-    log_store.keep(HARD._replace(term=1))
+    log_store.set_hard_state(HARD._replace(term=1))
     log_store.commit()
-    watermark_store.write(SEEN._replace(hard_term=1))
+    watermark_store.write(SEEN._replace(current_term=1))
 
 
 def found(disk: SimDisk) -> tuple[bool, int, ports.Watermark | None]:
@@ -69,7 +69,7 @@ def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
         torn += None in disk.slots
     nothing = (False, 0, SEEN)
     log = (True, 1, SEEN)
-    assert seen == {nothing, log, (True, 1, SEEN._replace(hard_term=1))}
+    assert seen == {nothing, log, (True, 1, SEEN._replace(current_term=1))}
     assert torn
 
 
@@ -83,7 +83,7 @@ def test_the_writes_of_a_finished_turn_are_durable() -> None:
         assert disk.holds(2, SECOND.checksum)
         assert disk.holds(1, FIRST.checksum)
         disk.lose_unsynced(Random(1))
-        assert found(disk) == (True, 1, SEEN._replace(hard_term=1))
+        assert found(disk) == (True, 1, SEEN._replace(current_term=1))
 
 
 def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
@@ -125,7 +125,7 @@ def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> Non
     disk.lose_unsynced()
     turn(disk)
     disk.roll_back(image, (LOG, STATE))
-    assert found(disk) == (False, 0, SEEN._replace(hard_term=1))
+    assert found(disk) == (False, 0, SEEN._replace(current_term=1))
     disk.roll_back(image)
     assert found(disk) == (False, 0, SEEN)
     turn(disk)
@@ -133,7 +133,7 @@ def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> Non
     disk.wipe((WATERMARK,))
     assert MemoryWatermarkStore(disk).read() is None
     disk.wipe()
-    assert MemoryLogStore(disk).hard() is None
+    assert MemoryLogStore(disk).hard_state() is None
 
 
 @pytest.mark.parametrize("part", [LOG, WATERMARK])
@@ -146,7 +146,7 @@ def test_a_failed_sync_may_have_written_the_data(part: str, done: bool) -> None:
     disk.lose_unsynced()
     entry, term, watermark = found(disk)
     assert entry == bool(term) == (part == WATERMARK or done)
-    assert watermark == (SEEN._replace(hard_term=1) if done and part == WATERMARK else SEEN)
+    assert watermark == (SEEN._replace(current_term=1) if done and part == WATERMARK else SEEN)
 
 
 def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
@@ -156,7 +156,7 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
     entries = [SECOND]
     for write in (
         lambda: log_store.replace(0, entries),
-        lambda: log_store.keep(HARD),
+        lambda: log_store.set_hard_state(HARD),
         lambda: MemoryStateStore(disk, 7).add(VERSION),
     ):
         with pytest.raises(DiskError) as caught:
@@ -179,11 +179,11 @@ def test_damage_stays_in_its_files() -> None:
     disk.rot("meta", Random(1))
     rotten = disk.copy()
     disk.roll_back(image, (LOG,))
-    assert MemoryLogStore(disk).hard() == HARD
+    assert MemoryLogStore(disk).hard_state() == HARD
     with pytest.raises(FatalError, match="meta"):
         MemoryStateStore(disk, 7)
     disk.roll_back(image)
     MemoryStateStore(disk, 7)
     disk.roll_back(rotten, (LOG,))
     with pytest.raises(FatalError, match="term and vote"):
-        MemoryLogStore(disk).hard()
+        MemoryLogStore(disk).hard_state()

@@ -184,21 +184,21 @@ class Node:
         """Return what the log lacks of its promises, or an empty text."""
         promised = origin.history.promised
         assert promised is not None
-        hard = self.log_store.hard()
+        hard = self.log_store.hard_state()
         rows = self._rows()
         assert hard is not None
         last = position_of(rows[-1]) if rows else hard.base
-        found = Promise(last.index, last.checksum, hard.term, hard.vote, hard.base.index)
+        found = Promise(last.index, last.checksum, hard.term, hard.voted_for, hard.base.index)
         return "" if found == promised else f"{found}, and {promised} was promised"
 
     def compare_watermark_store(self, origin: Origin) -> None:
         """Check that the start would notice any loss that the watermark knows of."""
         seen = origin.history.watermark
-        hard = self.log_store.hard()
+        hard = self.log_store.hard_state()
         rows = self._rows()
         assert hard is not None
         last = rows[-1].index if rows else hard.base.index
-        if last < seen.index or hard.term < seen.hard_term:
+        if last < seen.index or hard.term < seen.current_term:
             raise Wrong(f"started with entry {last} and {hard.term}, and the watermark says {seen}")
 
     def hear_of(self, origin: Origin, short: str) -> str:
@@ -206,7 +206,7 @@ class Node:
         words."""
         promised = origin.history.promised
         assert promised is not None
-        start = start_checks.examine(self.log_store, self.watermark_store, self.table.meta()).start
+        start = start_checks.verify(self.log_store, self.watermark_store, self.table.meta()).start
         leader = Peer("n2", 7, 102)
         raft = Raft(start, 101, RaftSettings(), Random(1))
         raft.peers = {"n2": leader}

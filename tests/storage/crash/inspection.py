@@ -51,7 +51,7 @@ class _Found:
             self._stores(),
             Random(1),
         )
-        self.log_store.prepare(WAL_BYTES)
+        self.log_store.preallocate_wal(WAL_BYTES)
         self._scan()
 
     def _stores(self) -> Any:
@@ -77,11 +77,11 @@ class _Found:
         )
 
     def _compare_log(self, history: History) -> str:
-        hard = self.log_store.hard()
+        hard = self.log_store.hard_state()
         assert hard is not None
         entries: list[Entry] = list(self.log_store.entries(hard.base.index + 1, 2**62))
         last = position_of(entries[-1]) if entries else hard.base
-        found = Promise(last.index, last.checksum, hard.term, hard.vote, hard.base.index)
+        found = Promise(last.index, last.checksum, hard.term, hard.voted_for, hard.base.index)
         if found in history.possible:
             return ""
         return f"the log has {found}, and one of {history.possible} was promised"
@@ -92,7 +92,9 @@ class _Found:
         assert found is not None
         if found.index < before.index:
             return f"the watermark is {found}, and it had been {before}"
-        if (found.hard_term, found.vote) not in {(p.term, p.vote) for p in history.possible}:
+        if (found.current_term, found.voted_for) not in {
+            (p.term, p.vote) for p in history.possible
+        }:
             return f"the watermark is {found}, and one of {history.possible} was promised"
         return ""
 

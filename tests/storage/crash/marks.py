@@ -37,7 +37,7 @@ class Promised(NamedTuple):
     index: int
     term: int
     checksum: bytes
-    hard_term: int
+    current_term: int
     vote: int
     acknowledged: tuple[tuple[int, ...], ...] = ()
 

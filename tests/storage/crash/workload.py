@@ -104,7 +104,7 @@ class Life:
             self._stores(data_directory),
             Random(f"{seed}/disk"),
         )
-        self.log_store.prepare(WAL_BYTES)
+        self.log_store.preallocate_wal(WAL_BYTES)
         self.log = actors.log
         self.machine = actors.machine
         self._believe()
@@ -125,14 +125,14 @@ class Life:
 
     def _believe(self) -> None:
         """Continue from what the start-up code has found, and promise that."""
-        hard = self.log_store.hard()
+        hard = self.log_store.hard_state()
         watermark = self.watermark_store.read()
         meta = self.table.meta()
         assert hard is not None
         assert watermark is not None
         self.base = hard.base
         self.term = hard.term
-        self.vote = hard.vote
+        self.vote = hard.voted_for
         self.tail: list[Entry] = list(self.log_store.entries(self.base.index + 1, 2**62))
         self.commit = max(watermark.index, meta.applied, handed(self._directory / "marks"))
         self.handed = meta.applied
@@ -277,7 +277,7 @@ class Life:
     def _await_commit(self) -> None:
         """Wait until the commit that goes on has ended, or has failed. Only the store knows that:
         compaction may let it notice the end before the state machine asks."""
-        while self.table._writes and self.table._writer.ended.empty():
+        while self.table._is_committing and self.table._writer.ended.empty():
             self._woken.wait()
             self._woken.clear()
 

@@ -170,21 +170,21 @@ def read(directory: Path) -> dict[str, Any]:
             closing(data_directory.watermark_store()) as watermark_store,
         ):
             log_store = data_directory.log_store()
-            hard = log_store.hard()
+            hard = log_store.hard_state()
             assert hard is not None
-            meta = data_directory.state_store(hard.disk).meta()
-            found = start_checks.examine(log_store, watermark_store, meta)
+            meta = data_directory.state_store(hard.disk_id).meta()
+            found = start_checks.verify(log_store, watermark_store, meta)
     now = found.start.config_history[-1]
     return {
         "name": hard.name,
-        "disk": hard.disk,
+        "disk": hard.disk_id,
         "term": hard.term,
         "last": [found.last.index, found.last.term, found.last.checksum.hex()],
         "cluster": found.seed.cluster_id().hex(),
         "limits": found.limits._asdict(),
         "members": [list(member) for member in now.members],
         "voters": list(now.voters),
-        "formed": [now.formed_index, now.formed_checksum.hex(), now.bootstrapped_index],
+        "formed": [now.formed_index, now.formed_checksum.hex(), now.opened_index],
         "applied": [meta.applied, meta.revision, meta.compacted, f"{meta.state_hash:016x}"],
         "sessions": meta.sessions,
     }

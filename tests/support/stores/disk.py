@@ -209,8 +209,8 @@ class SimDisk:
         seen = [slot for slot in slots if slot is not None]
         watermark = max(seen)[1] if seen else None
         return {
-            "log": (hard.term, hard.vote) if hard and not self.undo else (0, 0),
-            "watermark": (watermark.hard_term, watermark.vote) if watermark else (0, 0),
+            "log": (hard.term, hard.voted_for) if hard and not self.undo else (0, 0),
+            "watermark": (watermark.current_term, watermark.voted_for) if watermark else (0, 0),
         }
 
     # -- the whole directory ---------------------------------------------------------------------

@@ -15,14 +15,14 @@ _HARD = Place(LOG, "hard")
 class MemoryLogStore(Port):
     part = LOG
 
-    def hard(self) -> HardState | None:
+    def hard_state(self) -> HardState | None:
         self.read_pages()
         if _HARD in self.disk.rotten:
             raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
         return self.disk.hard
 
     def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
-        self.keep(hard)
+        self.set_hard_state(hard)
         self.replace(0, entries)
         self.commit()
 
@@ -43,7 +43,7 @@ class MemoryLogStore(Port):
 
         self.disk.step("log.replace", do)
 
-    def cut(self, through: int) -> None:
+    def trim(self, through: int) -> None:
         gone = [i for i in self.disk.entries if i <= through]
         self.disk.step("log.cut", lambda: self._drop(gone))
 
@@ -51,7 +51,7 @@ class MemoryLogStore(Port):
         for index in indexes:
             self._changed("entry", index, self.disk.entries.pop(index))
 
-    def keep(self, hard: HardState) -> None:
+    def set_hard_state(self, hard: HardState) -> None:
         def do() -> None:
             self._changed("hard", 0, self.disk.hard)
             self.disk.hard = hard

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.errors import FatalError
-from dkv_actors.storage.sqlite import fault_of
+from dkv_actors.storage.sqlite import storage_error
 from tests.support.stores.disk import SimDisk
 from tests.support.stores.fuse import DiskError
 from tests.support.stores.rot import Place
@@ -24,9 +24,9 @@ class Port:
 
     def fault(self, error: Exception) -> FatalError:
         assert isinstance(error, DiskError)
-        return fault_of(Path("memory"), error)
+        return storage_error(Path("memory"), error)
 
-    def tidy(self, *, idle: bool) -> Any:
+    def maybe_checkpoint(self, *, idle: bool) -> Any:
         pass
 
     def close(self) -> None:

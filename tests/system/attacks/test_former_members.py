@@ -44,7 +44,7 @@ REASONS = ("peer_was_removed", "peer_disk_unknown", "peer_has_our_name")
 def envelope_of(data: Path) -> Envelope:
     """The envelope that the node of this directory would write, with the boot id of another run."""
     with closing(SqliteLogStore(data / "log.db")) as log_store:
-        hard = log_store.hard()
+        hard = log_store.hard_state()
         assert hard is not None
         rows = list(log_store.entries(1, FAR))
         config = hard.configuration()
@@ -53,7 +53,7 @@ def envelope_of(data: Path) -> Envelope:
         founding, _limits = read_genesis(rows[0])
     cluster = founding.cluster_id()
     return Envelope(
-        cluster, hard.genesis_check, hard.name, hard.disk, 777, 0, 0, config.formed_checksum
+        cluster, hard.genesis_checksum, hard.name, hard.disk_id, 777, 0, 0, config.formed_checksum
     )
 
 

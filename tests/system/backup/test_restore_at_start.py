@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dkv.messages.entries import genesis
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.start_checks import seed_of
+from dkv_actors.storage.start_checks import read_seed
 from tests.system.membership.test_shared_configuration import INITIAL_MEMBERS, Alike
 from tests.unit.cli.backup.test_restore_if_empty import in_hours
 
@@ -83,11 +83,13 @@ def test_a_node_that_began_to_join_as_dkv_0_3_did_begins_again(tmp_path: Path) -
         pods.wait_unready("4", "dkvctl member add 4")
         pods.stop("4")
         with closing(SqliteLogStore(pods.data_dir("4") / "log.db")) as log:
-            hard = log.hard()
+            hard = log.hard_state()
             assert hard is not None
-            seed, limits = seed_of(hard)
+            seed, limits = read_seed(hard)
             first = genesis(seed._replace(backup=b""), limits)
-            log.keep(hard._replace(genesis=first.payload, genesis_check=first.checksum))
+            log.set_hard_state(
+                hard._replace(genesis=first.payload, genesis_checksum=first.checksum)
+            )
             log.replace(1, (first,))
             log.commit()
         pods.change("member_add", "4")

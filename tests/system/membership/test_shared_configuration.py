@@ -17,7 +17,7 @@ import pytest
 from dkv.client import Client
 from dkv.errors import ExitCode
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.storage import former
+from dkv_actors.storage import archive
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
@@ -197,7 +197,7 @@ def test_a_newcomer_whose_disk_was_removed_before_it_got_an_entry_joins_with_ano
     alike.wait_unready("4", "dkvctl member add 4")
     alike.stop("4")
     with closing(SqliteLogStore(alike.data_dir("4") / "log.db")) as log:
-        hard = log.hard()
+        hard = log.hard_state()
     assert hard is not None
     alike.change("member_add", "4")
     certs = alike.directory / "certs"
@@ -205,7 +205,7 @@ def test_a_newcomer_whose_disk_was_removed_before_it_got_an_entry_joins_with_ano
     with Client(
         alike.endpoints(*INITIAL_MEMBERS), role="node", timeout=alike.wait_timeout_s, **files
     ) as kv:
-        kv.ask("join", name="4", disk=hard.disk, level=CURRENT_RELEASE.level)
+        kv.ask("join", name="4", disk=hard.disk_id, level=CURRENT_RELEASE.level)
     alike.change("member_remove", "4")
     alike.change("member_add", "4")
     alike.start("4")
@@ -239,7 +239,7 @@ def test_a_node_that_must_join_and_knows_nobody_ends_and_makes_no_disk(
 
     with Alone(tmp_path) as alone:
         if is_disowned:
-            former.disown(alone.data_dir("1"), 7)
+            archive.mark_evicted(alone.data_dir("1"), 7)
         alone.start("1")
         wait_until(lambda: "listening" in (s := alone.lines("1")) or "dkv: " in s, "it has decided")
         assert "--initial-cluster" in alone.lines("1")

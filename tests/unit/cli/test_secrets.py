@@ -25,7 +25,7 @@ from dkv.messages.entries import Entry, Kind
 from dkv.packing import pack
 from dkv.redaction import redact
 from dkv_actors.net.sockets import KeyPair
-from dkv_actors.process.crash_dump import write_crash
+from dkv_actors.process.crash_dump import write_crash_dump
 from dkv_actors.process.logger import Logger
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.entry_point import LazyCommand
@@ -283,7 +283,7 @@ def test_a_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> 
     hashed = Secret("$argon2id$v=19$m=8,t=1,p=1$c2FsdHNhbHQ$aGFzaGhhc2g", "aGFzaGhhc2g")
     for number, secret in enumerate([hashed, *secrets]):
         batch = [Entry(1, 1, Kind.NOOP, 0, 0, pack(("put", secret.given)), b"harmless")]
-        dump = write_crash(
+        dump = write_crash_dump(
             Path(), "n1", f"log{number}", batch, ValueError(secret.given)
         ).read_text()
         assert not secret.is_in(dump)

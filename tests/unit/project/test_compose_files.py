@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from dkv_actors.process.metrics import TABLE
+from dkv_actors.process.metrics import METRICS
 from dkv_cli.node.main import dkv
 
 DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
@@ -118,7 +118,7 @@ def test_the_dashboard_has_its_own_key_and_logs_no_link() -> None:
 
 
 def test_dashboard_and_alerts_name_existing_metrics() -> None:
-    known = {meaning.name for meaning in TABLE}
+    known = {meaning.name for meaning in METRICS}
     for file in ("alerts.yml", "grafana/dkv.json"):
         named = set(re.findall(r"dkv_\w+", (DIRECTORY / file).read_text()))
         assert named

@@ -40,7 +40,7 @@ def entries() -> list[Entry]:
 def cut(disk: SimDisk, through: int) -> HardState:
     log_store = MemoryLogStore(disk)
     watermark_store = MemoryWatermarkStore(disk)
-    hard = log_store.hard()
+    hard = log_store.hard_state()
     assert hard is not None
     watermark = ports.Watermark(*position_of(entries()[-1]), 0, 0)
     last = Position(*watermark[:3])
@@ -64,7 +64,7 @@ def disk() -> SimDisk:
 def test_the_configuration_of_intact_entries_is_kept(disk: SimDisk) -> None:
     hard = cut(disk, 4)
     config = hard.configuration()
-    assert (config.formed_index, config.members, config.bootstrapped_index) == (2, (("n1", 7),), 3)
+    assert (config.formed_index, config.members, config.opened_index) == (2, (("n1", 7),), 3)
     assert hard.base == position_of(entries()[3])
     assert cut(disk, 5).configuration() == config
     assert cut(disk, 7).configuration().names == ("n1", "n2")
@@ -109,7 +109,7 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
     disk = SimDisk()
     held = entries()
     log_store.create(HARD, held)
-    log_store.prepare(MIB)
+    log_store.preallocate_wal(MIB)
     last = position_of(held[-1])
     stores = log_store, MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, ports.Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())

@@ -9,7 +9,13 @@ from queue import SimpleQueue
 import pytest
 
 from dkv.messages.messages import LogLine, Stopped
-from dkv_actors.process.child import CHILD, LINE_BYTES_MAX, LINES_MAX, Child, Output
+from dkv_actors.process.child import (
+    CHILD_NAME,
+    MAX_LINE_BYTES,
+    MAX_LINES_PER_PERIOD,
+    ChildSupervisor,
+    OutputForwarder,
+)
 
 WAIT_TIMEOUT_S = 30
 
@@ -21,7 +27,7 @@ class Parent:
         self.reports: SimpleQueue[LogLine | Stopped] = SimpleQueue()
 
     def start(self, code: str) -> None:
-        self.child = Child("obedient", f"{code}\n".encode(), self.reports.put)
+        self.child = ChildSupervisor("obedient", f"{code}\n".encode(), self.reports.put)
         self.child.start()
 
     def said(self) -> str:
@@ -31,11 +37,11 @@ class Parent:
 
     def stop(self) -> list[str]:
         """Returns what was logged until the end."""
-        self.child.use(None)
+        self.child.configure(None)
         lines = []
         while isinstance(line := self.reports.get(timeout=WAIT_TIMEOUT_S), LogLine):
             lines.append(line.message)
-        assert line == Stopped(CHILD)
+        assert line == Stopped(CHILD_NAME)
         return lines
 
 
@@ -46,14 +52,14 @@ def parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Parent]:
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
     made = Parent()
     yield made
-    made.child.use(None)
+    made.child.configure(None)
     made.child.join(WAIT_TIMEOUT_S)
 
 
 def test_a_child_that_ends_is_started_again_after_longer_and_longer_pauses(parent: Parent) -> None:
     parent.start("sys.exit(7)")
     for pause in ("0.1", "0.2", "0.4"):
-        assert parent.said() == f"{CHILD} ended with exit code 7; it starts again in {pause} s"
+        assert parent.said() == f"{CHILD_NAME} ended with exit code 7; it starts again in {pause} s"
     assert parent.child.restarts >= 3
     parent.stop()
 
@@ -62,8 +68,8 @@ def test_another_line_replaces_the_child_in_order_and_the_same_does_not(parent: 
     first = "print('first'); sys.stdin.read(); print('finished')"
     parent.start(first)
     assert parent.said() == "first"
-    parent.child.use(f"{first}\n".encode())
-    parent.child.use(b"print('second'); sys.stdin.read()\n")
+    parent.child.configure(f"{first}\n".encode())
+    parent.child.configure(b"print('second'); sys.stdin.read()\n")
     assert [parent.said(), parent.said()] == ["finished", "second"]
     assert (parent.stop(), parent.child.restarts) == ([], 0)
 
@@ -92,7 +98,7 @@ def test_a_child_that_floods_and_ignores_its_input_is_cut_short_and_killed(paren
     parent.start("while True: print(os.getpid())")
     pid = int(parent.said())
     *lines, flood, killed = parent.stop()
-    assert len(lines) == LINES_MAX - 1
+    assert len(lines) == MAX_LINES_PER_PERIOD - 1
     assert "writes too much" in flood
     assert "is killed" in killed
     assert not Path(f"/proc/{pid}").exists()
@@ -100,24 +106,24 @@ def test_a_child_that_floods_and_ignores_its_input_is_cut_short_and_killed(paren
 
 def test_output_becomes_lines_of_the_log() -> None:
     lines: list[LogLine] = []
-    output = Output(lines.append)
+    output = OutputForwarder(lines.append)
     for data in (b'["info", "ser', b'ves"]\n["loud", "x"]\n\xff', b"\n", *[b"[" * 999] * 999):
-        output.take(data, 0)
-    output.end(0)
+        output.feed(data, 0)
+    output.flush(0)
     assert [(line.severity, line.message) for line in lines] == [
         ("info", "serves"),
         ("warning", '["loud", "x"]'),
         ("warning", "\ufffd"),
-        ("warning", "[" * LINE_BYTES_MAX),
+        ("warning", "[" * MAX_LINE_BYTES),
     ]
 
 
 def test_a_flood_is_reported_once_and_the_next_period_is_heard_again() -> None:
     lines: list[LogLine] = []
-    output = Output(lines.append)
-    output.take(b"a\n" * LINES_MAX, 0)
-    assert len(lines) == LINES_MAX
+    output = OutputForwarder(lines.append)
+    output.feed(b"a\n" * MAX_LINES_PER_PERIOD, 0)
+    assert len(lines) == MAX_LINES_PER_PERIOD
     for now_s, data in ((1, b"b\nb\n"), (9, b"c\n"), (10, b"d\n")):
-        output.take(data, now_s)
-    flood, heard = lines[LINES_MAX:]
+        output.feed(data, now_s)
+    flood, heard = lines[MAX_LINES_PER_PERIOD:]
     assert ("writes too much" in flood.message, heard.message) == (True, "d")

@@ -15,7 +15,7 @@ from dkv.limits import NEVER_US
 from dkv.messages.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
 from dkv.messages.messages import Stop, Stopped
 from dkv_actors.net.mailbox import Budget, Context, Mailbox
-from dkv_actors.process.event_loop import EventLoop, Failed
+from dkv_actors.process.event_loop import ActorFailed, EventLoop
 
 WAIT_TIMEOUT_S = 10
 
@@ -149,7 +149,7 @@ def test_a_failed_actor_has_no_other_turn(running: Running, msg: str) -> None:
 
     running.on(LOG, msg, fail)
     running.loop.post(LOG, msg)
-    assert running.next(2) == [msg, Failed("log", [msg], error)]
+    assert running.next(2) == [msg, ActorFailed("log", [msg], error)]
     running.loop.post(LOG, "more")
     running.loop.post(MACHINE, Stop())  # it can still close its file
     assert running.next(1) == [Stopped("machine")]

@@ -8,11 +8,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
 from dkv_actors.gateway.request_stats import ROUTES
-from dkv_actors.process.metrics import TABLE, Exposition, Sources
+from dkv_actors.process.metrics import METRICS, Exposition, MetricSources
 from tests.support.gateway_harness import DONE, GatewayHarness, other_facts
 
 
-def sources(directory: Path, front: GatewayHarness | None = None) -> Sources:
+def sources(directory: Path, front: GatewayHarness | None = None) -> MetricSources:
     front = front or GatewayHarness()
     syncs = Histogram()
     for took_us in (0, 63, 64, 100, 2**24, 2**40):
@@ -20,7 +20,7 @@ def sources(directory: Path, front: GatewayHarness | None = None) -> Sources:
     handshakes = Counters()
     handshakes.add("zap_peer_300", 2)
     consensus = {**other_facts()["consensus"], "term": 7, "members": {}}
-    return Sources(
+    return MetricSources(
         "n1",
         {"gateway": front.counters},
         {"gateway": front.gateway.facts, "consensus": lambda: consensus},
@@ -67,7 +67,7 @@ def test_every_sample_belongs_to_a_row_of_the_table(tmp_path: Path) -> None:
     (tmp_path / "log.db-wal").write_bytes(b"1234")
     families = list(text_string_to_metric_families(Exposition(sources(tmp_path)).text().decode()))
     told = {f.name for f in families if not f.name.startswith("process_")}
-    assert told == {m.name.removesuffix("_total") for m in TABLE}
+    assert told == {m.name.removesuffix("_total") for m in METRICS}
     assert all(f.documentation for f in families)
     found = samples(Exposition(sources(tmp_path)).text())
     assert found["dkv_storage_file_bytes", (("file", "log.db-wal"),)] == 4
@@ -75,11 +75,11 @@ def test_every_sample_belongs_to_a_row_of_the_table(tmp_path: Path) -> None:
 
 
 def test_names_follow_the_conventions() -> None:
-    for meaning in TABLE:
+    for meaning in METRICS:
         assert meaning.name.startswith("dkv_")
         assert (meaning.kind == "counter") == meaning.name.endswith("_total")
         assert meaning.kind != "histogram" or meaning.name.endswith("_seconds")
-        assert meaning.message.endswith(".")
+        assert meaning.help.endswith(".")
 
 
 def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ if sys.argv[1] == "before":
     taken.wait()
 else:
     os.execv = end
-thread.start_program_again()
+thread.reexec()
 """
 
 

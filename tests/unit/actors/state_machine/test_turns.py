@@ -100,7 +100,7 @@ def files() -> Iterator[ExitStack]:
     with ExitStack() as stack:
         stack.callback(gc.set_threshold, *gc.get_threshold())
         stack.callback(gc.unfreeze)
-        GcSettings().settle()
+        GcSettings().apply()
         stack.callback(gc.callbacks.pop)
         yield stack
 

@@ -60,7 +60,7 @@ def read_log(path: Path) -> bool:
     """Read the log as a node does at its start. Returns whether the checksum chain holds."""
     log_store = SqliteLogStore(path)
     try:
-        log_store.hard()
+        log_store.hard_state()
         before: Entry | None = None
         for entry in log_store.entries(1, 1_000):
             if before is not None and not is_intact(entry, before.checksum):

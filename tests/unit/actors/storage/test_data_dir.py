@@ -33,7 +33,7 @@ class Opened:
         self.told: list[str] = []
         self.directory = DataDirectory(directory, self.told.append)
         self.log_store = self.directory.log_store()
-        if self.log_store.hard() is None:
+        if self.log_store.hard_state() is None:
             self.log_store.create(HardState(DIRECTORY_FORMAT, "n1", DISK, False, b"", b""), ())
         self.state = self.directory.state_store(DISK)
 
@@ -74,7 +74,9 @@ def test_a_state_received_from_another_node_is_locked_too(opened: Opened, direct
     staged.commit(INSTALLED, (), ())
     opened.directory.adopt()
     assert looks(directory / "log.db", staged.path) == {"database is locked"}
-    opened.log_store.keep(HardState(DIRECTORY_FORMAT, "n1", DISK, False, b"", b"", term=2))
+    opened.log_store.set_hard_state(
+        HardState(DIRECTORY_FORMAT, "n1", DISK, False, b"", b"", term=2)
+    )
     opened.log_store.commit()  # the node itself deleted state.db
     assert not (directory / "state.db").exists()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
-from dkv_actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace, mark_of
+from dkv_actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace, low_water_mark
 from dkv_actors.storage.interfaces import DiskSpace
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
@@ -20,7 +20,7 @@ def test_a_disk_with_room_has_enough_space(tmp_path: Path, kind: str) -> None:
 @pytest.mark.parametrize("share", [4_096, MAX_LOW_WATER_BYTES, 2 * MAX_LOW_WATER_BYTES])
 def test_the_mark_is_a_share_of_the_disk_up_to_a_limit(share: int) -> None:
     disk = os.statvfs_result((512, 512, share * LOW_WATER_DIVISOR // 512, 0, 0, 0, 0, 0, 0, 255))
-    assert mark_of(disk) == min(share, MAX_LOW_WATER_BYTES)
+    assert low_water_mark(disk) == min(share, MAX_LOW_WATER_BYTES)
 
 
 def test_the_levels_match_those_of_the_simulated_disk() -> None:
@@ -82,11 +82,11 @@ def test_prepared_bytes_count_as_free_until_space_is_critical(tmp_path: Path) ->
 
 def test_little_is_prepared_on_a_small_disk_and_nothing_on_a_full_one(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
-    assert space.to_prepare(100) == 100
+    assert space.limit_preallocation(100) == 100
     space.mark = 80
-    assert space.to_prepare(100) == 20
+    assert space.limit_preallocation(100) == 20
     full = FileDiskSpace(tmp_path, unsettled=lambda: _free(tmp_path))
-    assert full.to_prepare(100) == 0
+    assert full.limit_preallocation(100) == 0
 
 
 def _free(directory: Path) -> int:

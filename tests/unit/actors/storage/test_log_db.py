@@ -73,13 +73,13 @@ def rows(log_store: LogStore, first: int = 1, last: int = 99) -> list[Entry]:
 
 
 def test_a_new_directory_has_no_hard_state(crash: Open) -> None:
-    assert crash().hard() is None
+    assert crash().hard_state() is None
 
 
 def test_creation_is_durable_when_it_returns(crash: Open) -> None:
     crash().create(HARD, LOG[:1])
     again = crash()
-    assert again.hard() == HARD
+    assert again.hard_state() == HARD
     assert rows(again) == LOG[:1]
 
 
@@ -93,11 +93,11 @@ def test_entries_come_back_as_they_were(log_store: LogStore) -> None:
 def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open) -> None:
     more = follow(LOG[-1].checksum, (6, 1, Kind.NOOP, 0, 0, b""))
     log_store.replace(0, (more,))
-    log_store.keep(HARD._replace(term=9, vote=7))
+    log_store.set_hard_state(HARD._replace(term=9, voted_for=7))
     assert rows(log_store) == [*LOG, more]
     again = crash()
     assert rows(again) == LOG
-    assert again.hard() == HARD
+    assert again.hard_state() == HARD
 
 
 def test_a_truncation_drops_the_entries_that_follow_and_adds_new_ones(
@@ -119,18 +119,18 @@ def test_a_truncation_that_was_not_committed_has_not_happened(
 
 
 def test_hard_state_and_entries_are_committed_together(log_store: LogStore, crash: Open) -> None:
-    hard = HARD._replace(term=3, vote=7, base=position_of(LOG[2]), base_tick=5)
-    log_store.cut(3)
-    log_store.keep(hard)
+    hard = HARD._replace(term=3, voted_for=7, base=position_of(LOG[2]), base_cluster_time_ms=5)
+    log_store.trim(3)
+    log_store.set_hard_state(hard)
     log_store.commit()
     again = crash()
-    assert again.hard() == hard
+    assert again.hard_state() == hard
     assert rows(again) == LOG[3:]
 
 
 def test_a_commit_of_nothing_is_no_error(log_store: LogStore) -> None:
     log_store.commit()
-    log_store.tidy(idle=True)
+    log_store.maybe_checkpoint(idle=True)
     assert rows(log_store) == LOG
 
 
@@ -147,7 +147,7 @@ def test_commits_do_not_make_a_prepared_wal_longer(tmp_path: Path) -> None:
         log_store = SqliteLogStore(path)
         if not opening:
             log_store.create(HARD, LOG[:1])
-        log_store.prepare(100 * PAGE_BYTES)
+        log_store.preallocate_wal(100 * PAGE_BYTES)
         assert path.stat().st_size < 10 * PAGE_BYTES  # what filled the WAL has no meaning
         size = wal.stat().st_size
         assert 100 * PAGE_BYTES <= size < 110 * PAGE_BYTES
@@ -164,21 +164,21 @@ def test_commits_do_not_make_a_prepared_wal_longer(tmp_path: Path) -> None:
 def test_only_pages_with_entries_count_in_a_wal_that_a_killed_node_left(tmp_path: Path) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HARD, LOG[:1])
-    log_store.prepare(100 * PAGE_BYTES)
+    log_store.preallocate_wal(100 * PAGE_BYTES)
     left = tmp_path / "left"
     left.mkdir()
     for name in ("log.db", "log.db-wal"):
         shutil.copy(tmp_path / name, left)
     log_store.close()
     again = SqliteLogStore(left / "log.db")
-    assert again.unsettled_bytes >= 100 * PAGE_BYTES
-    again.prepare(100 * PAGE_BYTES)
-    assert (again.unsettled_bytes, again.prepared_bytes) == (0, 100 * PAGE_BYTES)
+    assert again.pending_bytes >= 100 * PAGE_BYTES
+    again.preallocate_wal(100 * PAGE_BYTES)
+    assert (again.pending_bytes, again.preallocated_bytes) == (0, 100 * PAGE_BYTES)
     again.replace(0, LOG[1:2])
     again.commit()
-    used = again.unsettled_bytes
+    used = again.pending_bytes
     assert 0 < used < 10 * PAGE_BYTES
-    assert again.prepared_bytes == 100 * PAGE_BYTES - used
+    assert again.preallocated_bytes == 100 * PAGE_BYTES - used
     again.close()
 
 
@@ -222,7 +222,7 @@ def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str)
     watermark_store.write(interfaces.Watermark(*position_of(LOG[4]), 0, 0))
     log_store = damage(file, statement)
     with pytest.raises(FatalError) as caught:
-        start_checks.examine(log_store, watermark_store, Meta(7))
+        start_checks.verify(log_store, watermark_store, Meta(7))
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     log_store.close()
 
@@ -231,9 +231,9 @@ def test_a_sound_log_is_accepted(file: Path) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
     watermark_store.write(interfaces.Watermark(*position_of(LOG[0]), 0, 0))
     log_store = damage(file, "UPDATE entries SET payload = payload")
-    found = start_checks.examine(log_store, watermark_store, Meta(7))
+    found = start_checks.verify(log_store, watermark_store, Meta(7))
     assert found.last == position_of(LOG[4])
-    assert found.start.config_history[-1].bootstrapped_index == 3
+    assert found.start.config_history[-1].opened_index == 3
     log_store.close()
 
 
@@ -249,7 +249,7 @@ def test_a_sound_log_is_accepted(file: Path) -> None:
 def test_a_damaged_hard_state_is_a_storage_fault(file: Path, statement: str) -> None:
     log_store = damage(file, statement)
     with pytest.raises(FatalError, match="must not vote"):
-        log_store.hard()
+        log_store.hard_state()
     log_store.close()
 
 
@@ -263,7 +263,7 @@ def test_another_format_is_refused_with_advice(
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HARD._replace(format=DIRECTORY_FORMAT + step), LOG[:1])
     with pytest.raises(FatalError, match=advice) as caught:
-        log_store.hard()
+        log_store.hard_state()
     assert caught.value.exit_code is code
     log_store.close()
 

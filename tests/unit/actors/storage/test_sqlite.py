@@ -12,7 +12,7 @@ import pytest
 from dkv.errors import ExitCode, FatalError
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.sqlite import Database, fault_of
+from dkv_actors.storage.sqlite import Database, storage_error
 from dkv_actors.storage.state_db import SqliteStateStore
 
 PRAGMAS = {
@@ -34,7 +34,7 @@ def test_the_pragmas_hold_in_both_files_and_after_reopening(
         kept: SqliteLogStore | SqliteStateStore
         if store == "log.db":
             kept = SqliteLogStore(tmp_path / store)
-            if kept.hard() is None:
+            if kept.hard_state() is None:
                 kept.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
         else:
             kept = SqliteStateStore(tmp_path / store, 7)
@@ -156,7 +156,7 @@ def test_a_file_that_was_cut_short_is_noticed_before_a_commit_hides_it(
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     log_store._db.checkpoint()
     os.truncate(tmp_path / name, left)
-    log_store.keep(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
+    log_store.set_hard_state(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
     with pytest.raises(FatalError, match=f"{name} was shortened") as caught:
         log_store.commit()
     assert caught.value.exit_code is ExitCode.FILES_CHANGED
@@ -167,7 +167,7 @@ def test_the_content_of_a_deleted_wal_is_saved_in_its_database(tmp_path: Path) -
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     (tmp_path / "log.db-wal").unlink()
-    log_store.keep(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
+    log_store.set_hard_state(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
     with pytest.raises(FatalError, match=r"log\.db-wal was deleted"):
         log_store.commit()
     (tmp_path / "left").write_bytes(
@@ -175,7 +175,7 @@ def test_the_content_of_a_deleted_wal_is_saved_in_its_database(tmp_path: Path) -
     )  # the state when the process dies
     log_store._db.close(orderly=False)
     again = SqliteLogStore(tmp_path / "left")
-    hard = again.hard()
+    hard = again.hard_state()
     again.close()
     assert hard is not None
     assert hard.term == 2
@@ -249,7 +249,7 @@ def test_a_checkpoint_copies_the_wal_and_a_vacuum_gives_pages_back(tmp_path: Pat
     ],
 )
 def test_every_sqlite_error_ends_the_node_with_its_reason(text: str, ending: ExitCode) -> None:
-    fault = fault_of(Path("/data/log.db"), sqlite3.OperationalError(text))
+    fault = storage_error(Path("/data/log.db"), sqlite3.OperationalError(text))
     assert fault.exit_code is ending
     assert text in str(fault)
 

@@ -103,10 +103,10 @@ def test_a_commit_is_told_after_its_checkpoint(
 
 
 def test_bytes_that_are_not_written_yet_count_as_used(table: SqliteStateStore) -> None:
-    before = table.unsettled_bytes
+    before = table.pending_bytes
     table.add(version(1, bytes(100_000)))
-    assert table.unsettled_bytes - before >= 200_000  # in the WAL, and in the file
+    assert table.pending_bytes - before >= 200_000  # in the WAL, and in the file
     table.commit(META, (), ())
     assert table.settle(wait=True)
-    assert 200_000 <= table.unsettled_bytes - before < 250_000
+    assert 200_000 <= table.pending_bytes - before < 250_000
     table.close()

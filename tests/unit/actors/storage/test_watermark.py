@@ -176,7 +176,9 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
 
 # -- what recovery concludes from it --------------------------------------------------------------
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum, term=5, vote=7)
+HARD = HardState(
+    DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum, term=5, voted_for=7
+)
 SEEN = ports.Watermark(*position_of(FIRST), 5, 7)
 
 
@@ -184,20 +186,20 @@ def examine(slots: Slots, hard: HardState, *watermarks: ports.Watermark) -> star
     """Examine a log that has only the first entry, next to a watermark store with these records."""
     log_store = MemoryLogStore(SimDisk())
     log_store.create(hard, (FIRST,))
-    return start_checks.examine(log_store, written(slots, *watermarks), Meta(7))
+    return start_checks.verify(log_store, written(slots, *watermarks), Meta(7))
 
 
 def test_a_log_that_fits_its_watermark_is_accepted(slots: Slots) -> None:
     assert examine(slots, HARD, SEEN).last == position_of(FIRST)
-    assert examine(slots, HARD, SEEN._replace(vote=0)).start.voted_for == 7
-    assert examine(slots, HARD, SEEN._replace(hard_term=4)).start.term == 5
+    assert examine(slots, HARD, SEEN._replace(voted_for=0)).start.voted_for == 7
+    assert examine(slots, HARD, SEEN._replace(current_term=4)).start.term == 5
 
 
 @pytest.mark.parametrize(
     ("watermark", "words"),
     [
-        (SEEN._replace(hard_term=6, vote=0), "replaced by an older copy"),
-        (SEEN._replace(vote=8), "replaced by an older copy"),
+        (SEEN._replace(current_term=6, voted_for=0), "replaced by an older copy"),
+        (SEEN._replace(voted_for=8), "replaced by an older copy"),
         (SEEN._replace(index=2), "shows that it had entry 2"),
         (SEEN._replace(checksum=bytes(8)), "not the one that the file 'watermark' names"),
         (SEEN._replace(term=1), "not the one that the file 'watermark' names"),
@@ -222,7 +224,7 @@ def test_a_missing_log_is_not_made_anew_if_the_watermark_knows_entries(
     with pytest.raises(FatalError, match="the log is gone"):
         start_checks.create(MemoryLogStore(SimDisk()), written(slots, SEEN), HARD, FIRST)
     start_checks.create(
-        MemoryLogStore(SimDisk()), written(slots, start_checks.NOTHING), HARD, FIRST
+        MemoryLogStore(SimDisk()), written(slots, start_checks.EMPTY_WATERMARK), HARD, FIRST
     )
 
 
@@ -244,5 +246,5 @@ def test_a_disk_that_was_declared_lost_stays_so_whichever_slot_is_read(
     if torn is not None:
         slots.tear(torn)
     with pytest.raises(FatalError) as caught:
-        start_checks.examine(log_store, slots.open(), Meta(7))
+        start_checks.verify(log_store, slots.open(), Meta(7))
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT

@@ -32,7 +32,7 @@ from dkv_actors.storage import interfaces as ports
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv_actors.storage.quorum_loss import Loss, forwarded, furthest, loss
+from dkv_actors.storage.quorum_loss import Loss, compute_loss, most_up_to_date, replay_directory
 from dkv_cli.backup.recover_command import recover, words_of
 from dkv_cli.backup.restore_command import restore
 from dkv_cli.ctl.main import cli
@@ -116,10 +116,13 @@ def content(directory: Path) -> dict[str, bytes]:
 def lost(directory: Path, chosen: Log, best: Log) -> Loss:
     survivors = []
     for name, log in (("a", chosen), ("b", best)):
-        with copy_of(make(directory / name, log)) as copy, forwarded(copy) as (survivor, _state):
+        with (
+            copy_of(make(directory / name, log)) as copy,
+            replay_directory(copy) as (survivor, _state),
+        ):
             survivors.append(survivor)
-    assert furthest(survivors) == 1
-    return loss(*survivors)
+    assert most_up_to_date(survivors) == 1
+    return compute_loss(*survivors)
 
 
 def test_the_longest_log_of_the_last_term_is_the_furthest(tmp_path: Path) -> None:
@@ -131,12 +134,12 @@ def test_the_longest_log_of_the_last_term_is_the_furthest(tmp_path: Path) -> Non
 def test_a_log_trimmed_beyond_anothers_end_is_compared_by_commit_index(
     tmp_path: Path,
 ) -> None:
-    with copy_of(make(tmp_path / "a", SHORT)) as copy, forwarded(copy) as (short, _state):
+    with copy_of(make(tmp_path / "a", SHORT)) as copy, replay_directory(copy) as (short, _state):
         pass
-    with copy_of(make(tmp_path / "b", LONG)) as copy, forwarded(copy) as (long, _state):
+    with copy_of(make(tmp_path / "b", LONG)) as copy, replay_directory(copy) as (long, _state):
         pass
     cut = long._replace(checksums={6: long.checksums[6]})
-    assert loss(short, cut) == Loss(3, 3, 3, 1)
+    assert compute_loss(short, cut) == Loss(3, 3, 3, 1)
 
 
 def test_the_loss_is_described_in_words() -> None:
@@ -193,10 +196,10 @@ def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
     bases = set()
     clusters = set()
     for name in ("n1", "n2"):
-        with copy_of(tmp_path / name) as copy, forwarded(copy) as (survivor, state):
+        with copy_of(tmp_path / name) as copy, replay_directory(copy) as (survivor, state):
             bases.add(survivor.last)
             clusters.add(survivor.cluster)
-            assert (survivor.keys, state.applied, survivor.hard.base.index) == (3, 6, 6)
+            assert (survivor.keys, state.applied, survivor.hard_state.base.index) == (3, 6, 6)
     assert len(bases) == len(clusters) == 1
     assert clusters != {FOUNDING.cluster_id()}
 
@@ -285,7 +288,7 @@ def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path
     watermark_store = data_directory.watermark_store()
     table = data_directory.state_store(7)
     first = genesis(FOUNDING, LIMITS)
-    watermark_store.write(start_checks.NOTHING)
+    watermark_store.write(start_checks.EMPTY_WATERMARK)
     log_store.create(HardState(DIRECTORY_FORMAT, "n4", 7, True, first.payload, first.checksum), ())
     for each in (log_store, watermark_store, table, data_directory):
         each.close()

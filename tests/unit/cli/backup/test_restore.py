@@ -27,7 +27,7 @@ from dkv.limits import MAX_REVISION, ClusterLimits
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.restore import base_of, restore
+from dkv_actors.storage.restore import base_position, restore
 from tests.support.replica import Replica
 
 LIMITS = ClusterLimits(value_bytes_max=2_000_000, request_bytes_max=2_100_000)
@@ -78,13 +78,13 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     data_directory = DataDirectory(directory)
     log_store = data_directory.log_store()
     watermark_store = data_directory.watermark_store()
-    hard = log_store.hard()
+    hard = log_store.hard_state()
     assert hard is not None
-    table = data_directory.state_store(hard.disk)
-    found = start_checks.examine(log_store, watermark_store, table.meta())
+    table = data_directory.state_store(hard.disk_id)
+    found = start_checks.verify(log_store, watermark_store, table.meta())
     assert (found.seed._replace(backup=b""), found.limits) == (FOUNDING, LIMITS)
     assert found.seed.backup.startswith(contents().digest)
-    assert found.last == found.start.base == base_of(FOUNDING, contents())
+    assert found.last == found.start.base == base_position(FOUNDING, contents())
     assert (found.start.name, found.start.voted_for, found.start.joining) == ("n1", 0, False)
     assert not found.start.config_history[-1].is_formed
     assert found.start.config_history[-1].names == ("n1", "n2")
@@ -113,14 +113,14 @@ def test_two_members_of_one_restoration_differ_only_in_disk_id_and_name(tmp_path
         restore(place, name, FOUNDING, contents(), reader().versions(), Random(number))
         data_directory = DataDirectory(place)
         log_store = data_directory.log_store()
-        hards.append(log_store.hard())
+        hards.append(log_store.hard_state())
         log_store.close()
         data_directory.close()
     first, second = hards
     assert first is not None
     assert second is not None
-    assert first.disk != second.disk
-    assert first._replace(disk=0, name="") == second._replace(disk=0, name="")
+    assert first.disk_id != second.disk_id
+    assert first._replace(disk_id=0, name="") == second._replace(disk_id=0, name="")
 
 
 @pytest.mark.parametrize(
@@ -149,9 +149,9 @@ def disk_of(directory: Path) -> int:
         closing(DataDirectory(directory)) as data_directory,
         closing(data_directory.log_store()) as log_store,
     ):
-        hard = log_store.hard()
+        hard = log_store.hard_state()
     assert hard is not None
-    return hard.disk
+    return hard.disk_id
 
 
 def test_a_killed_restore_can_be_repeated_and_a_finished_one_changes_nothing(

@@ -14,7 +14,7 @@ from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.messages.entries import Entry, read_genesis
-from dkv_actors.storage.data_dir import DataDirectory, written_in
+from dkv_actors.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.backup.restore_command import restore
 from tests.support.processes.cluster import make_certificates
 from tests.support.replica import Replica
@@ -60,9 +60,9 @@ def seed_in(directory: Path) -> ClusterSeed:
         closing(DataDirectory(directory)) as data_directory,
         closing(data_directory.log_store()) as log,
     ):
-        hard = log.hard()
+        hard = log.hard_state()
     assert hard is not None
-    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))[0]
+    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_checksum))[0]
 
 
 def test_founders_make_one_cluster_only_of_the_same_backup_and_time(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_a_node_keeps_its_data_and_a_newcomer_gets_none(tmp_path: Path) -> None:
 def test_the_rest_of_a_node_is_never_replaced(tmp_path: Path, left: str) -> None:
     directory = tmp_path / "dkv-0"
     run(directory, SOON)
-    for path in written_in(directory):
+    for path in list_node_files(directory):
         if path.name != left:
             path.unlink()
     assert "has a node's data" in run(directory, SOON)

@@ -24,9 +24,9 @@ def restored(directory: Path, *words: str, **variables: str) -> ClusterLimits:
         closing(DataDirectory(directory / "n1")) as data_directory,
         closing(data_directory.log_store()) as log,
     ):
-        hard = log.hard()
+        hard = log.hard_state()
     assert hard is not None
-    limits = read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))[1]
+    limits = read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_checksum))[1]
     assert f"--value-bytes-max {limits.value_bytes_max} " in done.output
     return limits
 

@@ -9,7 +9,7 @@ from dkv.errors import DkvError
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.child import ChildPlan
+from dkv_actors.process.child import ChildSpec
 from dkv_actors.settings import Settings
 from dkv_cli.node.main import _etcd, _settings, _typed, dkv
 from tests.support.processes.cluster import make_certificates
@@ -28,7 +28,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).touch()
 
 
-def planned(typed: str) -> tuple[ChildPlan | None, Settings]:
+def planned(typed: str) -> tuple[ChildSpec | None, Settings]:
     context = dkv.make_context("dkv", typed.split(), auto_envvar_prefix="DKV")
     settings = _settings(context.params, _typed(context))
     return _etcd(context.params, _typed(context), settings), settings
@@ -37,7 +37,7 @@ def planned(typed: str) -> tuple[ChildPlan | None, Settings]:
 def told(typed: str) -> PortSettings:
     plan, settings = planned(typed)
     assert plan is not None
-    found = PortSettings.from_line(plan.first_line(NodeCredentials(settings)))
+    found = PortSettings.from_line(plan.encode_config(NodeCredentials(settings)))
     assert ("anybody" in plan.warning) is found.is_open
     assert (found.keys is None) is (settings.files is None)
     return found

@@ -10,7 +10,7 @@ from dkv.messages.messages import PeerList
 from dkv.raft.configuration import initial_configuration
 from dkv_actors.assembly import lacks_own_entry
 from dkv_actors.process.logger import Logger
-from dkv_actors.process.member_addresses import Members
+from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 from dkv_cli.node.join import configuration_in
 from tests.support.operator import certificate_of, key_of, serial_of
@@ -29,11 +29,11 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
         del response["configuration"]
     settings = Settings("n2", tmp_path)
     logger = Logger("n2", "error", "text")
-    members = Members(settings, logger, is_member=False)
+    members = MemberAddresses(settings, logger, is_member=False)
     members.adopt(configuration_in(response, {"n1": key_of("n1")}))
-    members.remember()
+    members.save()
     members.close()
-    restarted = Members(settings, logger, is_member=True)
+    restarted = MemberAddresses(settings, logger, is_member=True)
     restarted.close()
 
     outdated = PeerList(
@@ -42,7 +42,7 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
     )
     replayed = initial_configuration(("n1", "n9"))
     disk = world.nodes["n2"].raft.disk_id
-    book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.joined)
+    book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.join_config)
     assert not book.is_new(replayed)
     assert book.current(replayed).members == world.nodes["n1"].raft.config.members
     assert book.names(replayed) == ("n1", "n2")

@@ -62,7 +62,7 @@ def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
     stranger = envelope(Peer("n2", 99, 1), UNFORMED)
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == [LETTER]
-    configure(desk, replace(CONFIGURED, formed_index=2, bootstrapped_index=0))
+    configure(desk, replace(CONFIGURED, formed_index=2, opened_index=0))
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == []
     assert answers(desk) == [DiskReplaced(False)]
@@ -71,13 +71,13 @@ def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
 
 def test_a_candidate_must_know_our_formation_once_the_cluster_is_open() -> None:
     desk = RaftHarness(1)
-    configure(desk, replace(desk.raft.config, bootstrapped_index=0))
+    configure(desk, replace(desk.raft.config, opened_index=0))
     peer_filter = peer_filter_of(desk)
     other = envelope(N2, b"another!")
     vote = RequestVote(2, 2, 1)
     for _ in range(2):
         assert admitted(peer_filter, other, [vote]) == [vote]
-    configure(desk, replace(desk.raft.config, bootstrapped_index=2))
+    configure(desk, replace(desk.raft.config, opened_index=2))
     for _ in range(2):
         assert admitted(peer_filter, other, [vote, LETTER]) == [LETTER]
 

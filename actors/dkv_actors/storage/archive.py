@@ -14,16 +14,16 @@ from pathlib import Path
 from dkv.errors import ExitCode, FatalError
 from dkv.host.files import sync_directory
 from dkv.limits import MAX_ARCHIVED_DIRECTORIES
-from dkv_actors.storage.data_dir import written_in
+from dkv_actors.storage.data_dir import list_node_files
 from dkv_actors.storage.log_db import SqliteLogStore
 
 
-def was_disowned(directory: Path) -> bool:
+def was_evicted(directory: Path) -> bool:
     """Whether a cluster has ever disowned a disk in this data directory."""
     return (directory / "former").is_dir()
 
 
-def disown(directory: Path, disk: int) -> None:
+def mark_evicted(directory: Path, disk: int) -> None:
     """Note durably that the files of this disk must be set aside. They may still be open. Raises
     `Fault` if the folder cannot be written."""
     try:
@@ -34,7 +34,7 @@ def disown(directory: Path, disk: int) -> None:
         raise _unwritable(directory, error) from error
 
 
-def set_aside(directory: Path) -> Path | None:
+def archive_evicted(directory: Path) -> Path | None:
     """Move the files of a disowned disk away, before any is opened. Returns where they are now;
     None if there were none, or if they never held an entry of a cluster. Raises `Fault`."""
     kept = None
@@ -42,7 +42,7 @@ def set_aside(directory: Path) -> Path | None:
         for moving in directory.glob("former/moving-*"):
             disk = _examine(directory)[0]  # somebody may have put another disk's files here since
             if moving.name == f"moving-{disk}" or (not disk and any(moving.iterdir())):
-                for path in written_in(directory):
+                for path in list_node_files(directory):
                     if path.name != "reserve":
                         path.rename(moving / path.name)
                 sync_directory(moving)
@@ -66,7 +66,7 @@ def _examine(directory: Path) -> tuple[int, bool]:
         hard = log.hard()
         if hard is None:
             return 0, False
-        return hard.disk, hard.base.index > 0 or bool(list(log.entries(2, 2)))
+        return hard.disk_id, hard.base.index > 0 or bool(list(log.entries(2, 2)))
 
 
 def _keep(moving: Path) -> Path:
