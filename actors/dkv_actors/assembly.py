@@ -17,7 +17,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages.entries import CONFIGURING, genesis, is_intact
+from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
 from dkv.messages.messages import PeerList
 from dkv.protocol.operations import InvalidRequestError
 from dkv.raft.configuration import Configuration, apply_entry
@@ -154,7 +154,7 @@ def is_formed(log_store: LogStore) -> bool:
         if hard is None:
             return False
         return hard.configuration().is_formed or any(
-            entry.kind in CONFIGURING for entry in log_store.entries(1, INT_MAX)
+            entry.kind in CONFIGURATION_KINDS for entry in log_store.entries(1, INT_MAX)
         )
     except log_store.errors as error:
         raise log_store.fault(error) from error

@@ -26,8 +26,8 @@ from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
     NO_CHECKSUM,
     Entry,
-    Kind,
-    follow,
+    EntryKind,
+    create_entry,
     pack_batch,
     pack_request,
     read_batch,
@@ -57,8 +57,8 @@ class Feed:
     def entry(self, requests: list[bytes]) -> Entry:
         self._index += 1
         payload = pack_batch("n1", 1, self._index, tuple(requests))
-        row = (self._index, 1, int(Kind.COMMANDS), self._index, self._index, payload)
-        found = follow(self._check, row)
+        row = (self._index, 1, int(EntryKind.COMMANDS), self._index, self._index, payload)
+        found = create_entry(self._check, row)
         self._check = found.checksum
         return found
 

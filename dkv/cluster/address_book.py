@@ -33,7 +33,7 @@ from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import OPEN, Access
 from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
-from dkv.messages.messages import Hello, Member, PeerList
+from dkv.messages.messages import Hello, MemberAddress, PeerList
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 
@@ -61,11 +61,11 @@ class AddressBook:
         self._name = name
         self._disk = disk
         self.serial_of = serial_of
-        self.own: Member | None = None  # from this node's settings, as are the certificates
+        self.own: MemberAddress | None = None  # from this node's settings, as are the certificates
         self.access: Access = OPEN  # only its revocations are kept up to date
         self._certificates: dict[str, bytes] = {}
-        self._stated: dict[str, Member] = {}  # from settings and configurations
-        self._moved: dict[str, Member] = {}  # from members, about themselves
+        self._stated: dict[str, MemberAddress] = {}  # from settings and configurations
+        self._moved: dict[str, MemberAddress] = {}  # from members, about themselves
         self.newer: tuple[Statement, ...] = ()  # one per member, the latest first
         self.changes = 0
         self._joined = joined
@@ -98,13 +98,13 @@ class AddressBook:
                 is_old = True  # a leader of 0.4 sends no certificate with which to compare ours
             self._note((name, peer, b"" if is_old else key, client))
 
-    def _note(self, member: Member) -> None:
+    def _note(self, member: MemberAddress) -> None:
         known = self._stated.get(member[0])
         self._stated[member[0]] = merged = _over(known, member)
         self.changes += merged != known
 
     # -- what is known ---------------------------------------------------------------------------
-    def known(self, name: str) -> Member:
+    def known(self, name: str) -> MemberAddress:
         """A member's address and key, without what other members say about it."""
         member = self._stated.get(name, (name, "", b"", ""))
         return _over(member, self._moved.get(name, member))
@@ -126,7 +126,7 @@ class AddressBook:
             name, peer_address=peer, client_address=client, key=key, certificate=certificate
         )
 
-    def of(self, name: str) -> Member:
+    def of(self, name: str) -> MemberAddress:
         """The address to write to and the key to accept, also from what other members say."""
         records = [statement.members.record(name) for statement in self.newer]
         record = next(filter(None, records), None)
@@ -197,14 +197,16 @@ class AddressBook:
         if self.own is None:
             return Hello(settled.index)
         _name, peer, _key, client = self.own
-        return Hello(settled.index, peer=peer, client=client)
+        return Hello(settled.index, peer_address=peer, client_address=client)
 
     def hear_of_move(self, teller: MemberRecord, msg: Hello, config: Configuration) -> None:
         """A member states its own new address. For a node that is known only from another member,
         the address in that member's word counts."""
-        if (msg.peer or msg.client) and self._who_answers_for(teller, config) is teller:
+        if (msg.peer_address or msg.client_address) and self._who_answers_for(
+            teller, config
+        ) is teller:
             before = self._moved.get(teller.name)
-            member = _over(before, (teller.name, msg.peer, b"", msg.client))
+            member = _over(before, (teller.name, msg.peer_address, b"", msg.client_address))
             self.changes += member != before
             self._moved[teller.name] = member
 
@@ -263,11 +265,11 @@ def _is_outdated(statement: Statement, before: Configuration, now: Configuration
     return (record.disk_id, record.key) not in may_be
 
 
-def _place(record: MemberRecord) -> Member:
+def _place(record: MemberRecord) -> MemberAddress:
     return record.name, record.peer_address, record.key, record.client_address
 
 
-def _over(known: Member | None, member: Member) -> Member:
+def _over(known: MemberAddress | None, member: MemberAddress) -> MemberAddress:
     """`member` over `known`: an empty value keeps the known one."""
     if known is None:
         return member

@@ -110,7 +110,7 @@ class Admin:
         if peer != raft.me and lead.age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
             raft.counters.add("questions_expired")
             raise MembershipError(Code.TIMEOUT, "the request reached the leader after its deadline")
-        request = read_request(msg.question)
+        request = read_request(msg.request)
         if request is None:
             raft.counters.add("questions_garbled")
             raise MembershipError(Code.BAD_REQUEST, "the request cannot be read")

@@ -4,7 +4,7 @@ from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.messages.address import Peer
-from dkv.messages.messages import AdminCall, Member
+from dkv.messages.messages import AdminCall, MemberAddress
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 
@@ -57,7 +57,7 @@ class Announcer:
         else:
             raft.send(leader, msg)
 
-    def _has_moved(self, own: Member, record: MemberRecord) -> bool:
+    def _has_moved(self, own: MemberAddress, record: MemberRecord) -> bool:
         """Whether this node's settings name another address or key than its record, or a newer
         certificate."""
         book = self._book

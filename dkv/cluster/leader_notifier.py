@@ -32,7 +32,9 @@ class LeaderNotifier:
         is_stale = level < raft.settings.release.level and not (name and raft.has_caught_up)
         news = LeaderChanged(raft.term, name, raft.is_bootstrapped, waiting, level, is_stale)
         if news != self._sent:
-            if news.opened and (level > self._sent.level or not self._sent.opened):
+            if news.is_bootstrapped and (
+                level > self._sent.feature_level or not self._sent.is_bootstrapped
+            ):
                 self._log_hold(level)
             self._sent = news
             raft.send(GATEWAY, news)

@@ -33,7 +33,7 @@ from dkv.errors import EvictedError, ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Local, Peer
-from dkv.messages.codec import DecodeError, unseal
+from dkv.messages.codec import DecodeError, decode_frame
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
@@ -119,10 +119,10 @@ class PeerFilter:
             identity.cluster_id,
             identity.genesis_checksum,
             me.name,
-            me.disk,
-            me.boot,
-            to.disk,
-            to.boot,
+            me.disk_id,
+            me.boot_id,
+            to.disk_id,
+            to.boot_id,
             formed,
         )
 
@@ -145,14 +145,14 @@ class PeerFilter:
                 self._answer(Peer(owner.name, 0, 0), removed)
             return raft.me, self._drop("peer_was_removed")
         try:
-            envelope, letters = unseal(frame)
+            envelope, letters = decode_frame(frame)
         except DecodeError:
             return raft.me, self._drop("peer_frame_malformed")
         last = self._accepted.get(envelope.name)
         if last is not None and last[0] is envelope and last[1] == key:
             self.heard_us[envelope.name] = raft.now.us
             return last[2], self._read(envelope, key, letters)  # nothing has changed
-        sender = Peer(envelope.name, envelope.disk, envelope.boot)
+        sender = Peer(envelope.name, envelope.disk_id, envelope.boot_id)
         return sender, self._admit(key, sender, envelope, letters)
 
     def _admit(self, key: bytes, sender: Peer, envelope: Envelope, letters: list[Any]) -> list[Any]:
@@ -161,7 +161,7 @@ class PeerFilter:
         if envelope.name == raft.name:
             is_own = sender == raft.me and not key
             return letters if is_own else self._drop("peer_has_our_name")
-        if (envelope.cluster, envelope.genesis) != (
+        if (envelope.cluster_id, envelope.genesis_checksum) != (
             self.identity.cluster_id,
             self.identity.genesis_checksum,
         ):
@@ -173,10 +173,10 @@ class PeerFilter:
             return self._drop("peer_was_removed")
         if status is SenderStatus.STRANGER:
             return self._drop("peer_is_no_member")
-        if envelope.to_disk not in (0, raft.disk_id):
+        if envelope.to_disk_id not in (0, raft.disk_id):
             self._answer(sender, self._book.hello(raft.config_history.committed))
             return self._drop("letter_for_another_disk")
-        if envelope.to_boot not in (0, raft.me.boot):
+        if envelope.to_boot_id not in (0, raft.me.boot_id):
             self._answer(sender, self._book.hello(raft.config_history.committed))
             return self._drop("letter_for_another_boot")
         if status is not SenderStatus.MEMBER:
@@ -200,7 +200,7 @@ class PeerFilter:
         copy of the disk, or the node was restarted and must wait for that moment. If a copy that
         lacks nothing could take the place, the original would miss entries, and end for that."""
         last = self._accepted.get(sender.name)
-        if last is None or last[0].disk != sender.disk or last[0].boot == sender.boot:
+        if last is None or last[0].disk_id != sender.disk_id or last[0].boot_id == sender.boot_id:
             return False
         silent_us = self.raft.now.us - self.heard_us[sender.name]
         return silent_us < self.raft.timing.election_us_min
@@ -209,7 +209,9 @@ class PeerFilter:
         """The letters of a member that are for consensus. Some are for this filter. Those of
         leaders and candidates count only with our FORMED."""
         config = self.raft.config
-        is_of_ours = envelope.formed == config.formed_checksum or not config.opened_index
+        is_of_ours = (
+            envelope.bootstrap_checksum == config.formed_checksum or not config.opened_index
+        )
         if is_of_ours and _FOR_THIS_FILTER.isdisjoint(map(type, letters)):
             return letters  # as nearly always
         found = []
@@ -227,7 +229,7 @@ class PeerFilter:
     def _handle(self, envelope: Envelope, key: bytes, msg: Any) -> None:
         raft = self.raft
         name = envelope.name
-        teller = MemberRecord(name, envelope.disk, key=key)
+        teller = MemberRecord(name, envelope.disk_id, key=key)
         if isinstance(msg, DiskReplaced | Removed):
             if not self._book.has_key(name, key, raft.config):
                 raft.counters.add("ended_by_who_was_introduced")  # a stolen key could make many
@@ -240,7 +242,7 @@ class PeerFilter:
         elif isinstance(msg, Hello):
             self._book.hear_of_move(teller, msg, raft.config)
             if msg.index < self._settled.index:
-                sender = Peer(name, envelope.disk, envelope.boot)
+                sender = Peer(name, envelope.disk_id, envelope.boot_id)
                 self._answer(sender, self._book.introduce(self._settled))
 
     def _count_removal(self, by: str, msg: Removed) -> None:
@@ -267,18 +269,19 @@ class PeerFilter:
         if status is SenderStatus.INVITED:
             return self._drop("peer_is_only_invited")
         # It may be a later disk of that member. A new node may not know its own FORMED yet.
-        if envelope.formed == self.raft.config.formed_checksum or self._book.is_replaying(
-            self.raft.config
+        if (
+            envelope.bootstrap_checksum == self.raft.config.formed_checksum
+            or self._book.is_replaying(self.raft.config)
         ):
             return self._drop("peer_disk_unknown")
         # Its disk was replaced or emptied, or belongs to an earlier formation: tell it so.
         for msg in letters:
             if isinstance(msg, DiskReplaced):
                 self._disowned(sender.name, msg)
-        if self.replaced.get(sender.name) != sender.disk:
-            self.replaced[sender.name] = sender.disk
+        if self.replaced.get(sender.name) != sender.disk_id:
+            self.replaced[sender.name] = sender.disk_id
             self._say_replaced(sender)
-        self._answer(sender, DiskReplaced(opened=self.raft.config.opened_index > 0))
+        self._answer(sender, DiskReplaced(is_bootstrapped=self.raft.config.opened_index > 0))
         return self._drop("peer_disk_replaced")
 
     def _say_replaced(self, sender: Peer) -> None:
@@ -323,7 +326,7 @@ class PeerFilter:
                 f"the empty one in {self.identity.directory}. Put the old data directory back. "
                 f"{REJOIN}"
             )
-            if msg.opened:
+            if msg.is_bootstrapped:
                 raise EvictedError(ExitCode.DISK_REPLACED, what)
             what += (
                 ". If the cluster never opened (its nodes say so), nothing was acknowledged: "

@@ -64,13 +64,13 @@ class MemberRegister:
         raft = self._raft
         name = envelope.name
         known_key = self._book.key_of(name)
-        if self._book.current(raft.config_history.committed).has_removed(envelope.disk):
+        if self._book.current(raft.config_history.committed).has_removed(envelope.disk_id):
             return SenderStatus.REMOVED
         if self._is_revoked(name, key):
             return SenderStatus.STRANGER
         found = [config.record(name) for config in self._known]
         disks = {record.disk_id for record in found if record and key in (record.key, known_key)}
-        if envelope.disk in disks:
+        if envelope.disk_id in disks:
             return SenderStatus.MEMBER
         if self._book.is_new(raft.config):  # it knows no disks yet
             is_known = name in self._book.names(raft.config) and key == known_key

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from dkv.messages.address import Local, Peer
-from dkv.messages.entries import Kind, pack_agreed
+from dkv.messages.entries import EntryKind, pack_state_hash
 from dkv.messages.messages import LogLine, StateHashed
 from dkv.raft import leader
 from dkv.raft.core import Raft
@@ -92,15 +92,15 @@ class HashComparison:
             if peer == raft.me:
                 self._own = msg
                 self.repeat()
-        elif raft.config.is_voter(peer.name, peer.disk) and msg.index <= raft.commit_index:
+        elif raft.config.is_voter(peer.name, peer.disk_id) and msg.index <= raft.commit_index:
             if role is not self._lead:
                 self._reported = ReportedHashes(role.first)
                 self._differing = ()
                 self._lead = role
-            self._reported.add(msg.index, (peer.name, peer.disk), msg.state_hash)
+            self._reported.add(msg.index, (peer.name, peer.disk_id), msg.state_hash)
             agreed = self._reported.to_announce(msg.index, self._voters())
             if agreed is not None:
-                leader.append(raft, role, Kind.AGREED, pack_agreed(msg.index, agreed))
+                leader.append(raft, role, EntryKind.STATE_HASH, pack_state_hash(msg.index, agreed))
             self._log_split()
 
     def repeat(self) -> None:

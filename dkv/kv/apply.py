@@ -32,10 +32,10 @@ from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
     Entry,
-    Kind,
-    read_agreed,
+    EntryKind,
     read_level,
     read_nonce,
+    read_state_hash,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
 from dkv.protocol.checking import Checker
@@ -44,7 +44,7 @@ from dkv.protocol.txn import Txn, read_txn
 from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
-_COMMANDS = int(Kind.COMMANDS)
+_COMMANDS = int(EntryKind.COMMANDS)
 _LENGTH_BYTES = 4
 _SKIP_BYTES = 4  # session ids come round after a million leaders
 
@@ -108,8 +108,8 @@ class Applier:
         entry is of a newer version."""
         state = self._state
         assert entry.index == state.applied + 1, (entry.index, state.applied)
-        state.tick = entry.tick
-        self._wall = entry.wall
+        state.tick = entry.cluster_time_ms
+        self._wall = entry.wall_ms
         state.begins_term = entry.term != state.term
         outcome = NO_RESULTS
         state.work_us += OPERATION_US + len(entry.payload) // KIB
@@ -122,21 +122,21 @@ class Applier:
                 answers.append((yield from self._apply_request(request)))
                 commands += len(request[5])
             outcome = new(EntryResults, (node, boot, batch, tuple(answers), commands))
-        elif entry.kind == Kind.TICK:
-            self._expire(entry.tick)
-        elif entry.kind == Kind.NOOP and state.begins_term and state.is_identified:
+        elif entry.kind == EntryKind.EXPIRE:
+            self._expire(entry.cluster_time_ms)
+        elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_identified:
             # Copies of all directories that are put back have the same nonce, but elect a leader.
             state.sessions.skip_ids(entry.checksum[:_SKIP_BYTES])
-        elif entry.kind == Kind.OPENED:
+        elif entry.kind == EntryKind.BOOTSTRAPPED:
             self._finalize_restore(entry)
             self._set_level(read_level(entry.payload))
             self._delete_orphaned_keys()
             self._set_nonce(read_nonce(entry.payload))
-        elif entry.kind == Kind.MEMBERS:
+        elif entry.kind == EntryKind.CONFIG_CHANGE:
             self._set_level(read_level(entry.payload))
-        elif entry.kind == Kind.AGREED:
-            state.compare(*read_agreed(entry.payload))
-        elif entry.kind > Kind.MEMBERS:
+        elif entry.kind == EntryKind.STATE_HASH:
+            state.compare(*read_state_hash(entry.payload))
+        elif entry.kind > EntryKind.CONFIG_CHANGE:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"entry {entry.index} is of kind {entry.kind}, which this version does not know: "
@@ -156,7 +156,7 @@ class Applier:
         state = self._state
         is_restored = state.revision >= FIXED_JUMP  # nothing is written before OPENED
         if is_restored and read_level(opened.payload) >= FEATURE_LEVEL_4:
-            gaps = final_gaps(state.incarnation.gaps, state.revision, opened.wall)
+            gaps = final_gaps(state.incarnation.gaps, state.revision, opened.wall_ms)
             state.revision = gaps.ranges[-1].last + 1
             state.incarnation = state.incarnation._replace(gaps=gaps)
             state.records.changed[GAPS] = gaps

@@ -35,11 +35,11 @@ class Peer(NamedTuple):
     any)."""
 
     name: str
-    disk: int
-    boot: int
+    disk_id: int
+    boot_id: int
 
 
-class Member(NamedTuple):
+class PeerConnection(NamedTuple):
     """A member that a sealed frame goes to. The event loop knows the address and key for the
     name."""
 
@@ -52,7 +52,7 @@ class ClientConnection(NamedTuple):
     routing_id: bytes
 
 
-Destination = Local | Peer | Member | ClientConnection
+Destination = Local | Peer | PeerConnection | ClientConnection
 Outbox = list[tuple[Destination, Message | bytes]]  # bytes: a frame to a member or a client
 
 

@@ -20,53 +20,53 @@ from msgspec.structs import astuple
 
 from dkv.ids import CLUSTER_ID_BYTES, is_valid_name
 from dkv.limits import FRAME_MARGIN_BYTES, INT_MAX, MAX_TXN_PARTS, SEQUENCE_WINDOW, ClusterLimits
-from dkv.messages.entries import CHECKSUM_BYTES, ENTRY_BYTES_MAX
+from dkv.messages.entries import CHECKSUM_BYTES, MAX_ENTRY_BYTES
 from dkv.messages.messages import (
-    APPEND_BYTES_MAX,
-    CATALOGUE,
     CHUNK_BYTES,
+    MAX_APPEND_BYTES,
+    PEER_MESSAGE_TYPES,
     PEER_PROTOCOL_VERSION,
     Envelope,
 )
 from dkv.packing import new, unpack
 
-TAGS: dict[type, int] = {msg: tag for tag, msg in CATALOGUE.items()}
-FRAME_MESSAGES_MAX = 4_096
-ARRAY_ITEMS_MAX = 65_536
-SESSION_BYTES_MAX = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)  # packed; an int has 9 bytes
+TAGS: dict[type, int] = {msg: tag for tag, msg in PEER_MESSAGE_TYPES.items()}
+MAX_MESSAGES_PER_FRAME = 4_096
+MAX_ARRAY_ITEMS = 65_536
+MAX_SESSION_BYTES = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)  # packed; an int has 9 bytes
 
 
 class DecodeError(Exception):
     """A frame from another node is not valid."""
 
 
-def peer_frame_bytes_max(limits: ClusterLimits) -> int:
+def max_peer_frame_bytes(limits: ClusterLimits) -> int:
     """The largest frame that a member may send. libzmq closes the connection after a larger one.
 
-    An Append holds APPEND_BYTES_MAX of entries or one larger entry; an entry holds ENTRY_BYTES_MAX
+    An Append holds MAX_APPEND_BYTES of entries or one larger entry; an entry holds MAX_ENTRY_BYTES
     of commands or one larger command; a command is a request. A Chunk is larger still: it holds
     CHUNK_BYTES, one more version, and one session.
     """
-    largest_entry = max(ENTRY_BYTES_MAX, limits.request_bytes_max) + FRAME_MARGIN_BYTES
+    largest_entry = max(MAX_ENTRY_BYTES, limits.request_bytes_max) + FRAME_MARGIN_BYTES
     return (
-        max(APPEND_BYTES_MAX, largest_entry + CHUNK_BYTES + SESSION_BYTES_MAX)
+        max(MAX_APPEND_BYTES, largest_entry + CHUNK_BYTES + MAX_SESSION_BYTES)
         + 2 * FRAME_MARGIN_BYTES
     )
 
 
-def seal(envelope: Envelope, letters: Sequence[Any]) -> bytes:
+def encode_frame(envelope: Envelope, letters: Sequence[Any]) -> bytes:
     """One frame of letters from this node to another."""
     return encode((PEER_PROTOCOL_VERSION, envelope, [(TAGS[type(x)], *x) for x in letters]))
 
 
-def unseal(frame: bytes) -> tuple[Envelope, list[Any]]:
+def decode_frame(frame: bytes) -> tuple[Envelope, list[Any]]:
     """Envelope and letters of another node's frame. Raises `DecodeError` if anything in it is wrong."""
     try:
         try:
             _version, sender, structs = _decode(frame)
         except ValueError:
             # A newer node may send more fields. They have limits too, but msgspec only skips them.
-            unpack(frame, max_array_len=ARRAY_ITEMS_MAX, max_map_len=0, max_ext_len=0)
+            unpack(frame, max_array_len=MAX_ARRAY_ITEMS, max_map_len=0, max_ext_len=0)
             _version, sender, structs = _decode_newer(frame)
     except (ValueError, RecursionError) as error:
         raise DecodeError(error) from error
@@ -80,11 +80,11 @@ def _envelope(fields: tuple[Any, ...]) -> Envelope:
     envelope = Envelope(*fields)
     if (
         not is_valid_name(envelope.name)
-        or not envelope.disk
-        or not envelope.boot
-        or len(envelope.cluster) != CLUSTER_ID_BYTES
-        or len(envelope.genesis) != CHECKSUM_BYTES
-        or len(envelope.formed) != CHECKSUM_BYTES
+        or not envelope.disk_id
+        or not envelope.boot_id
+        or len(envelope.cluster_id) != CLUSTER_ID_BYTES
+        or len(envelope.genesis_checksum) != CHECKSUM_BYTES
+        or len(envelope.bootstrap_checksum) != CHECKSUM_BYTES
     ):
         raise DecodeError("the envelope names no valid sender")
     return envelope
@@ -97,7 +97,7 @@ def _bounded(hint: Any) -> Any:
     if not get_args(hint):
         return hint
     inner = GenericAlias(tuple, tuple(map(_bounded, get_args(hint))))
-    return Annotated[inner, Meta(max_length=ARRAY_ITEMS_MAX)] if ... in get_args(hint) else inner
+    return Annotated[inner, Meta(max_length=MAX_ARRAY_ITEMS)] if ... in get_args(hint) else inner
 
 
 def _decoder(*, skips_unknown_fields: bool) -> Decoder[Any]:
@@ -115,11 +115,11 @@ def _decoder(*, skips_unknown_fields: bool) -> Decoder[Any]:
             array_like=True,
             forbid_unknown_fields=not skips_unknown_fields,
         )
-        for tag, msg in CATALOGUE.items()
+        for tag, msg in PEER_MESSAGE_TYPES.items()
     ]
     envelope = _bounded(GenericAlias(tuple, tuple(get_type_hints(Envelope).values())))
     letters: Any = Annotated[
-        GenericAlias(list, reduce(or_, structs)), Meta(max_length=FRAME_MESSAGES_MAX)
+        GenericAlias(list, reduce(or_, structs)), Meta(max_length=MAX_MESSAGES_PER_FRAME)
     ]
     return Decoder(GenericAlias(tuple, (Literal[PEER_PROTOCOL_VERSION], envelope, letters)))
 

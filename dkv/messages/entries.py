@@ -15,8 +15,8 @@ from dkv.packing import new, pack, pack_array_header, unpack, unpack_fast
 from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3
 
 CHECKSUM_BYTES = 8
-ENTRY_BYTES_MAX = 1 * MIB  # commands in one entry; a larger command gets its own entry
-ENTRY_COMMANDS_MAX = 1_000
+MAX_ENTRY_BYTES = 1 * MIB  # commands in one entry; a larger command gets its own entry
+MAX_COMMANDS_PER_ENTRY = 1_000
 WINDOW_BYTES = 16 * MIB  # of entries: on their way to a member or to state.db, and kept in memory
 NO_CHECKSUM = bytes(CHECKSUM_BYTES)
 ENTRY_HEADER_BYTES = 64  # what an entry counts beside its payload
@@ -28,20 +28,36 @@ _SHORT_DIGEST_BYTES = 7  # less than 2^63
 Digest = bytes | int
 
 
-class Kind(IntEnum):
+class EntryKind(IntEnum):
     """What an entry means. A node stops at an unknown kind, because a newer version wrote it."""
 
     GENESIS = 0  # index 1, term 0: the cluster's seed and the cluster-wide limits
     NOOP = 1  # a new leader's first entry (thesis §6.4)
-    FORMED = 2  # the first configuration: the disks that voted
-    OPENED = 3  # every member has acknowledged FORMED: clients are served
+    INITIAL_CONFIG = 2  # the first configuration: the disks that voted
+    BOOTSTRAPPED = 3  # every member has acknowledged FORMED: clients are served
     COMMANDS = 4  # a batch of clients' requests
-    TICK = 5  # cluster time has passed: expire what is due
-    AGREED = 6  # the state hash that a majority of the replicas had at an index
-    MEMBERS = 7  # a new configuration, complete, with one member added, removed or changed
+    EXPIRE = 5  # cluster time has passed: expire what is due
+    STATE_HASH = 6  # the state hash that a majority of the replicas had at an index
+    CONFIG_CHANGE = 7  # a new configuration, complete, with one member added, removed or changed
 
 
-CONFIGURING = (Kind.FORMED, Kind.OPENED, Kind.MEMBERS)  # entries that change the configuration
+# What the client protocol calls each kind, in the response to `tail`.
+KIND_LABELS: dict[int, str] = {
+    EntryKind.GENESIS: "genesis",
+    EntryKind.NOOP: "noop",
+    EntryKind.INITIAL_CONFIG: "formed",
+    EntryKind.BOOTSTRAPPED: "opened",
+    EntryKind.COMMANDS: "commands",
+    EntryKind.EXPIRE: "tick",
+    EntryKind.STATE_HASH: "agreed",
+    EntryKind.CONFIG_CHANGE: "members",
+}
+
+CONFIGURATION_KINDS = (
+    EntryKind.INITIAL_CONFIG,
+    EntryKind.BOOTSTRAPPED,
+    EntryKind.CONFIG_CHANGE,
+)  # entries that change the configuration
 
 
 class Entry(NamedTuple):
@@ -50,8 +66,8 @@ class Entry(NamedTuple):
     index: int
     term: int
     kind: int
-    tick: int
-    wall: int
+    cluster_time_ms: int
+    wall_ms: int
     payload: bytes
     checksum: bytes
 
@@ -59,7 +75,7 @@ class Entry(NamedTuple):
 _TYPES = (int, int, int, int, int, bytes, bytes, bytes)  # of an entry, and the checksum before it
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """An entry without its content: enough to compare two logs at this index."""
 
     index: int
@@ -67,11 +83,11 @@ class Position(NamedTuple):
     checksum: bytes
 
 
-def position_of(entry: Entry) -> Position:
-    return Position(entry.index, entry.term, entry.checksum)
+def entry_position(entry: Entry) -> LogPosition:
+    return LogPosition(entry.index, entry.term, entry.checksum)
 
 
-def chain(
+def compute_checksum(
     before: bytes, index: int, term: int, kind: int, tick: int, wall: int, payload: bytes
 ) -> bytes:
     """The checksum of an entry that follows an entry with the checksum `before`."""
@@ -81,10 +97,10 @@ def chain(
     return digest.digest()
 
 
-def follow(before: bytes, fields: tuple[int, int, int, int, int, bytes]) -> Entry:
+def create_entry(before: bytes, fields: tuple[int, int, int, int, int, bytes]) -> Entry:
     """The `Entry` with this content (without checksum) that follows an entry with the checksum
     `before`."""
-    return new(Entry, (*fields, chain(before, *fields)))
+    return new(Entry, (*fields, compute_checksum(before, *fields)))
 
 
 def is_intact(entry: Entry, before: Any) -> bool:
@@ -92,7 +108,7 @@ def is_intact(entry: Entry, before: Any) -> bool:
     checked too: SQLite's columns have none, so a damaged row may hold a text or NULL instead of a
     number."""
     is_typed = all(map(isinstance, (*entry, before), _TYPES))
-    return is_typed and entry.checksum == chain(before, *entry[:6])
+    return is_typed and entry.checksum == compute_checksum(before, *entry[:6])
 
 
 def entry_bytes(entry: Entry) -> int:
@@ -106,7 +122,7 @@ def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
     identity = (seed.authority, seed.token, seed.names, seed.salt)
     fields = (seed.cluster_id(), identity, tuple(limits))
     payload = pack((*fields, seed.backup) if seed.backup else fields)
-    return follow(NO_CHECKSUM, (1, 0, Kind.GENESIS, 0, 0, payload))
+    return create_entry(NO_CHECKSUM, (1, 0, EntryKind.GENESIS, 0, 0, payload))
 
 
 def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
@@ -160,11 +176,11 @@ def pack_request(
 ) -> bytes:
     """Pack a `Request` without a caller."""
     packed_ops = pack(ops)
-    digest = digest_of(packed_ops) if session else 0
+    digest = compute_digest(packed_ops) if session else 0
     return join_request(author, session, first, lowest, digest, packed_ops)
 
 
-def digest_of(packed_ops: bytes) -> bytes:
+def compute_digest(packed_ops: bytes) -> bytes:
     return sha256(packed_ops).digest()[:_DIGEST_BYTES]
 
 
@@ -199,7 +215,7 @@ class Batch(NamedTuple):
     as a plain tuple, because every put on every node is read here."""
 
     node: str
-    boot: int
+    boot_id: int
     number: int
     requests: tuple[Any, ...]
 
@@ -220,7 +236,7 @@ def read_level(payload: bytes) -> int:
     return level
 
 
-def pack_opened(level: int, nonce: bytes = b"") -> bytes:
+def pack_bootstrapped(level: int, nonce: bytes = b"") -> bytes:
     """The payload of OPENED: the feature level with which the cluster begins, and its nonce
     (`dkv.kv.incarnation`)."""
     return pack((level, nonce))
@@ -231,12 +247,12 @@ def read_nonce(payload: bytes) -> bytes:
     return unpack(payload)[1] if read_level(payload) >= FEATURE_LEVEL_3 else b""
 
 
-def pack_agreed(index: int, state_hash: int) -> bytes:
+def pack_state_hash(index: int, state_hash: int) -> bytes:
     """The payload of AGREED: the state hash that a majority of the replicas had at `index`."""
     return pack((index, state_hash))
 
 
-def read_agreed(payload: bytes) -> tuple[int, int]:
+def read_state_hash(payload: bytes) -> tuple[int, int]:
     """(index, state hash) of an AGREED entry."""
     index, state_hash = unpack(payload)
     return index, state_hash

@@ -16,17 +16,19 @@ boot. An index, term or disk of 0 means "none".
 from typing import Any, Literal, NamedTuple
 
 from dkv.limits import KIB, MIB
-from dkv.messages.entries import Caller, Entry, Position
+from dkv.messages.entries import Caller, Entry, LogPosition
 from dkv.release import BOOTSTRAP_LEVEL
 
-APPEND_BYTES_MAX = 1 * MIB  # entries in one Append; a larger entry travels alone
+MAX_APPEND_BYTES = 1 * MIB  # entries in one Append; a larger entry travels alone
 CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
 PEER_PROTOCOL_VERSION = 2
 
 EntryFields = tuple[int, int, int, int, bytes]  # in an Append: term, kind, tick, wall, payload
-Member = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address
-Held = tuple[int, int]  # disk id, and the highest committed index that this disk has acknowledged
-DiskMember = tuple[int, Member]  # a member and its disk id
+MemberAddress = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address
+DiskAck = tuple[
+    int, int
+]  # disk id, and the highest committed index that this disk has acknowledged
+DiskMember = tuple[int, MemberAddress]  # a member and its disk id
 EntryTimes = tuple[int, int]  # when an entry reached this node, and was saved (us); 0: unknown
 
 
@@ -42,7 +44,7 @@ class FromClient(NamedTuple):
     """A frame that the client port received, and its sender (routing id, User-Id, IP address)."""
 
     client: bytes
-    user: str
+    user_id: str
     frame: bytes
     address: str = ""
 
@@ -50,7 +52,7 @@ class FromClient(NamedTuple):
 class CloseConnections(NamedTuple):
     """The client port must end all connections of these keys (User-Ids)."""
 
-    users: frozenset[str]
+    user_ids: frozenset[str]
 
 
 # == gateway → consensus; one that does not lead forwards them to the leader, once ================
@@ -62,7 +64,7 @@ class Propose(NamedTuple):
     batch: int
     ttl_ms: int
     round: int
-    grows: bool  # the requests need space, so they are refused while the disk is low
+    needs_space: bool  # the requests need space, so they are refused while the disk is low
     requests: tuple[bytes, ...]
 
 
@@ -82,7 +84,7 @@ class AdminCall(NamedTuple):
     batch: int
     ttl_ms: int
     round: int
-    question: bytes  # packed AdminRequest
+    request: bytes  # packed AdminRequest
 
 
 # == consensus → gateway (for what was forwarded: through the origin's consensus) ================
@@ -106,7 +108,7 @@ class AdminResponse(NamedTuple):
 
     batch: int
     code: int
-    answer: bytes
+    result: bytes
     applied: str = "no"
 
 
@@ -117,17 +119,17 @@ class LeaderChanged(NamedTuple):
 
     term: int
     leader: str
-    opened: bool
-    waiting: tuple[str, ...]
-    level: int = BOOTSTRAP_LEVEL  # the cluster's feature level, as far as it is committed
+    is_bootstrapped: bool
+    waiting_for: tuple[str, ...]
+    feature_level: int = BOOTSTRAP_LEVEL  # the cluster's feature level, as far as it is committed
     is_level_stale: bool = False  # the level may have risen without this node's knowledge
 
 
-class LeaderHeard(NamedTuple):
+class LeaderAlive(NamedTuple):
     """Sent at each heartbeat: the cluster has a leader. This node leads, or has just heard the
     leader. `commit` is the leader's; this node's state machine lacks `lag` of these entries."""
 
-    commit: int
+    commit_index: int
     lag: int = 0
 
 
@@ -141,14 +143,14 @@ class Persist(NamedTuple):
     member's name. If `acknowledged` has changed, it is saved with the next write of the watermark.
     """
 
-    number: int
-    cut_from: int
+    sequence: int
+    truncate_from: int
     entries: tuple[Entry, ...]
     term: int
-    vote: int
-    commit: int
-    sealed: tuple[tuple[str, bytes], ...]
-    acknowledged: tuple[Held, ...] = ()
+    voted_for: int
+    commit_index: int
+    send_after_sync: tuple[tuple[str, bytes], ...]
+    acknowledged: tuple[DiskAck, ...] = ()
 
 
 class Fetch(NamedTuple):
@@ -177,7 +179,7 @@ class DeclareDataLost(NamedTuple):
 class Persisted(NamedTuple):
     """Every Write through `number` is on disk. For a leader this is its own acknowledgement."""
 
-    number: int
+    sequence: int
 
 
 class Fetched(NamedTuple):
@@ -191,7 +193,7 @@ class DiskSpaceChanged(NamedTuple):
     """How full the disk is: 0 enough space, 1 low (refuse what needs space), 2 critical (accept no
     entries)."""
 
-    space: int
+    disk_pressure: int
 
 
 # == consensus → state machine ===================================================================
@@ -217,8 +219,8 @@ class ReadChunk(NamedTuple):
     member: str
     configuration: bytes
     version_id: int
-    copy: int
-    place: int
+    copy_index: int
+    session_offset: int
     checksum: bytes
 
 
@@ -239,8 +241,8 @@ class NextExpiry(NamedTuple):
     """Something expires at this tick (0: nothing does). Replaces the previous NextExpiry. `applied`
     is the last entry that the state machine had applied then."""
 
-    tick: int
-    applied: int = 0
+    cluster_time_ms: int
+    applied_index: int = 0
     has_leases: bool = False
 
 
@@ -267,14 +269,14 @@ class Installed(NamedTuple):
     index: int
     term: int
     checksum: bytes
-    tick: int
+    cluster_time_ms: int
     configuration: bytes
 
 
 class Identified(NamedTuple):
     """The id by which clients know this cluster, once it is final. For the gateway."""
 
-    cluster: bytes
+    cluster_id: bytes
 
 
 class AccessChanged(NamedTuple):
@@ -298,7 +300,7 @@ class Read(NamedTuple):
     reads: tuple[tuple[bytes, int, bytes, Caller], ...]
 
 
-class ForgetReads(NamedTuple):
+class CancelReads(NamedTuple):
     """Nobody waits any more for the reads of these connections, or for the AwaitChanges with the
     batch number `poll`."""
 
@@ -323,10 +325,10 @@ class ReadResponse(NamedTuple):
     `left` gets of its request, which come in later letters."""
 
     batch: int
-    places: tuple[int, ...]
-    answers: tuple[bytes, ...]
-    applied: int = 0
-    left: int = 0
+    indexes: tuple[int, ...]
+    responses: tuple[bytes, ...]
+    applied_index: int = 0
+    remaining_gets: int = 0
 
 
 class Applied(NamedTuple):
@@ -334,8 +336,8 @@ class Applied(NamedTuple):
     `taken_us` says when the state machine received the committed entry (monotonic)."""
 
     batch: int
-    answers: tuple[bytes, ...]
-    taken_us: int = 0
+    responses: tuple[bytes, ...]
+    received_us: int = 0
 
 
 class StateCommitted(NamedTuple):
@@ -350,8 +352,8 @@ class PeerList(NamedTuple):
     save it or pass it on. `certificates` (name, text) are those in this node's settings, for
     consensus."""
 
-    members: tuple[Member, ...]
-    gone: tuple[str, ...] = ()
+    members: tuple[MemberAddress, ...]
+    removed: tuple[str, ...] = ()
     unconfirmed: bool = False
     certificates: tuple[tuple[str, bytes], ...] = ()
 
@@ -446,14 +448,14 @@ class Envelope(NamedTuple):
     `genesis` that of its first entry. In an answer, `to_boot` is the boot that the request came
     from."""
 
-    cluster: bytes
-    genesis: bytes
+    cluster_id: bytes
+    genesis_checksum: bytes
     name: str
-    disk: int
-    boot: int
-    to_disk: int
-    to_boot: int
-    formed: bytes
+    disk_id: int
+    boot_id: int
+    to_disk_id: int
+    to_boot_id: int
+    bootstrap_checksum: bytes
 
 
 class Hello(NamedTuple):
@@ -465,8 +467,8 @@ class Hello(NamedTuple):
 
     index: int = 0
     members: tuple[DiskMember, ...] = ()
-    peer: str = ""
-    client: str = ""
+    peer_address: str = ""
+    client_address: str = ""
 
 
 class ClusterMismatched(NamedTuple):
@@ -482,7 +484,7 @@ class ClusterMismatched(NamedTuple):
 class DiskReplaced(NamedTuple):
     """Tells a node that the member of its name has another disk."""
 
-    opened: bool
+    is_bootstrapped: bool
 
 
 class Removed(NamedTuple):
@@ -490,7 +492,7 @@ class Removed(NamedTuple):
     `index`. `disk` is the removed one; it is 0 if the envelope names it. Only 0.4 reads it."""
 
     index: int
-    disk: int = 0
+    disk_id: int = 0
 
 
 class PreVote(NamedTuple):
@@ -501,16 +503,16 @@ class PreVote(NamedTuple):
     term: int
     last_index: int
     last_term: int
-    acknowledged: tuple[Held, ...] = ()
+    acknowledged: tuple[DiskAck, ...] = ()
 
 
 class PreVoteResponse(NamedTuple):
     """The answer to a PreVote. `term` is the voter's own, `asked` the one in the question."""
 
     term: int
-    asked: int
+    requested_term: int
     granted: bool
-    acknowledged: tuple[Held, ...] = ()
+    acknowledged: tuple[DiskAck, ...] = ()
 
 
 class RequestVote(NamedTuple):
@@ -522,7 +524,7 @@ class RequestVote(NamedTuple):
     last_index: int
     last_term: int
     transfer: bool = False
-    acknowledged: tuple[Held, ...] = ()
+    acknowledged: tuple[DiskAck, ...] = ()
 
 
 class VoteResponse(NamedTuple):
@@ -546,9 +548,9 @@ class AppendEntries(NamedTuple):
     prev_term: int
     prev_checksum: bytes
     entries: tuple[EntryFields, ...]
-    commit: int
-    match: int
-    min_match: int
+    commit_index: int
+    match_index: int
+    min_match_index: int
 
 
 class AppendAccepted(NamedTuple):
@@ -578,10 +580,10 @@ class Heartbeat(NamedTuple):
 
     term: int
     round: int
-    commit: int
-    match: int
-    min_match: int
-    acknowledged: tuple[Held, ...] = ()
+    commit_index: int
+    match_index: int
+    min_match_index: int
+    acknowledged: tuple[DiskAck, ...] = ()
 
 
 class HeartbeatResponse(NamedTuple):
@@ -592,8 +594,8 @@ class HeartbeatResponse(NamedTuple):
 
     term: int
     round: int
-    space: int
-    level: int = BOOTSTRAP_LEVEL
+    disk_pressure: int
+    feature_level: int = BOOTSTRAP_LEVEL
     version: str = ""
     bootstraps_alone: bool = False
     stalled: str = ""
@@ -604,7 +606,7 @@ class Commit(NamedTuple):
     Append or heartbeat has told them within 10 ms (`Timing.append_delay_us`)."""
 
     term: int
-    commit: int
+    commit_index: int
 
 
 class TimeoutNow(NamedTuple):
@@ -620,8 +622,8 @@ class InstallSnapshot(NamedTuple):
     cluster's feature level, which the state may need."""
 
     term: int
-    base: int
-    level: int = BOOTSTRAP_LEVEL
+    base_index: int
+    feature_level: int = BOOTSTRAP_LEVEL
 
 
 class ChunkRequest(NamedTuple):
@@ -631,8 +633,8 @@ class ChunkRequest(NamedTuple):
     member that has applied as much can answer."""
 
     version_id: int
-    copy: int
-    place: int
+    copy_index: int
+    session_offset: int
     checksum: bytes
 
 
@@ -643,20 +645,20 @@ class Chunk(NamedTuple):
     members apply the same entries."""
 
     version_id: int
-    place: int
+    session_offset: int
     checksum: bytes
     versions: bytes
     sessions: tuple[tuple[int, bytes], ...]
     meta: bytes
-    more: bool
+    has_more: bool
 
 
 # fmt: off
 Message = (
     FromPeer | FromClient | Propose | ReadIndex | AdminCall | Refused | ReadIndexResponse | AdminResponse
-    | LeaderChanged | LeaderHeard | Persist | Fetch | AdvanceBase | DeclareDataLost | Persisted | Fetched
-    | Position | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
-    | ChunkRead | Installed | Identified | Read | ForgetReads | AwaitChanges | ReadResponse
+    | LeaderChanged | LeaderAlive | Persist | Fetch | AdvanceBase | DeclareDataLost | Persisted | Fetched
+    | LogPosition | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
+    | ChunkRead | Installed | Identified | Read | CancelReads | AwaitChanges | ReadResponse
     | AccessChanged | Applied | StateCommitted | PeerList | Probe | LogLine | Stop | Stopped | Hello
     | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoteResponse | RequestVote | VoteResponse
     | AppendEntries | AppendAccepted | AppendRejected | Heartbeat | HeartbeatResponse | Commit | TimeoutNow
@@ -666,7 +668,7 @@ Message = (
 
 # The letters that may come from another node, by their tags on the wire. A tag never changes its
 # meaning. A frame with any other letter is dropped as a whole, and counted.
-CATALOGUE: dict[int, Any] = {
+PEER_MESSAGE_TYPES: dict[int, Any] = {
     20: Refused,
     21: ReadIndexResponse,
     24: AdminResponse,

@@ -19,7 +19,7 @@ from dkv.limits import (
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUEST_TTL_MS,
 )
-from dkv.packing import NotMsgpack, Unpacker, new, pack, unpack, unpack_fast
+from dkv.packing import Unpacker, UnpackError, new, pack, unpack, unpack_fast
 from dkv.protocol.operations import InvalidRequestError
 
 PROTOCOL = 2  # the first element of every frame
@@ -100,7 +100,7 @@ def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestErro
             ext_hook=refuse_type,
         )
         version, number, *fields = found
-    except Exception:  # see `NotMsgpack`
+    except Exception:  # see `UnpackError`
         return read_id(frame), _why_unreadable(len(frame))
     if version != PROTOCOL or type(number) is not int or not 0 <= number <= INT_MAX:
         raise Unanswerable
@@ -170,7 +170,7 @@ def peek_operations(frame: bytes) -> tuple[int, str]:
         unpacker.read_array_header()
         name = unpacker.unpack()
         return count, name if type(name) is str else ""
-    except Exception:  # see `NotMsgpack`
+    except Exception:  # see `UnpackError`
         return count, ""
 
 
@@ -183,7 +183,7 @@ def peek_user(frame: bytes) -> str:
         for _field in range(3 + len(_FIELDS)):  # with the version, the id and the operations
             unpacker.skip()
         user = unpacker.unpack()
-    except Exception:  # see `NotMsgpack`
+    except Exception:  # see `UnpackError`
         return ""
     return user if type(user) is str else ""
 
@@ -218,7 +218,7 @@ def read_replies(frame: bytes) -> list[Reply]:
     """Return the replies in a node's frame. What is no reply is left out."""
     try:
         found = unpack(frame, use_list=False)
-    except NotMsgpack:
+    except UnpackError:
         return []
     if type(found) is not tuple or not found or found[0] != PROTOCOL:
         return []

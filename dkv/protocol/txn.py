@@ -19,7 +19,7 @@ from dkv.limits import (
     MAX_TXN_LIST_LENGTH,
     MAX_TXN_PARTS,
 )
-from dkv.packing import UNPACK_ERRORS, NotMsgpack, Unpacker, pack, unpack
+from dkv.packing import UNPACK_ERRORS, Unpacker, UnpackError, pack, unpack
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import ArrayLimit, Op, refuse_type
 from dkv.protocol.operations import InvalidRequestError, check_range
@@ -154,7 +154,7 @@ def _unpack(body: bytes) -> tuple[Any, Any, Any]:
             object_hook=refuse_type,
             ext_hook=refuse_type,
         )
-    except NotMsgpack as error:
+    except UnpackError as error:
         if _has_long_list(body):
             raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE) from error
         raise InvalidRequestError(Code.BAD_REQUEST, _SHAPE) from error

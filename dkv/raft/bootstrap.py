@@ -4,7 +4,7 @@
 """
 
 from dkv.ids import NONCE_BYTES
-from dkv.messages.entries import Kind, pack_opened
+from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.raft import leader, membership_rules
 from dkv.raft.configuration import pack_members
 from dkv.raft.core import Raft
@@ -18,7 +18,7 @@ def form(raft: Raft, lead: Leader, votes: dict[str, int]) -> None:
         raft.describe(name)._replace(disk_id=disk, added_at_ms=since)
         for name, disk in votes.items()
     ]
-    leader.append(raft, lead, Kind.FORMED, pack_members(records))
+    leader.append(raft, lead, EntryKind.INITIAL_CONFIG, pack_members(records))
 
 
 def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
@@ -30,8 +30,8 @@ def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
         return
     level = membership_rules.common_level(raft, lead)
     if level and all(p.match_index >= config.formed_index for p in lead.progress.values()):
-        nonce = raft.me.boot.to_bytes(NONCE_BYTES)
-        leader.append(raft, lead, Kind.OPENED, pack_opened(level, nonce))
+        nonce = raft.me.boot_id.to_bytes(NONCE_BYTES)
+        leader.append(raft, lead, EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, nonce))
 
 
 def missing(raft: Raft, lead: Leader) -> tuple[str, ...]:

@@ -24,7 +24,7 @@ def count_appended(raft: Raft, lead: Leader, peer: Peer, msg: AppendAccepted) ->
         progress.probe_from(msg.index + 1)
         return
     progress.heard_us = raft.now.us
-    sent_us = progress.record_ack(peer.disk, msg.index)
+    sent_us = progress.record_ack(peer.disk_id, msg.index)
     if sent_us is not None:
         raft.append_latency.add(raft.now.us - sent_us)
     if msg.index >= min(raft.commit_index, lead.released):

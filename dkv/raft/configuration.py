@@ -23,7 +23,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dkv.ids import UNKNOWN
-from dkv.messages.entries import NO_CHECKSUM, Entry, Kind, read_level
+from dkv.messages.entries import NO_CHECKSUM, Entry, EntryKind, read_level
 from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
@@ -156,15 +156,15 @@ def read_records(rows: Iterable[tuple[object, ...]]) -> tuple[MemberRecord, ...]
 def apply_entry(entry: Entry, configuration: Configuration) -> Configuration:
     """The configuration after `entry` is in the log. It holds at once, until the entry is
     truncated."""
-    if entry.kind == Kind.FORMED:
+    if entry.kind == EntryKind.INITIAL_CONFIG:
         rows = unpack(entry.payload, use_list=False)
         return Configuration(read_records(rows), entry.index, entry.checksum, 0, entry.index)
-    if entry.kind == Kind.OPENED:
+    if entry.kind == EntryKind.BOOTSTRAPPED:
         level = read_level(entry.payload)
         return replace(
             configuration, opened_index=entry.index, index=entry.index, feature_level=level
         )
-    if entry.kind == Kind.MEMBERS:
+    if entry.kind == EntryKind.CONFIG_CHANGE:
         level, records, removed = unpack(entry.payload, use_list=False)
         return replace(
             configuration,

@@ -9,7 +9,7 @@ Until the cluster has formed, all initial members must vote (see `configuration`
 from dkv.errors import Code
 from dkv.limits import NEVER_US
 from dkv.messages.address import Peer
-from dkv.messages.entries import Kind
+from dkv.messages.entries import EntryKind
 from dkv.messages.messages import (
     PreVote,
     PreVoteResponse,
@@ -88,7 +88,7 @@ def _become_leader(raft: Raft, votes: dict[str, int]) -> None:
     )
     leader.follow_configuration(raft, lead)
     if raft.config.is_formed:
-        leader.append(raft, lead, Kind.NOOP, b"")
+        leader.append(raft, lead, EntryKind.NOOP, b"")
     else:
         bootstrap.form(raft, lead, votes)
     replication.beat(raft, lead)
@@ -112,7 +112,7 @@ def _other_voters(raft: Raft) -> list[Peer]:
 
 
 def count_pre_vote(raft: Raft, role: PreCandidate, peer: Peer, msg: PreVoteResponse) -> None:
-    if msg.asked == raft.term + 1 and role.count(raft.config, peer, msg.granted):
+    if msg.requested_term == raft.term + 1 and role.count(raft.config, peer, msg.granted):
         campaign(raft)
 
 
@@ -141,7 +141,7 @@ def _is_fit(raft: Raft, peer: Peer, msg: PreVote | RequestVote) -> bool:
     all that the candidate's own disk is known to have held."""
     last = raft.tail.last
     is_as_new = (msg.last_term, msg.last_index) >= (last.term, last.index)
-    return is_as_new and msg.last_index >= raft.acknowledged.of(peer.disk)
+    return is_as_new and msg.last_index >= raft.acknowledged.of(peer.disk_id)
 
 
 def hears_a_leader(raft: Raft, role: Role) -> bool:
@@ -172,9 +172,11 @@ def answer_vote(raft: Raft, role: Role, peer: Peer, msg: RequestVote) -> None:
     if isinstance(role, PreCandidate):
         become_follower(raft, raft.term)
     voter = raft.role
-    is_free = isinstance(voter, Follower) and not voter.leader and raft.voted_for in (0, peer.disk)
+    is_free = (
+        isinstance(voter, Follower) and not voter.leader and raft.voted_for in (0, peer.disk_id)
+    )
     if is_free and _is_fit(raft, peer, msg) and _may_vote(raft):
-        raft.voted_for = peer.disk
+        raft.voted_for = peer.disk_id
         voter.deadline = raft.now.us + raft.draw_timeout()
         raft.write(sealed=((peer, VoteResponse(raft.term, True)),))
     else:

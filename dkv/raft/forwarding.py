@@ -17,7 +17,7 @@ def forward_proposal(raft: Raft, role: Role, peer: Peer, msg: Propose) -> None:
     elif raft.disk_pressure >= SPACE_CRITICAL:
         raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
-        fields = msg.batch, msg.ttl_ms, role.round, msg.grows, msg.requests
+        fields = msg.batch, msg.ttl_ms, role.round, msg.needs_space, msg.requests
         raft.outbox.append((role.leader, new(Propose, fields)))
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.messages.address import Peer
-from dkv.messages.entries import Position
+from dkv.messages.entries import LogPosition
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
@@ -68,7 +68,7 @@ def obey(raft: Raft, role: Role, peer: Peer, msg: Any) -> None:
 
 
 def note_saved(raft: Raft, role: Role, _me: Peer, msg: Persisted) -> None:
-    raft.write_saved(msg.number)
+    raft.write_saved(msg.sequence)
     if type(role) is Leader:
         commit.count_own_log(raft, role)
 
@@ -82,7 +82,7 @@ def pass_fetched(raft: Raft, role: Role, _me: Peer, msg: Fetched) -> None:
 
 
 def note_space(raft: Raft, _role: Role, _me: Peer, msg: DiskSpaceChanged) -> None:
-    raft.disk_pressure = msg.space
+    raft.disk_pressure = msg.disk_pressure
 
 
 def note_stall(raft: Raft, _role: Role, _me: Peer, msg: StallChanged) -> None:
@@ -124,7 +124,7 @@ _TABLE: dict[type, tuple[type, Handler, Handler]] = {
     Installed: (Role, snapshots.install, ignored),
     Persisted: (Role, note_saved, ignored),
     Fetched: (Role, pass_fetched, ignored),
-    Position: (Role, log_retention.note_base, ignored),
+    LogPosition: (Role, log_retention.note_base, ignored),
     DiskSpaceChanged: (Role, note_space, ignored),
     StallChanged: (Role, note_stall, ignored),
     Durable: (Role, note_durable, ignored),

@@ -6,7 +6,7 @@ writes, get some time first.
 """
 
 from dkv.limits import EXPIRY_GRACE_US
-from dkv.messages.entries import Kind
+from dkv.messages.entries import EntryKind
 from dkv.raft import leader
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader
@@ -23,13 +23,17 @@ def postpone(raft: Raft, lead: Leader) -> None:
 def expire(raft: Raft, lead: Leader) -> None:
     """Let what is due expire."""
     expiry = raft.state_machine.next_expiry
-    if not expiry.tick:
+    if not expiry.cluster_time_ms:
         return
     tick = lead.tick(raft.now.us)
-    if expiry.tick <= tick and expiry.applied >= lead.ticked and raft.now.us >= lead.grace_us:
-        leader.append(raft, lead, Kind.TICK, b"")
+    if (
+        expiry.cluster_time_ms <= tick
+        and expiry.applied_index >= lead.ticked
+        and raft.now.us >= lead.grace_us
+    ):
+        leader.append(raft, lead, EntryKind.EXPIRE, b"")
         lead.ticked = raft.tail.last.index
     elif expiry.has_leases and tick - raft.cluster_time_ms >= CLOCK_ENTRY_MS:
         # The next leader continues from the time of the last entry. Without this one, an election
         # in an idle cluster would start every TTL again.
-        leader.append(raft, lead, Kind.NOOP, b"")
+        leader.append(raft, lead, EntryKind.NOOP, b"")

@@ -2,8 +2,8 @@
 
 from dkv.limits import MAX_BACKLOG_BYTES
 from dkv.messages.address import Local, Peer
-from dkv.messages.entries import WINDOW_BYTES, Position
-from dkv.messages.messages import APPEND_BYTES_MAX, AdvanceBase
+from dkv.messages.entries import WINDOW_BYTES, LogPosition
+from dkv.messages.messages import MAX_APPEND_BYTES, AdvanceBase
 from dkv.raft.core import Raft
 from dkv.raft.roles import Role
 
@@ -19,7 +19,7 @@ def trim(raft: Raft) -> None:
         return
     through = max(raft.min_match - keep.tail, raft.tail.last.index - keep.entries)
     through = min(through, applied - keep.tail)
-    tail_bytes = APPEND_BYTES_MAX if raft.disk_pressure else WINDOW_BYTES
+    tail_bytes = MAX_APPEND_BYTES if raft.disk_pressure else WINDOW_BYTES
     through = max(
         through if through - raft.writes.trimmed >= keep.step else 0,
         raft.log_size.trim_index_for(tail_bytes, min(raft.min_match, applied)),
@@ -32,7 +32,7 @@ def trim(raft: Raft) -> None:
         raft.send(Local.LOG, AdvanceBase(through))
 
 
-def note_base(raft: Raft, _role: Role, _me: Peer, base: Position) -> None:
+def note_base(raft: Raft, _role: Role, _me: Peer, base: LogPosition) -> None:
     """The log has deleted the entries through `base`."""
     if base.index > raft.tail.base.index:  # unless a snapshot was installed meanwhile
         raft.tail.rebase(base)

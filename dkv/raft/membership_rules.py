@@ -10,7 +10,7 @@ from contextlib import suppress
 from dkv.errors import Code, EvictedError, ExitCode
 from dkv.health import quorum_problem
 from dkv.limits import MAX_PROMOTION_LAG_ENTRIES
-from dkv.messages.entries import Kind
+from dkv.messages.entries import EntryKind
 from dkv.raft import leader, member_edits
 from dkv.raft.configuration import pack_change
 from dkv.raft.core import Raft
@@ -25,7 +25,10 @@ def make(raft: Raft, lead: Leader, change: Change, level: int = 0) -> None:
     check_time(raft, lead)
     raft.counters.add("member_changes")
     leader.append(
-        raft, lead, Kind.MEMBERS, pack_change(*change, level or raft.config.feature_level)
+        raft,
+        lead,
+        EntryKind.CONFIG_CHANGE,
+        pack_change(*change, level or raft.config.feature_level),
     )
 
 
@@ -70,7 +73,7 @@ def common_level(raft: Raft, lead: Leader) -> int:
     for progress in lead.others:
         if progress.release is None or not is_alive(raft, progress):
             return 0
-        if progress.release_boot != raft.peer(progress.name).boot:
+        if progress.release_boot != raft.peer(progress.name).boot_id:
             return 0  # it has come back, and has not told its release yet
         level = min(level, progress.release.level)
     return level

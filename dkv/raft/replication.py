@@ -9,12 +9,12 @@ from dkv.messages.messages import (
     AppendEntries,
     AppendRejected,
     Commit,
+    DiskAck,
     Fetch,
     Fetched,
     Heartbeat,
     HeartbeatResponse,
-    Held,
-    LeaderHeard,
+    LeaderAlive,
 )
 from dkv.packing import new
 from dkv.raft import member_health, reads, snapshots
@@ -153,7 +153,7 @@ def beat(raft: Raft, lead: Leader) -> None:
             _ask_again(raft, progress)
     raft.keep_watermark_near()
     raft.events.append(Beat(True))
-    raft.send(Local.GATEWAY, LeaderHeard(raft.commit_index))
+    raft.send(Local.GATEWAY, LeaderAlive(raft.commit_index))
 
 
 def _ask_again(raft: Raft, progress: Progress) -> None:
@@ -183,7 +183,7 @@ def _start_round(raft: Raft, lead: Leader) -> None:
 
 
 def _send_heartbeat(
-    raft: Raft, lead: Leader, progress: Progress, acknowledged: tuple[Held, ...]
+    raft: Raft, lead: Leader, progress: Progress, acknowledged: tuple[DiskAck, ...]
 ) -> None:
     progress.round_sent = lead.round
     progress.commit_sent = raft.commit_index
@@ -221,14 +221,14 @@ def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, msg: HeartbeatResponse
     progress.heard_us = raft.now.us
     if progress.match_index >= raft.commit_index:
         progress.caught_up_us = raft.now.us
-    if msg.space != progress.space:
-        progress.space = msg.space
+    if msg.disk_pressure != progress.space:
+        progress.space = msg.disk_pressure
         lead.others_space = lead.space_of_others()
     progress.bootstraps_alone = msg.bootstraps_alone
     progress.stalled = msg.stalled[:_PART_LENGTH_MAX]
-    progress.release_boot = peer.boot
-    if progress.release != (msg.level, msg.version):
-        progress.release = Release(msg.level, msg.version[:_VERSION_LENGTH_MAX])
+    progress.release_boot = peer.boot_id
+    if progress.release != (msg.feature_level, msg.version):
+        progress.release = Release(msg.feature_level, msg.version[:_VERSION_LENGTH_MAX])
     progress.round = max(progress.round, min(msg.round, lead.round))
     if progress.round > lead.confirmed:
         reads.confirm(raft, lead)

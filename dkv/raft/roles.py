@@ -57,8 +57,8 @@ class Campaign(Role):
 
     def count(self, config: Configuration, peer: Peer, granted: bool) -> bool:
         """Count an answer. Returns whether the election is won."""
-        if granted and config.is_voter(peer.name, peer.disk):
-            self.votes[peer.name] = peer.disk
+        if granted and config.is_voter(peer.name, peer.disk_id):
+            self.votes[peer.name] = peer.disk_id
         return len(self.votes) >= config.votes_needed
 
 
@@ -128,7 +128,7 @@ class Leader(Role):
     def progress_of(self, peer: Peer) -> Progress | None:
         """The member's progress, or None if this is not the member's disk."""
         progress = self.progress.get(peer.name)
-        return progress if progress and progress.member_disk in (UNKNOWN, peer.disk) else None
+        return progress if progress and progress.member_disk in (UNKNOWN, peer.disk_id) else None
 
     def note_clients(self, now_us: int, peer: Peer, index: int) -> None:
         """Clients of this member wait until it has applied `index`. More will follow, so it gets

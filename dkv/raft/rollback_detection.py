@@ -12,19 +12,19 @@ acknowledged proves nothing, because a later term may replace it.) The numbers s
 
 from collections.abc import Iterable
 
-from dkv.messages.messages import Held
+from dkv.messages.messages import DiskAck
 from dkv.raft.configuration import Configuration
 
 
 class AcknowledgedIndexes:
-    def __init__(self, known: Iterable[Held] = ()) -> None:
+    def __init__(self, known: Iterable[DiskAck] = ()) -> None:
         self._known = dict(known)
 
     def of(self, disk: int) -> int:
         """The index that this disk must hold; 0 if nothing is known."""
         return self._known.get(disk, 0)
 
-    def learn(self, held: Iterable[Held], config: Configuration) -> None:
+    def learn(self, held: Iterable[DiskAck], config: Configuration) -> None:
         """Take what another member knows, for members' disks only. The numbers only grow: a lower
         one is merely older."""
         disks = {disk for _name, disk in config.members if disk}
@@ -32,7 +32,7 @@ class AcknowledgedIndexes:
             if disk in disks and index > self.of(disk):
                 self._known[disk] = index
 
-    def of_members(self, config: Configuration) -> tuple[Held, ...]:
+    def of_members(self, config: Configuration) -> tuple[DiskAck, ...]:
         """What this node knows of the members' disks, to be sent and saved."""
         known = self._known
         return tuple([(disk, known[disk]) for _name, disk in config.members if known.get(disk)])

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from dkv.limits import RETENTION, LogRetention, Timing
-from dkv.messages.messages import APPEND_BYTES_MAX
+from dkv.messages.messages import MAX_APPEND_BYTES
 from dkv.release import CURRENT_RELEASE, Release
 
 
@@ -14,7 +14,7 @@ class RaftSettings(NamedTuple):
     retention: LogRetention | None = RETENTION  # None: the log keeps every entry
     release: Release = CURRENT_RELEASE
     max_append_bytes: int = (
-        APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
+        MAX_APPEND_BYTES  # of the entries in one Append; a larger entry has its own
     )
     max_feature_level: int | None = (
         None  # the operator holds the cluster's feature level at this one

@@ -5,7 +5,7 @@ The state machines read and install the chunks. Consensus only passes them on.
 
 from dkv.errors import ObsoleteFeatureLevelError
 from dkv.messages.address import LOG, MACHINE, Peer
-from dkv.messages.entries import Position
+from dkv.messages.entries import LogPosition
 from dkv.messages.messages import (
     AppendAccepted,
     Chunk,
@@ -59,12 +59,15 @@ def answer_offer(raft: Raft, role: Follower, peer: Peer, msg: InstallSnapshot) -
     """The state machine must ask for a snapshot; it knows what it has already. If this node has the
     entries by now, tell the leader so. The leader repeats an offer that is ignored."""
     role.follow(peer, raft.now.us)
-    raft.require_level(msg.level)
-    if BOOTSTRAP_LEVEL < msg.level < MIN_SUPPORTED_LEVEL:
+    raft.require_level(msg.feature_level)
+    if BOOTSTRAP_LEVEL < msg.feature_level < MIN_SUPPORTED_LEVEL:
         raise ObsoleteFeatureLevelError("the cluster's log")
     if not role.is_disk_checked:
         return  # a snapshot would hide that the disk was put back and has forgotten its promises
-    if min(raft.commit_index, raft.persisted_index, raft.state_machine.dispatched_index) < msg.base:
+    if (
+        min(raft.commit_index, raft.persisted_index, raft.state_machine.dispatched_index)
+        < msg.base_index
+    ):
         raft.send(MACHINE, msg)
     else:
         _acknowledge_committed(raft, role)
@@ -107,7 +110,7 @@ def install(raft: Raft, role: Role, _me: Peer, msg: Installed) -> None:
 
 
 def _empty_log(raft: Raft, msg: Installed) -> None:
-    base = Position(msg.index, msg.term, msg.checksum)
+    base = LogPosition(msg.index, msg.term, msg.checksum)
     assert base.index > raft.state_machine.dispatched_index, (
         base,
         raft.state_machine.dispatched_index,
@@ -116,7 +119,7 @@ def _empty_log(raft: Raft, msg: Installed) -> None:
     raft.log_size = LogSize()
     raft.config_history = ConfigurationHistory((unpack_configuration(msg.configuration),))
     raft.configure(raft.config_history.latest)
-    raft.cluster_time_ms = msg.tick
+    raft.cluster_time_ms = msg.cluster_time_ms
     raft.persisted_index = raft.writes.trimmed = base.index
     raft.writes.forget_after(base.index)
     raft.state_machine.fetching = 0

@@ -6,7 +6,7 @@ steady. So none waits longer than a heartbeat.
 """
 
 from dkv.messages.address import Local
-from dkv.messages.entries import WINDOW_BYTES, Kind, pack_batch
+from dkv.messages.entries import WINDOW_BYTES, EntryKind, pack_batch
 from dkv.messages.messages import LogLine
 from dkv.raft import (
     bootstrap,
@@ -122,4 +122,4 @@ def _propose_compaction(raft: Raft, lead: Leader) -> None:
     if raft.state_machine.proposed_compaction != lead.compaction:
         lead.compaction = raft.state_machine.proposed_compaction
         if lead.compaction:  # without an origin: no client waits
-            leader.append(raft, lead, Kind.COMMANDS, pack_batch("", 0, 0, lead.compaction))
+            leader.append(raft, lead, EntryKind.COMMANDS, pack_batch("", 0, 0, lead.compaction))

@@ -15,10 +15,10 @@ from dkv.messages.entries import (
     NO_CERTIFICATE,
     NO_CHECKSUM,
     Entry,
-    Kind,
+    EntryKind,
     Request,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
 )
 from dkv.messages.messages import (
     AdminCall,
@@ -26,8 +26,8 @@ from dkv.messages.messages import (
     Apply,
     CatchUpTo,
     FromClient,
+    LeaderAlive,
     LeaderChanged,
-    LeaderHeard,
     Propose,
     ReadIndex,
     ReadIndexResponse,
@@ -79,7 +79,10 @@ class MemoryNode:
         self.tick = self._index = 0
         self.replies: deque[tuple[bytes, bytes]] = deque()
         self._letters: deque[tuple[Any, Any]] = deque()
-        self._append(Kind.OPENED, pack_opened(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)))
+        self._append(
+            EntryKind.BOOTSTRAPPED,
+            pack_bootstrapped(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)),
+        )
         self._letters.append((Local.MACHINE, CatchUpTo(self._index)))
         self.run(LeaderChanged(1, _NAME, True, (), CURRENT_RELEASE.level))
 
@@ -90,7 +93,7 @@ class MemoryNode:
     def run(self, *letters: Any) -> None:
         """Give the gateway these letters, and do everything that follows or is due."""
         self._letters += self._actors[Local.GATEWAY].handle(
-            [LeaderHeard(self._index), *letters], _now()
+            [LeaderAlive(self._index), *letters], _now()
         )
         self._letters += self._actors[Local.MACHINE].handle([], _now())
         while self._letters:
@@ -113,13 +116,13 @@ class MemoryNode:
         """Execute operations that no client has sent: as `user`, or else as the node itself."""
         caller = self.certificates.owners[user].caller if user else NO_CERTIFICATE._replace(name="")
         request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
-        self._append(Kind.COMMANDS, pack_batch("", 0, 0, (request,)))
+        self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (request,)))
         self.run()
 
     def expire(self) -> None:
         """End the leases that are due."""
         while 0 < self.state.leases.next_expiry() <= self.tick:
-            self._append(Kind.TICK, b"")
+            self._append(EntryKind.EXPIRE, b"")
             self.run()
 
     def _facts(self) -> dict[str, Any]:
@@ -128,7 +131,7 @@ class MemoryNode:
         machine = self._machine.facts()
         return {"node": {"name": _NAME}, "consensus": consensus, "log": {}, "machine": machine}
 
-    def _append(self, kind: Kind, payload: bytes) -> None:
+    def _append(self, kind: EntryKind, payload: bytes) -> None:
         self._index += 1
         entry = Entry(self._index, 1, kind, self.tick, _now().wall_ms, payload, NO_CHECKSUM)
         self._letters.append((Local.MACHINE, Apply((entry,))))
@@ -137,7 +140,7 @@ class MemoryNode:
         """Do what consensus or the log would do. Returns the answer to the gateway, or None."""
         match msg:
             case Propose():
-                self._append(Kind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
+                self._append(EntryKind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
             case ReadIndex():
                 return ReadIndexResponse(msg.batch, self._index)
             case AdminCall():

@@ -28,7 +28,7 @@ from dkv.kv.reads.poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages.codec import seal, unseal
+from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.entries import Caller, Entry, read_genesis
 from dkv.protocol.checking import Checker
 from dkv.protocol.operations import InvalidRequestError, arguments_of
@@ -61,11 +61,11 @@ def unpack_input(text: str) -> Any:
 def reencode_frames(records: list[Record]) -> Iterator[Any]:
     """Yield the field values of each frame's message, and the frame encoded again."""
     for record in records:
-        envelope, [msg] = unseal(input_bytes(record["frame"]))
+        envelope, [msg] = decode_frame(input_bytes(record["frame"]))
         values = [getattr(msg, field) for field in get_type_hints(type(msg))]
         yield {
             "fields": json.loads(msgspec.json.encode(values)),
-            "frame": seal(envelope, [msg]).hex(),
+            "frame": encode_frame(envelope, [msg]).hex(),
         }
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.messages.messages import CATALOGUE
+from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.protocol.operations import TABLE
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 
@@ -23,7 +23,7 @@ def test_recorded_inputs_give_the_recorded_outputs(name: str) -> None:
 
 def test_every_peer_message_is_recorded() -> None:
     frames = [unpack_input(record["frame"]) for record in load("peer_messages.jsonl")]
-    assert {tag for _version, _envelope, [(tag, *_fields)] in frames} == set(CATALOGUE)
+    assert {tag for _version, _envelope, [(tag, *_fields)] in frames} == set(PEER_MESSAGE_TYPES)
 
 
 def test_every_operation_has_a_recorded_verdict() -> None:

@@ -24,7 +24,7 @@ from typing import Any
 
 from dkv.messages.address import Local
 from dkv.messages.codec import TAGS
-from dkv.messages.entries import CONFIGURING, Entry, Kind, Request, read_batch
+from dkv.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind, Request, read_batch
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
@@ -160,7 +160,7 @@ class Invariants:
             check = self.applied[entry.index]
             self._hold(check == entry.checksum, name, "applies another entry", entry.index)
             if name not in self.distrusted:
-                if entry.kind in CONFIGURING and entry.index > self._config.index:
+                if entry.kind in CONFIGURATION_KINDS and entry.index > self._config.index:
                     self._config = apply_entry(entry, self._config)
                 held = node.disk.holds(entry.index, entry.checksum)
                 self._hold(held, name, "has not saved", entry.index)
@@ -179,7 +179,7 @@ class Invariants:
         for other in self._nodes.values():
             if other.leads and other.raft.term > term:
                 self._has(other, index)
-        if entry.kind == Kind.COMMANDS:
+        if entry.kind == EntryKind.COMMANDS:
             self._count_retries(entry)
         self.on_commit(entry)
 
@@ -201,7 +201,7 @@ class Invariants:
         """Yield the configurations that are in any node's log but not applied yet."""
         for node in self._nodes.values():
             for index, entry in node.disk.entries.items():
-                if index > self._config.index and entry.kind in CONFIGURING:
+                if index > self._config.index and entry.kind in CONFIGURATION_KINDS:
                     yield apply_entry(entry, self._config)
             if node.actors is not None:  # a configuration counts before its entry is on disk
                 newest = node.raft.tail.get(node.raft.config.index)
@@ -220,9 +220,9 @@ class Invariants:
         for entry in msg.entries:
             check = self._known.setdefault((entry.index, entry.term), entry.checksum)
             self._hold(check == entry.checksum, "two entries", entry.index, "of term", entry.term)
-        if msg.cut_from:
+        if msg.truncate_from:
             for index, entry in node.disk.entries.items():
-                kept = index < msg.cut_from or self.applied.get(index) != entry.checksum
+                kept = index < msg.truncate_from or self.applied.get(index) != entry.checksum
                 self._hold(kept, node.name, "drops entry", index, "that was applied")
 
     # -- letters to other nodes ------------------------------------------------------------------

@@ -112,7 +112,7 @@ class Members:
             if told.code not in (Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING):
                 break
             self.run(50 * MS)
-        return msgpack.unpackb(told.answer) if told.code == Code.OK else Code(told.code)
+        return msgpack.unpackb(told.result) if told.code == Code.OK else Code(told.code)
 
     def join(self, name: str, by: str, *, learner: bool = False) -> Any:
         """Let `by` add the member, start it, and let it join as a learner."""

@@ -5,11 +5,11 @@ from typing import Any
 
 from dkv.limits import MS, RETENTION, LogRetention
 from dkv.messages.address import Instant, Local, Peer
-from dkv.messages.entries import Entry, Kind, Position, follow
+from dkv.messages.entries import Entry, EntryKind, LogPosition, create_entry
 from dkv.messages.messages import (
     AppendEntries,
+    DiskAck,
     Heartbeat,
-    Held,
     Persist,
     Persisted,
     PreVoteResponse,
@@ -31,15 +31,15 @@ CONFIGURED = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, FORMED, 
 
 def log_of(*terms: int) -> list[Entry]:
     """Return a log: the same first entry for all, then one entry of each term."""
-    entries = [follow(bytes(8), (1, 0, Kind.GENESIS, 0, 0, b""))]
+    entries = [create_entry(bytes(8), (1, 0, EntryKind.GENESIS, 0, 0, b""))]
     for term in terms:
-        row = (len(entries) + 1, term, Kind.COMMANDS, 0, 0, b"of %d" % term)
-        entries.append(follow(entries[-1].checksum, row))
+        row = (len(entries) + 1, term, EntryKind.COMMANDS, 0, 0, b"of %d" % term)
+        entries.append(create_entry(entries[-1].checksum, row))
     return entries
 
 
 def row_of(term: int, payload: bytes = b"") -> tuple[int, int, int, int, bytes]:
-    return (term, Kind.COMMANDS, 0, 0, payload or b"of %d" % term)
+    return (term, EntryKind.COMMANDS, 0, 0, payload or b"of %d" % term)
 
 
 def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> RecoveredState:
@@ -52,7 +52,7 @@ def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -
         joining=False,
         term=term or max(terms, default=0),
         voted_for=0,
-        base=Position(0, 0, bytes(8)),
+        base=LogPosition(0, 0, bytes(8)),
         term_runs=tuple((e.index, e.term) for e in entries),
         entries=tuple(entries),
         config_history=(CONFIGURED if formed else unformed,),
@@ -114,7 +114,7 @@ class RaftHarness:
             term, prev, prev_term, prev_checksum, tuple(map(row_of, terms)), commit, match, 0
         )
 
-    def heartbeat(self, acknowledged: tuple[Held, ...] = ()) -> Heartbeat:
+    def heartbeat(self, acknowledged: tuple[DiskAck, ...] = ()) -> Heartbeat:
         """Return a heartbeat of this node's own term."""
         return Heartbeat(self.raft.term, 1, 1, 0, 0, acknowledged)
 
@@ -136,4 +136,4 @@ def writes(out: list[tuple[Any, Any]]) -> list[Persist]:
 
 
 def sealed(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-    return [pair for write in writes(out) for pair in write.sealed]
+    return [pair for write in writes(out) for pair in write.send_after_sync]

@@ -11,7 +11,14 @@ from dkv.kv.reads.get import get
 from dkv.kv.state import State
 from dkv.kv.steps import Steps, finish
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages.entries import NO_CERTIFICATE, NO_CHECKSUM, Kind, follow, pack_batch, pack_request
+from dkv.messages.entries import (
+    NO_CERTIFICATE,
+    NO_CHECKSUM,
+    EntryKind,
+    create_entry,
+    pack_batch,
+    pack_request,
+)
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv_actors.state_machine.state_check import check_store
@@ -74,7 +81,7 @@ class Replica:
         """Apply the next entry."""
         state = self.state
         row = (state.applied + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
-        return Applier(state).apply(follow(state.checksum or NO_CHECKSUM, row))
+        return Applier(state).apply(create_entry(state.checksum or NO_CHECKSUM, row))
 
     def request(
         self,
@@ -86,7 +93,7 @@ class Replica:
     ) -> list[Answer]:
         """Apply a request, packed as the gateway packs it."""
         packed = pack_request(author, session, first, lowest, ops)
-        outcome = self.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
+        outcome = self.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
         (answer,) = outcome.answers
         return answers_of(answer)
 

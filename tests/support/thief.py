@@ -12,8 +12,8 @@ from typing import Any
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.ids import generate_id
-from dkv.messages.codec import seal
-from dkv.messages.entries import Kind, pack_batch
+from dkv.messages.codec import encode_frame
+from dkv.messages.entries import EntryKind, pack_batch
 from dkv.messages.entries import pack_request as pack_request_of_writes
 from dkv.messages.messages import (
     AdminCall,
@@ -60,7 +60,7 @@ def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
     request = pack_request_of_writes(AUTHOR, 0, 0, 0, (("put", b"forged", b"forged"),))
     entry = (
         term + 1,
-        int(Kind.COMMANDS),
+        int(EntryKind.COMMANDS),
         raft.cluster_time_ms,
         0,
         pack_batch("", 0, 0, (request,)),
@@ -148,4 +148,4 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
         boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot))
         about = identity.cluster_id, identity.genesis_checksum, stolen.name, dice.choice(disks)
         envelope = Envelope(*about, *boots, raft.config.formed_checksum)
-        yield node.actors.consensus.name, FromPeer(stolen.key, seal(envelope, [lie]))
+        yield node.actors.consensus.name, FromPeer(stolen.key, encode_frame(envelope, [lie]))

@@ -33,10 +33,10 @@ from dkv.errors import DkvError, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import MS, NEVER_US, RETENTION, SECOND, ClusterLimits, LogRetention, Timing
-from dkv.messages.address import ClientConnection, Instant, Local, Member
-from dkv.messages.codec import TAGS, seal, unseal
+from dkv.messages.address import ClientConnection, Instant, Local, PeerConnection
+from dkv.messages.codec import TAGS, decode_frame, encode_frame
 from dkv.messages.messages import (
-    APPEND_BYTES_MAX,
+    MAX_APPEND_BYTES,
     AdminResponse,
     Apply,
     FromClient,
@@ -166,7 +166,7 @@ class World(Members, Network):
         retention: LogRetention = RETENTION,
         token: str = "",
         sizes: StepSizes = STEP_SIZES,
-        append_bytes: int = APPEND_BYTES_MAX,
+        append_bytes: int = MAX_APPEND_BYTES,
         traced: bool = True,
     ) -> None:
         super().__init__(seed, names)
@@ -484,7 +484,7 @@ class World(Members, Network):
                         msgpack.packb((type(msg).__name__, msg), default=_plain),
                     )
                 self.deliver(node.name, to, msg)
-            elif type(to) is Member:
+            elif type(to) is PeerConnection:
                 self._note(node, to.name, msg)
                 self._send(node, to.name, msg)
             elif type(to) is ClientConnection:
@@ -537,12 +537,12 @@ class World(Members, Network):
         if receiver in self.moved and node.knows.get(receiver) != self.moved[receiver]:
             return  # the address that it knows is no longer used
         if self.peer_filter is not everything:
-            envelope, letters = unseal(frame)
+            envelope, letters = decode_frame(frame)
             stopped = [x for x in letters if not self.peer_filter(sender, receiver, x)]
             if stopped:
-                self.held.append((sender, receiver, seal(envelope, stopped)))
+                self.held.append((sender, receiver, encode_frame(envelope, stopped)))
                 letters = [x for x in letters if x not in stopped]
-                frame = seal(envelope, letters)
+                frame = encode_frame(envelope, letters)
             if not letters:
                 return
         # TCP and CURVE number what a connection carries, so nothing arrives twice. Letters that
@@ -623,7 +623,7 @@ class World(Members, Network):
         leader = self.leader()
         return leader is not None and all(
             node.actors is not None
-            and node.actors.gateway._turn.led.opened
+            and node.actors.gateway._turn.led.is_bootstrapped
             and node.actors.gateway._turn.led.leader == leader
             for node in map(self.nodes.__getitem__, names or self.running())
         )

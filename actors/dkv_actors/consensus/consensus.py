@@ -15,8 +15,8 @@ from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.cluster.leader_notifier import LeaderNotifier
 from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.cluster.state_hashes import HashComparison
-from dkv.messages.address import Instant, Local, Member, Outbox, Peer
-from dkv.messages.codec import FRAME_MESSAGES_MAX, seal
+from dkv.messages.address import Instant, Local, Outbox, Peer, PeerConnection
+from dkv.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
 from dkv.messages.messages import (
     AccessChanged,
     AdminCall,
@@ -73,7 +73,9 @@ class Consensus:
         self._roster_source: tuple[Any, ...] | None = None  # from what that one was made
         self._stopping_us = 0  # after a Stop: until when leadership may still be transferred
         self._begun = False
-        self._routes: dict[Peer, tuple[Member, Envelope]] = {}  # made once between two chores
+        self._routes: dict[
+            Peer, tuple[PeerConnection, Envelope]
+        ] = {}  # made once between two chores
         self.deadline = 0
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
@@ -201,23 +203,23 @@ class Consensus:
             if type(to) is Peer:
                 groups.setdefault(to, []).append(msg)
                 is_large = kind is AppendEntries or kind is Propose or kind is Chunk
-                if is_large or len(groups[to]) == FRAME_MESSAGES_MAX:
+                if is_large or len(groups[to]) == MAX_MESSAGES_PER_FRAME:
                     out.append(self._frame(to, groups.pop(to)))
-            elif kind is Persist and msg.sealed:
+            elif kind is Persist and msg.send_after_sync:
                 sealed = []
-                for peer, promise in msg.sealed:
+                for peer, promise in msg.send_after_sync:
                     sealed.append((peer.name, self._frame(peer, [promise])[1]))
-                out.append((to, msg._replace(sealed=tuple(sealed))))
+                out.append((to, msg._replace(send_after_sync=tuple(sealed))))
             else:
                 out.append((to, msg))
         for to, group in groups.items():
             out.append(self._frame(to, group))
 
-    def _frame(self, to: Peer, letters: list[Any]) -> tuple[Member, bytes]:
+    def _frame(self, to: Peer, letters: list[Any]) -> tuple[PeerConnection, bytes]:
         route = self._routes.get(to)
         if route is None:
-            route = self._routes[to] = Member(to.name), self._peer_filter.envelope(to)
-        return route[0], seal(route[1], letters)
+            route = self._routes[to] = PeerConnection(to.name), self._peer_filter.envelope(to)
+        return route[0], encode_frame(route[1], letters)
 
     # -- facts -----------------------------------------------------------------------------------
     def is_bootstrapping(self) -> bool:
@@ -238,7 +240,7 @@ class Consensus:
             "handed": raft.state_machine.dispatched_index,
             "held_by_all": raft.min_match,
             "disk": raft.disk_id,
-            "boot": raft.me.boot,
+            "boot": raft.me.boot_id,
             "formed": raft.config.is_formed,
             "opened": raft.is_bootstrapped,
             "members": dict(raft.config.members),

@@ -130,12 +130,12 @@ class Admission:
     def read(self, msg: FromClient, now: Instant) -> Iterable[PendingRequest | Refusal]:
         """What is in a client's message, admitted or refused. Empty for a message that gets no
         answer at all."""
-        principal = self._principal(msg.user, now)
+        principal = self._principal(msg.user_id, now)
         message: RequestMessage | InvalidRequestError
         try:
             if principal is None and not self._is_worth_decoding(msg):
                 number = read_id(msg.frame)
-                message = self._not_shown(msg.user)
+                message = self._not_shown(msg.user_id)
             else:
                 number, message = read_message(msg.frame)
         except Unanswerable:
@@ -146,7 +146,7 @@ class Admission:
             if isinstance(message, InvalidRequestError):
                 raise message
             if principal is None:
-                principal = self._present(msg.user, message, now)
+                principal = self._present(msg.user_id, message, now)
             if message.user:
                 principal = self._user(principal, message)
             if len(msg.frame) > self._limits.request_bytes_max:
@@ -162,7 +162,7 @@ class Admission:
             return [*self._check_parts(whole, principal, message, now.us)]
         except InvalidRequestError as error:
             op = None if isinstance(message, InvalidRequestError) else message.ops[0]
-            return (self._refuse(whole, error, principal or self._principals.get(msg.user), op),)
+            return (self._refuse(whole, error, principal or self._principals.get(msg.user_id), op),)
 
     def refuse(self, msg: FromClient, code: Code, message: str) -> Iterable[Refusal]:
         """Refuse a client's message without a look at its operations."""
@@ -285,7 +285,7 @@ class Admission:
         if len(request.frame) > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             return False
         # The audit log records what a revoked certificate tried to do.
-        is_revoked = request.user in self._principals
+        is_revoked = request.user_id in self._principals
         count, name = peek_operations(request.frame)
         return count == 1 and (name == "present" or is_revoked)
 

@@ -30,8 +30,8 @@ from dkv.messages.messages import (
     FromClient,
     Identified,
     Installed,
+    LeaderAlive,
     LeaderChanged,
-    LeaderHeard,
     PeerList,
     Probe,
     ReadIndexResponse,
@@ -148,7 +148,7 @@ class Gateway:
             AdminResponse: self._leader_requests.answered,
             Refused: self._refused,
             LeaderChanged: self._leader_changed,
-            LeaderHeard: self._leader_heard,
+            LeaderAlive: self._leader_heard,
             Identified: self._local_requests.identified,
             AccessChanged: self._access_changed,
             Installed: self._installed,
@@ -255,7 +255,7 @@ class Gateway:
             return self._stopping
         operation = pending.operation
         shares = self._pending_requests.shares
-        if operation.route != "here" and not self._turn.led.opened:
+        if operation.route != "here" and not self._turn.led.is_bootstrapped:
             return self._serving.obstacle
         # A request waits for an election. But a node that has just started may only not have been
         # found yet, while the others serve: there the client is better off.
@@ -335,8 +335,8 @@ class Gateway:
         """Note who leads. If the leader is new, send again what may be lost with the old one."""
         before = self._turn.led
         self._turn.led = msg
-        self._admission.rise(msg.level)
-        self._admission.is_level_stale = msg.is_level_stale or not msg.opened
+        self._admission.rise(msg.feature_level)
+        self._admission.is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
         self._serving.leader_changed(before)
         if msg.leader and (msg.leader, msg.term) != (before.leader, before.term):
             self._retry_all()
@@ -354,7 +354,7 @@ class Gateway:
                 batch.retry_us = self._turn.now.us
                 self._pending_requests.schedule(batch)
 
-    def _leader_heard(self, msg: LeaderHeard) -> None:
+    def _leader_heard(self, msg: LeaderAlive) -> None:
         self._watches.leader_heard(msg)
         self._answers.heard_us = self._turn.now.us
 

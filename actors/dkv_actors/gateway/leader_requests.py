@@ -102,7 +102,7 @@ class LeaderRequests:
             return
         (pending,) = batch.members
         try:
-            answer = unpack(msg.answer)
+            answer = unpack(msg.result)
             packed = pack_answer(0, (answer,))
         except ValueError:  # no msgpack, or nested too deeply to be packed again
             answer = None

@@ -22,7 +22,7 @@ from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
     Request,
-    digest_of,
+    compute_digest,
     join_request,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
@@ -141,7 +141,7 @@ class PendingRequest:
             author = principal.name
             session = message.session
             first = message.first
-            digest = digest_of(packed) if session else b""
+            digest = compute_digest(packed) if session else b""
             if session:
                 self.place = author, session, first, digest
             caller = _pack(principal.caller[1:])

@@ -44,5 +44,5 @@ class ReadinessProbe:
             turn.out.append((Local.MACHINE, Read(msg.batch, msg.index, (read,))))
         elif isinstance(msg, Refused):
             self.result = self.result[0], RULES[code_of_leader(msg.code)].message
-        elif msg.answers:  # none: its deadline has passed
+        elif msg.responses:  # none: its deadline has passed
             self.result = self.result[0], ""

@@ -18,7 +18,7 @@ from operator import attrgetter
 
 from dkv.errors import Code
 from dkv.messages.address import CONSENSUS, MACHINE
-from dkv.messages.messages import ForgetReads, Read, ReadIndex, ReadIndexResponse, ReadResponse
+from dkv.messages.messages import CancelReads, Read, ReadIndex, ReadIndexResponse, ReadResponse
 from dkv.packing import new
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
@@ -89,7 +89,7 @@ class ClientReads:
             if not reading.reads:
                 del self._reading[number]
         if is_any:
-            self._turn.out.append((MACHINE, ForgetReads(frozenset(clients))))
+            self._turn.out.append((MACHINE, CancelReads(frozenset(clients))))
 
     # -- to consensus and the state machine ------------------------------------------------------
     def send(self) -> None:

@@ -29,8 +29,8 @@ class Serving:
         can."""
         if self.is_served:
             return None
-        names = ", ".join(self._turn.led.waiting)
-        if not self._turn.led.opened:
+        names = ", ".join(self._turn.led.waiting_for)
+        if not self._turn.led.is_bootstrapped:
             return Code.FORMING, f"it waits for {names or 'a leader'}"
         why = " yet" if self.is_starting else ": one is being elected"
         why = f" and hears nothing of {names}" if names else why
@@ -39,14 +39,18 @@ class Serving:
     def leader_changed(self, before: LeaderChanged) -> None:
         """Log what has changed."""
         led = self._turn.led
-        self.is_served = led.opened and bool(led.leader)
-        if not (led.opened or led.leader) and led.waiting and led.waiting != before.waiting:
-            self._turn.log("info", "forming", f"the cluster waits for {', '.join(led.waiting)}")
+        self.is_served = led.is_bootstrapped and bool(led.leader)
+        if (
+            not (led.is_bootstrapped or led.leader)
+            and led.waiting_for
+            and led.waiting_for != before.waiting_for
+        ):
+            self._turn.log("info", "forming", f"the cluster waits for {', '.join(led.waiting_for)}")
         if led.leader != before.leader:
             message = f"{led.leader} leads" if led.leader else "no leader is known"
             self._turn.log("info", "leader", f"{message}, term {led.term}")
-        if before.opened and led.level > before.level:
-            message = f"all members know feature level {led.level}: older versions are refused now"
+        if before.is_bootstrapped and led.feature_level > before.feature_level:
+            message = f"all members know feature level {led.feature_level}: older versions are refused now"
             self._turn.log("info", "level", message)
         if self.is_served:
             self._reminder = None

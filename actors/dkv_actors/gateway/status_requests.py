@@ -71,9 +71,11 @@ class LocalRequests:
                 role = owner.role.name.lower()
                 facts = {"name": owner.name, "role": role, "not_after": owner.not_after}
                 self._answers.reply(pending, pack_answer(0, (facts,)))
-            case "introduce" if not self._turn.led.opened:  # the client then asks another node
+            case "introduce" if (
+                not self._turn.led.is_bootstrapped
+            ):  # the client then asks another node
                 self._answers.refuse(pending, Code.FORMING, "the cluster has not opened yet")
-            case "introduce" if pending.principal.name in self.peer_list.gone:
+            case "introduce" if pending.principal.name in self.peer_list.removed:
                 name = pending.principal.name
                 message = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
                 self._answers.refuse(pending, Code.NOT_INVITED, message)
@@ -160,7 +162,7 @@ class LocalRequests:
 
     # -- facts -----------------------------------------------------------------------------------
     def identified(self, msg: Identified) -> None:
-        self._cluster = msg.cluster
+        self._cluster = msg.cluster_id
 
     def _members(self) -> dict[str, Any]:
         led = self._turn.led
@@ -171,11 +173,11 @@ class LocalRequests:
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client}
                 for name, peer, _key, client in self.peer_list.members
-                if name not in self.peer_list.gone
+                if name not in self.peer_list.removed
             ],
             "limits": self._limits._asdict(),
             "cluster": self._cluster,
-            "level": led.level,
+            "level": led.feature_level,
         }
 
     def _introduction(self) -> dict[str, Any]:
@@ -191,6 +193,6 @@ class LocalRequests:
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client, "key": key}
                 for name, peer, key, client in self.peer_list.members
-                if name not in self.peer_list.gone
+                if name not in self.peer_list.removed
             ],
         }

@@ -23,7 +23,7 @@ from dkv.limits import (
     WATCH_MARGIN_MS,
 )
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, ForgetReads, LeaderHeard, ReadResponse
+from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
 from dkv.protocol.operations import arguments_of
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
@@ -70,11 +70,14 @@ class ClientWatches:
         self._leaderless_us = 0  # when the polls end, unless this node reaches the entry `_goal`
         self._goal = 0
 
-    def leader_heard(self, msg: LeaderHeard) -> None:
+    def leader_heard(self, msg: LeaderAlive) -> None:
         """Let the polls go on if this node keeps up. Under load it always lacks some entries, so it
         only needs those that were committed the last time."""
-        if msg.commit - msg.lag >= min(self._goal, msg.commit):
-            self._goal, self._leaderless_us = msg.commit, self._turn.now.us + WATCH_LEADERLESS_US
+        if msg.commit_index - msg.lag >= min(self._goal, msg.commit_index):
+            self._goal, self._leaderless_us = (
+                msg.commit_index,
+                self._turn.now.us + WATCH_LEADERLESS_US,
+            )
 
     def add(self, pending: PendingRequest) -> None:
         now_us = self._turn.now.us
@@ -96,7 +99,7 @@ class ClientWatches:
         """Send the answer. A slow reader gets none: it has its cursor, and can ask again."""
         if msg.batch in self.polls:
             pending = self._remove(msg.batch)
-            answer = msg.answers[0]
+            answer = msg.responses[0]
             is_denied = answer[1] != NIL and read_answer(answer)[0][0].code == Code.DENIED
             if self._unsent.is_full(pending.client):
                 self._answers.refuse(pending, Code.BUSY, UNREAD)
@@ -134,7 +137,7 @@ class ClientWatches:
 
     def _end(self, batch: int, refusal: tuple[Code, str] | None) -> None:
         pending = self._remove(batch)
-        self._turn.out.append((Local.MACHINE, ForgetReads(poll=batch)))
+        self._turn.out.append((Local.MACHINE, CancelReads(poll=batch)))
         if refusal is not None:
             self._answers.refuse(pending, *refusal)
 

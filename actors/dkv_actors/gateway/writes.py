@@ -21,7 +21,7 @@ from dkv.errors import Code
 from dkv.kv.answer import NIL, is_refusal
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
-from dkv.messages.entries import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
+from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
 from dkv.messages.messages import Applied, Propose
 from dkv.packing import new
 from dkv_actors.gateway.answers import Answers
@@ -37,7 +37,7 @@ from dkv_actors.gateway.turn import Turn
 
 # the least has room for two values of a MiB
 NEAR_WINDOW = 288
-FAR_WINDOW = 2 * ENTRY_COMMANDS_MAX
+FAR_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
 _COST_PER_MS = 32  # more than a node can do
 FEW = 16  # with so few operations under way, a new batch starts at once
 GATHER_US = 10 * MS  # otherwise it waits for those under way, but only so long after the last one
@@ -159,8 +159,8 @@ class ClientWrites:
             cost = size = count = deadline_us = 0
             for pending in writes:
                 if members and not is_full:
-                    is_full = cost + pending.cost > ENTRY_COMMANDS_MAX
-                    is_full |= size + pending.size > ENTRY_BYTES_MAX
+                    is_full = cost + pending.cost > MAX_COMMANDS_PER_ENTRY
+                    is_full |= size + pending.size > MAX_ENTRY_BYTES
                 if is_full or pending.traits.grows != grows:
                     others.append(pending)
                     continue
@@ -215,9 +215,9 @@ class ClientWrites:
         batch = self._pending_requests.remove(msg.batch)
         members = batch.members if batch else []
         places = self._pending_requests.places
-        for member, answer in zip(members, msg.answers, strict=False):
+        for member, answer in zip(members, msg.responses, strict=False):
             if not member.done:
-                member.ready_us = msg.taken_us
+                member.ready_us = msg.received_us
                 self._answer(member, answer)
             if member.place in places and not is_refusal(answer):
                 for same in list(places[member.place]):

@@ -17,8 +17,15 @@ from typing import Any
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import KIB, MIB, MS, NEVER_US
-from dkv.messages.address import CONSENSUS, Instant, Local, Member, Outbox
-from dkv.messages.entries import CONFIGURING, Entry, Position, entry_bytes, is_intact, position_of
+from dkv.messages.address import CONSENSUS, Instant, Local, Outbox, PeerConnection
+from dkv.messages.entries import (
+    CONFIGURATION_KINDS,
+    Entry,
+    LogPosition,
+    entry_bytes,
+    entry_position,
+    is_intact,
+)
 from dkv.messages.messages import (
     AdvanceBase,
     CheckDisk,
@@ -63,8 +70,8 @@ class Log:
         disk_space: DiskSpace,
         hard: HardState,
         watermark: Watermark,
-        last: Position,
-        recent: Iterable[Position],
+        last: LogPosition,
+        recent: Iterable[LogPosition],
         configuring: Iterable[int],
         counters: Counters,
     ) -> None:
@@ -99,7 +106,7 @@ class Log:
         a quick disk do not."""
         size = 0
         for msg in batch:
-            if type(msg) is not Persist or msg.cut_from:
+            if type(msg) is not Persist or msg.truncate_from:
                 return True
             for entry in msg.entries:
                 size += len(entry.payload)
@@ -177,30 +184,30 @@ class Log:
 
     # -- writes ----------------------------------------------------------------------------------
     def _write(self, write: Persist, sealed: Outbox) -> None:
-        assert write.number == self._number + 1, (write.number, self._number)
-        self._number, recent = write.number, self._recent
-        if write.cut_from:
-            self._truncate(write.cut_from)
-        if write.cut_from or write.entries:
-            self._log_store.replace(write.cut_from, write.entries)
+        assert write.sequence == self._number + 1, (write.sequence, self._number)
+        self._number, recent = write.sequence, self._recent
+        if write.truncate_from:
+            self._truncate(write.truncate_from)
+        if write.truncate_from or write.entries:
+            self._log_store.replace(write.truncate_from, write.entries)
             self.counters.add("entries", len(write.entries))
         for entry in write.entries:
             assert entry.index == self._last + 1, (entry.index, self._last)
             self._last = entry.index
             recent.append((entry.index, entry.term, entry.checksum))
-            if entry.kind in CONFIGURING:
+            if entry.kind in CONFIGURATION_KINDS:
                 self._configuring.append(entry.index)
             self._written_bytes += len(entry.payload)
             self._unchecked_bytes += len(entry.payload) + _OVERHEAD_BYTES
-        if write.term != self._hard.term or write.vote != self._hard.voted_for:
-            self._hard = self._hard._replace(term=write.term, voted_for=write.vote)
+        if write.term != self._hard.term or write.voted_for != self._hard.voted_for:
+            self._hard = self._hard._replace(term=write.term, voted_for=write.voted_for)
             self._log_store.set_hard_state(self._hard)
         if write.acknowledged:
             self._acknowledged = write.acknowledged
-        while recent and recent[0][0] <= write.commit:
+        while recent and recent[0][0] <= write.commit_index:
             self._reached = recent.popleft()  # committed and, after this turn, saved
-        for name, frame in write.sealed:
-            sealed.append((Member(name), frame))
+        for name, frame in write.send_after_sync:
+            sealed.append((PeerConnection(name), frame))
 
     def _truncate(self, index: int) -> None:
         assert self._reached[0] < index <= self._last + 1, (index, self._reached, self._last)
@@ -256,7 +263,7 @@ class Log:
             raise _damaged(first)
         return tuple(found)
 
-    def _advance_base(self, through: int) -> Position:
+    def _advance_base(self, through: int) -> LogPosition:
         """Delete the entries up to `through`. The configuration that they define moves into the
         hard state, which has its own checksum; so its entries are verified here for the last time.
         They are found by the indexes in memory, because a damaged row may not look like one."""
@@ -268,16 +275,18 @@ class Log:
             hard = hard.with_configuration(configuration.apply_entry(past, hard.configuration()))
         if not hard.formed_index:  # only entries that every member has are deleted
             raise _damaged(through, "and with it the first configuration")
-        self._hard = hard._replace(base=position_of(entry), base_cluster_time_ms=entry.tick)
+        self._hard = hard._replace(
+            base=entry_position(entry), base_cluster_time_ms=entry.cluster_time_ms
+        )
         self._log_store.trim(through)
         self._log_store.set_hard_state(self._hard)
         return self._hard.base
 
     def _rebase(self, msg: Installed) -> None:
         """Empty the log and let it begin after an installed snapshot."""
-        base = Position(msg.index, msg.term, msg.checksum)
+        base = LogPosition(msg.index, msg.term, msg.checksum)
         assert base.index > self._reached[0], (base, self._reached)
-        self._hard = rebase_hard_state(self._hard, base, msg.tick, msg.configuration)
+        self._hard = rebase_hard_state(self._hard, base, msg.cluster_time_ms, msg.configuration)
         self._log_store.replace(1, ())
         self._log_store.set_hard_state(self._hard)
         self._last = base.index

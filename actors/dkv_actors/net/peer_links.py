@@ -66,7 +66,7 @@ class PeerLinks:
     def introduce(self, peer_list: PeerList) -> None:
         """Have links to exactly these members, except those whose key is not known yet."""
         own = self._keys()
-        self._gone = peer_list.gone
+        self._gone = peer_list.removed
         members = {
             name: (peer, key)
             for name, peer, key, _client in peer_list.members

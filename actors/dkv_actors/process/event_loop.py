@@ -31,8 +31,8 @@ from dkv.messages.address import (
     ClientConnection,
     Instant,
     Local,
-    Member,
     Outbox,
+    PeerConnection,
 )
 from dkv.messages.messages import CloseConnections, FromPeer, PeerList, StallChanged, Stopped
 from dkv_actors.actor import Actor
@@ -209,7 +209,7 @@ class EventLoop:
         hosted = self._hosted
         msg: Any  # its destination says whether it is a frame
         for to, msg in outbox:
-            if type(to) is Member:
+            if type(to) is PeerConnection:
                 if to.name != self._node:
                     self._links.post(to.name, msg)
                 else:
@@ -221,7 +221,7 @@ class EventLoop:
             elif type(msg) is _TurnEnded:
                 hosted[LOG].is_away = False
             elif type(msg) is CloseConnections:
-                self._clients.end_connections(msg.users)
+                self._clients.end_connections(msg.user_ids)
             else:
                 if type(msg) is PeerList:  # the node's own keys may have changed too
                     self._links.introduce(msg)

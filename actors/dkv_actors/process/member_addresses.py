@@ -73,7 +73,7 @@ class MemberAddresses:
     def update(self, peer_list: PeerList) -> None:
         """Remember the addresses in a roster from consensus, once the cluster has agreed."""
         addresses = {
-            name: peer for name, peer, *_ in peer_list.members if name not in peer_list.gone
+            name: peer for name, peer, *_ in peer_list.members if name not in peer_list.removed
         }
         if addresses != self.addresses and not peer_list.unconfirmed:
             self.addresses = addresses

@@ -8,7 +8,7 @@ from typing import Any
 import zmq
 
 from dkv.limits import client_frame_bytes_max
-from dkv.messages.codec import peer_frame_bytes_max
+from dkv.messages.codec import max_peer_frame_bytes
 from dkv_actors.assembly import Actors
 from dkv_actors.net.authenticator import ZapHandler, seed_ids
 from dkv_actors.net.credentials import NodeCredentials
@@ -50,7 +50,7 @@ class Network:
         connections = self.zap_handler.connections
         connections[CLIENT_DOMAIN].ended = actors.gateway.connection_ended
         self.zap_handler.start()  # before the ports, which admit nobody without it
-        frame_bytes_max = peer_frame_bytes_max(actors.limits)
+        frame_bytes_max = max_peer_frame_bytes(actors.limits)
         peer_port = PeerPort(
             context,
             settings.listen_peer,

@@ -9,13 +9,13 @@ from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US, Steps
 from dkv.limits import NEVER_US
 from dkv.messages.address import GATEWAY, Local, Outbox
-from dkv.messages.entries import Entry, Kind
+from dkv.messages.entries import Entry, EntryKind
 from dkv.messages.messages import Applied, EntryTimes, StateHashed
 from dkv.packing import new
 from dkv_actors.state_machine.commits import COMMAND_BYTES, Commits
 from dkv_actors.state_machine.next_tick import ExpiryReports
 
-_COMMANDS = int(Kind.COMMANDS)
+_COMMANDS = int(EntryKind.COMMANDS)
 
 
 class EntryQueue:
@@ -80,7 +80,7 @@ class EntryQueue:
                 out.append((GATEWAY, new(Applied, (outcome.batch, outcome.answers, taken_us))))
             elif outcome is not NO_RESULTS:
                 counts["entries_of_other_origins"] += 1
-            elif entry.kind == Kind.TICK:
+            elif entry.kind == EntryKind.EXPIRE:
                 self.expiry = ExpiryReports()  # the leader waits for a report after each TICK
             if state_hash := state.hash_to_compare():
                 out.append((Local.CONSENSUS, StateHashed(*state_hash)))

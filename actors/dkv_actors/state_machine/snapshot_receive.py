@@ -118,7 +118,7 @@ class SnapshotReceiver:
         if self.store is None or chunk.version_id != self.last_id or RECEIVING in self._runner:
             return None
         again = chunk.meta != self._packed_meta  # the end begins, or begins with another entry
-        if chunk.place != (0 if again else len(self.sessions)):
+        if chunk.session_offset != (0 if again else len(self.sessions)):
             return None
         parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
         if running_checksum(self._checksum, *parts) != chunk.checksum:
@@ -151,7 +151,7 @@ class SnapshotReceiver:
             return None
         meta = read_meta(chunk.meta, self._disk)
         self._copy = meta.applied
-        return None if chunk.more else self._whole(meta)
+        return None if chunk.has_more else self._whole(meta)
 
     def _whole(self, meta: Meta) -> Meta:
         records = Records(dict(self.sessions))

@@ -34,7 +34,7 @@ class SnapshotSender:
     def answer(self, state: State, asked: ReadChunk, now_us: int) -> ChunkRead | None:
         """The next chunk; None if this replica cannot give one now. The member asks again."""
         copy = self._copies.get(asked.member)
-        if asked.copy and copy is not None and copy.applied == asked.copy:
+        if asked.copy_index and copy is not None and copy.applied == asked.copy_index:
             return self._rest(asked, copy._replace(asked_us=now_us), ())
         if asked.version_id // MAX_SUB_REVISIONS > state.revision:
             return None  # the member has more than this replica
@@ -48,23 +48,23 @@ class SnapshotSender:
         sessions = state.records.packed()
         copy = _Copy(state.applied, packed_meta, sessions, now_us)
         # Sessions that the member has are of use only if they are of the same entry.
-        place = asked.place if asked.copy == copy.applied else 0
-        return self._rest(asked._replace(place=place), copy, versions)
+        place = asked.session_offset if asked.copy_index == copy.applied else 0
+        return self._rest(asked._replace(session_offset=place), copy, versions)
 
     def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[VersionTuple, ...]) -> ChunkRead:
         """A chunk of the last versions, if any are left, and as many sessions as fit (at least
         one)."""
         room = self._chunk_bytes - sum(map(version_bytes, versions))
-        end = asked.place
-        while end < len(copy.sessions) and (end == asked.place or room > 0):
+        end = asked.session_offset
+        while end < len(copy.sessions) and (end == asked.session_offset or room > 0):
             room -= len(copy.sessions[end][1])
             end += 1
         if more := end < len(copy.sessions):
             self._copies[asked.member] = copy
         else:
             self._copies.pop(asked.member, None)
-        sessions = tuple(copy.sessions[asked.place : end])
-        return _chunk(asked, asked.place, versions, sessions, copy.packed_meta, more=more)
+        sessions = tuple(copy.sessions[asked.session_offset : end])
+        return _chunk(asked, asked.session_offset, versions, sessions, copy.packed_meta, more=more)
 
 
 def _chunk(

@@ -25,10 +25,10 @@ from dkv.messages.messages import (
     AccessChanged,
     Apply,
     AwaitChanges,
+    CancelReads,
     CatchUpTo,
     Chunk,
     Durable,
-    ForgetReads,
     Identified,
     Installed,
     InstallSnapshot,
@@ -101,7 +101,7 @@ class StateMachine:
                     self._reads.add(msg)
                 elif kind is AwaitChanges:
                     self._watches.add(msg)
-                elif kind is ForgetReads and msg.poll:
+                elif kind is CancelReads and msg.poll:
                     self._watches.forget(msg.poll)
                 elif kind is Stop:
                     return self._stop(state, out)
@@ -194,14 +194,14 @@ class StateMachine:
             case ReadChunk():
                 self._runner.start(("chunk", msg.member), partial(self._send_chunk, msg))
             case InstallSnapshot():
-                if msg.base > state.applied and not self._entries.waiting:
-                    self._receiver.accept_offer(msg.base)
+                if msg.base_index > state.applied and not self._entries.waiting:
+                    self._receiver.accept_offer(msg.base_index)
             case Chunk():
                 if meta := self._receiver.receive(msg):
                     self._runner.start(RECEIVING, partial(self._install, meta))
             case CatchUpTo():
                 self._catch_up_index = msg.index
-            case ForgetReads():
+            case CancelReads():
                 self._reads.forget(msg.clients)
             case StateCommitted():
                 pass  # the chores begin with `_settle`

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
 from dkv.errors import FatalError
-from dkv.messages.entries import NO_CHECKSUM, Entry, Position
-from dkv.messages.messages import Held
+from dkv.messages.entries import NO_CHECKSUM, Entry, LogPosition
+from dkv.messages.messages import DiskAck
 from dkv.packing import pack, unpack
 from dkv.raft import configuration
 from dkv.raft.configuration import Configuration, initial_configuration, read_records
@@ -35,7 +35,7 @@ class HardState(NamedTuple):
     genesis_checksum: bytes
     term: int = 0
     voted_for: int = 0
-    base: Position = Position(0, 0, NO_CHECKSUM)
+    base: LogPosition = LogPosition(0, 0, NO_CHECKSUM)
     base_cluster_time_ms: int = 0
     formed_index: int = 0
     formed_checksum: bytes = NO_CHECKSUM
@@ -80,7 +80,7 @@ class HardState(NamedTuple):
         return pack(self)
 
 
-def rebase_hard_state(hard: HardState, base: Position, tick: int, packed: bytes) -> HardState:
+def rebase_hard_state(hard: HardState, base: LogPosition, tick: int, packed: bytes) -> HardState:
     """The hard state of a log that begins after `base`. `packed` is the configuration as of there.
     The term becomes at least the base's, without a vote if it rises."""
     if hard.term < base.term:
@@ -144,7 +144,7 @@ class Watermark(NamedTuple):
     checksum: bytes
     current_term: int
     voted_for: int
-    acknowledged: tuple[Held, ...] = ()
+    acknowledged: tuple[DiskAck, ...] = ()
 
 
 class WatermarkStore(Protocol):

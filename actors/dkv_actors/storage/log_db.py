@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dkv.counters import Histogram
 from dkv.errors import ExitCode, FatalError
-from dkv.messages.entries import Entry, Position, chain
+from dkv.messages.entries import Entry, LogPosition, compute_checksum
 from dkv.packing import unpack
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, MAX_DIRECTORY_FORMAT, HardState
@@ -76,7 +76,7 @@ class SqliteLogStore:
                 f"{MAX_DIRECTORY_FORMAT}: install the version that made it",
             )
         hard = HardState(found, *fields)
-        return hard._replace(base=Position(*hard.base))
+        return hard._replace(base=LogPosition(*hard.base))
 
     def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
         self._begin()
@@ -205,4 +205,4 @@ class SqliteLogStore:
 
 
 def _hard_checksum(packed: bytes) -> bytes:
-    return chain(b"hard", 0, 0, 0, 0, 0, packed)
+    return compute_checksum(b"hard", 0, 0, 0, 0, 0, packed)

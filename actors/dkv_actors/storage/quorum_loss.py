@@ -24,7 +24,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.kv.version import VersionTuple
-from dkv.messages.entries import Position, entry_bytes
+from dkv.messages.entries import LogPosition, entry_bytes
 from dkv.messages.messages import CHUNK_BYTES
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage import start_checks
@@ -44,7 +44,7 @@ class Survivor(NamedTuple):
 
     hard_state: HardState
     cluster: bytes
-    last: Position
+    last: LogPosition
     watermark: int
     committed: int
     applied: int

@@ -36,7 +36,7 @@ from dkv.kv.records import ACCESS, Records
 from dkv.kv.revision_gaps import RESTORABLE_REVISION_MAX, Gap, RevisionGaps, fallback_revision
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import VersionTuple, version_bytes
-from dkv.messages.entries import Entry, Position, genesis
+from dkv.messages.entries import Entry, LogPosition, genesis
 from dkv_actors.storage.data_dir import DataDirectory, check_no_node_files, list_node_files
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
@@ -176,11 +176,11 @@ def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
     return genesis(seed._replace(backup=contents.digest + gaps.pack()), contents.origin.limits)
 
 
-def base_position(seed: ClusterSeed, contents: Contents) -> Position:
+def base_position(seed: ClusterSeed, contents: Contents) -> LogPosition:
     """The position after which the new cluster's log begins. It is the same on all members."""
     origin = contents.origin
     first = _genesis(seed, contents)
-    return Position(origin.index, origin.term, first.checksum)
+    return LogPosition(origin.index, origin.term, first.checksum)
 
 
 def write_state(

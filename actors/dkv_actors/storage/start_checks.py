@@ -18,13 +18,13 @@ from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
-    CONFIGURING,
+    CONFIGURATION_KINDS,
     NO_CHECKSUM,
     Entry,
-    Position,
+    LogPosition,
     entry_bytes,
+    entry_position,
     is_intact,
-    position_of,
     read_genesis,
 )
 from dkv.raft import configuration
@@ -48,8 +48,8 @@ class Recovered(NamedTuple):
 
     hard_state: HardState
     watermark: Watermark
-    last: Position
-    recent: tuple[Position, ...]  # entries after the watermark's
+    last: LogPosition
+    recent: tuple[LogPosition, ...]  # entries after the watermark's
     config_indexes: tuple[int, ...]  # the indexes of entries that change the configuration
     start: RecoveredState
     seed: ClusterSeed
@@ -94,7 +94,7 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         hard,
         watermark,
         reader.last,
-        tuple(position_of(e) for e in reader.entries if e.index > watermark.index),
+        tuple(entry_position(e) for e in reader.entries if e.index > watermark.index),
         tuple(reader.configuring),
         reader.start(meta, seed),
         seed,
@@ -141,7 +141,7 @@ def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:
 
 
 def _begin_after_state(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
-    base = Position(meta.applied, meta.term, meta.checksum)
+    base = LogPosition(meta.applied, meta.term, meta.checksum)
     hard = rebase_hard_state(hard, base, meta.tick, meta.configuration)
     log_store.replace(1, ())
     log_store.set_hard_state(hard)
@@ -181,18 +181,18 @@ class _LogReader:
             raise _fault(f"entry {self.last.index + 1} of the log is missing or damaged")
         if not self.runs or self.runs[-1][1] != entry.term:
             self.runs.append((entry.index, entry.term))
-        if entry.index == self.watermark.index and position_of(entry) != self.watermark[:3]:
+        if entry.index == self.watermark.index and entry_position(entry) != self.watermark[:3]:
             raise _fault(
                 f"entry {entry.index} of the log is not the one that the file 'watermark' names"
             )
         if entry.index >= self.watermark.index:
             self.entries.append(entry)
-        if entry.kind in CONFIGURING:
+        if entry.kind in CONFIGURATION_KINDS:
             self.configuring.append(entry.index)
             self.config_history.append(configuration.apply_entry(entry, self.config_history[-1]))
         self.log_size.add(entry.index, entry_bytes(entry))
-        self.last = position_of(entry)
-        self.tick = entry.tick
+        self.last = entry_position(entry)
+        self.tick = entry.cluster_time_ms
         if entry.index == self._applied:
             self.at_applied = self.last
 
@@ -218,7 +218,7 @@ class _LogReader:
         )
 
 
-def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
+def _check_state(hard: HardState, meta: Meta, held: LogPosition | None) -> None:
     """Compare state.db with the log. `held` is the log's entry at the index that state.db applied
     last."""
     if meta.disk != hard.disk_id:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from dkv.host.files import is_same_file, sync_directory
 from dkv.messages.entries import CHECKSUM_BYTES
-from dkv.messages.messages import Held
+from dkv.messages.messages import DiskAck
 from dkv_actors.storage.interfaces import Watermark
 from dkv_actors.storage.sqlite import storage_error
 
@@ -97,12 +97,12 @@ class FileWatermarkStore:
         os.close(self._file)
 
 
-def _packed_acknowledged(body: bytes, acknowledged: tuple[Held, ...]) -> bytes:
+def _packed_acknowledged(body: bytes, acknowledged: tuple[DiskAck, ...]) -> bytes:
     packed = bytes((len(acknowledged),)) + b"".join([_HELD.pack(*held) for held in acknowledged])
     return packed + _sum(body + packed)
 
 
-def _read_acknowledged(body: bytes, raw: bytes) -> tuple[Held, ...]:
+def _read_acknowledged(body: bytes, raw: bytes) -> tuple[DiskAck, ...]:
     """The acknowledged indexes that were written together with `body`; none if they do not fit it.
     If they are damaged, the rest still counts: the watermark then only says less."""
     size = 1 + raw[0] * _HELD.size if raw else 0

@@ -12,7 +12,7 @@ from dkv.kv.answer import read_answer
 from dkv.kv.apply import EntryResults
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import Entry, Kind, read_batch
+from dkv.messages.entries import KIND_LABELS, Entry, read_batch
 from dkv.messages.messages import EntryTimes
 from dkv.protocol.checking import Checker
 from dkv.protocol.operations import InvalidRequestError, arguments_of
@@ -84,10 +84,10 @@ class AppliedEntries:
             item: dict[str, Any] = {
                 "index": index,
                 "term": entry.term,
-                "kind": Kind(entry.kind).name.lower(),
+                "kind": KIND_LABELS[entry.kind],
                 "origin": results.node,
                 "bytes": len(entry.payload),
-                "proposed": entry.wall,
+                "proposed": entry.wall_ms,
                 "received": now.wall_ms - (now.us - received_us) // MS if received_us else None,
                 "saved_us": saved_us - received_us if received_us else None,
                 "committed_us": max(committed_us - received_us, 0) if received_us else None,

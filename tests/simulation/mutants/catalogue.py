@@ -73,7 +73,7 @@ CATALOGUE = (
             Edit(
                 log.Log,
                 "_write",
-                "self._hard._replace(term=write.term, voted_for=write.vote)",
+                "self._hard._replace(term=write.term, voted_for=write.voted_for)",
                 "self._hard._replace(term=write.term, voted_for=0)",
             ),
         ),
@@ -251,7 +251,7 @@ CATALOGUE = (
                 "(not self.formed_index or record.disk_id == disk)",
                 "True",
             ),
-            Edit(sender_status.MemberRegister, "of", "if envelope.disk in disks", "if True"),
+            Edit(sender_status.MemberRegister, "of", "if envelope.disk_id in disks", "if True"),
             Edit(peer_filter.PeerFilter, "_read", "or not config.opened_index", "or True"),
             Edit(core.Raft, "peer", "disk in (0, heard.disk)", "heard.disk"),
             Edit(
@@ -304,7 +304,12 @@ CATALOGUE = (
         to.SMALL,
         (
             Edit(replication, "go_back", "msg.prev_index - 1) + 1", "msg.prev_index - 1) - 3"),
-            Edit(follower, "answer_append", "min(msg.commit, role.verified)", "msg.commit"),
+            Edit(
+                follower,
+                "answer_append",
+                "min(msg.commit_index, role.verified)",
+                "msg.commit_index",
+            ),
         ),
     ),
     Mutant(
@@ -312,8 +317,15 @@ CATALOGUE = (
         "A follower commits up to the index in a Commit or heartbeat, whatever entry it has there.",
         to.JUNK,
         (
-            Edit(follower, "learn_commit", "min(msg.commit, role.verified)", "msg.commit"),
-            Edit(follower, "answer_heartbeat", "min(msg.commit, role.verified)", "msg.commit"),
+            Edit(
+                follower, "learn_commit", "min(msg.commit_index, role.verified)", "msg.commit_index"
+            ),
+            Edit(
+                follower,
+                "answer_heartbeat",
+                "min(msg.commit_index, role.verified)",
+                "msg.commit_index",
+            ),
         ),
     ),
     Mutant(
@@ -737,7 +749,7 @@ CATALOGUE = (
         "A member is only its name and key: after its disk was replaced, a copy of the old key is "
         "accepted.",
         to.THIEVES,
-        (Edit(sender_status.MemberRegister, "of", "if envelope.disk in disks", "if disks"),),
+        (Edit(sender_status.MemberRegister, "of", "if envelope.disk_id in disks", "if disks"),),
     ),
     Mutant(
         "strangers_may_be_newer",
@@ -748,7 +760,7 @@ CATALOGUE = (
                 sender_status.MemberRegister,
                 "of",
                 "    if not disks:\n        return SenderStatus.STRANGER\n",
-                "    if not disks and envelope.formed == raft.config.formed_checksum:\n"
+                "    if not disks and envelope.bootstrap_checksum == raft.config.formed_checksum:\n"
                 "        return SenderStatus.MEMBER\n",
             ),
             Edit(peer_filter.PeerFilter, "read", "if key in register.former:", "if False:"),

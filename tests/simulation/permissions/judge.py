@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Entry, Kind, Request, read_batch, read_level
+from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, arguments_of
 from tests.simulation.permissions.named_world import NamedWorld
@@ -71,14 +71,14 @@ class Judge:
     # -- the log ---------------------------------------------------------------------------------
     def _committed(self, entry: Entry) -> None:
         model = self.model
-        if entry.kind == Kind.COMMANDS:
+        if entry.kind == EntryKind.COMMANDS:
             for request in starmap(Request, read_batch(entry.payload).requests):
                 who = self._persons[request.author, *request.caller[:3]]
                 message = Message(who, request.ops, request.session, request.first)
                 self._logged[message].append((entry.index, self._execute(message, entry)))
-        elif entry.kind == Kind.TICK:
+        elif entry.kind == EntryKind.EXPIRE:
             self.counts["expiries"] += len(model.expire(entry))
-        elif entry.kind in (Kind.OPENED, Kind.MEMBERS):
+        elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
             model.rise(read_level(entry.payload))
         now = model.revision, model.compacted, model.ttls, model.rules
         self._moments.append(Moment(entry.index, *now))

@@ -226,7 +226,7 @@ class Churn:
 
     def _settles(self, op: str, told: AdminResponse, then: Callable[[], None]) -> bool:
         if told.code in (Code.OK, _DONE.get(op)):
-            assert told.code != Code.OK or isinstance(msgpack.unpackb(told.answer), dict)
+            assert told.code != Code.OK or isinstance(msgpack.unpackb(told.result), dict)
             then()
             return True
         if told.code in _FINAL or (op, told.code) == ("join", Code.NO_SUCH_MEMBER):

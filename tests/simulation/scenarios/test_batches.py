@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from dkv.limits import FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND
-from dkv.messages.codec import peer_frame_bytes_max
-from dkv.messages.entries import ENTRY_BYTES_MAX, Kind, read_batch
+from dkv.messages.codec import max_peer_frame_bytes
+from dkv.messages.entries import MAX_ENTRY_BYTES, EntryKind, read_batch
 from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from tests.support.world import World
@@ -15,7 +15,7 @@ from tests.support.world import World
 def sizes(world: World, name: str) -> list[tuple[int, int]]:
     """Return (operations, bytes) of every batch in a node's log."""
     entries: Iterable[Any] = world.nodes[name].disk.entries.values()
-    found = [e.payload for e in entries if e.kind == Kind.COMMANDS]
+    found = [e.payload for e in entries if e.kind == EntryKind.COMMANDS]
     return [(sum(len(x[5]) for x in read_batch(p).requests), len(p)) for p in found]
 
 
@@ -37,8 +37,8 @@ def test_five_mebibytes_of_commands_become_entries_that_fit_into_frames() -> Non
     batches = sizes(world, follower)
     assert sum(count for count, _size in batches) == 640
     assert 5 <= len(batches) <= 8  # batched, and not more entries than necessary
-    assert max(size for _count, size in batches) <= ENTRY_BYTES_MAX + FRAME_MARGIN_BYTES
-    assert max(frames) <= peer_frame_bytes_max(world.limits) - FRAME_MARGIN_BYTES
+    assert max(size for _count, size in batches) <= MAX_ENTRY_BYTES + FRAME_MARGIN_BYTES
+    assert max(frames) <= max_peer_frame_bytes(world.limits) - FRAME_MARGIN_BYTES
     world.run(SECOND)
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 

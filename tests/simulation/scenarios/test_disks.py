@@ -5,7 +5,7 @@ import pytest
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import MIB, MS, SECOND
 from dkv.messages.entries import WINDOW_BYTES
-from dkv.messages.messages import APPEND_BYTES_MAX
+from dkv.messages.messages import MAX_APPEND_BYTES
 from tests.support.seeds import seeds
 from tests.support.world import World
 
@@ -222,7 +222,7 @@ def test_the_log_keeps_a_bounded_tail_and_a_shorter_one_on_a_low_disk() -> None:
     disk = world.nodes["n1"].disk
     for _ in range(WINDOW_BYTES // MIB + 6):
         assert world.put("n1", b"k", bytes(MIB)).ok
-    for level, bytes_max in ((0, WINDOW_BYTES), (LOW, APPEND_BYTES_MAX)):
+    for level, bytes_max in ((0, WINDOW_BYTES), (LOW, MAX_APPEND_BYTES)):
         fill(world, level)
         assert world.call("n1", "delete", key=b"k").ok
         world.run(5 * SECOND)

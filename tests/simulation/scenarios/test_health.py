@@ -102,7 +102,7 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
         assert sick in preview.objection(survey, steps, force=False)
         refusal = world.answer(world.ask_leader(leader, "member_remove", name=name))
         assert refusal.code == Code.QUORUM_AT_RISK
-        assert sick.encode() in refusal.answer
+        assert sick.encode() in refusal.result
     assert world.manage(leader, "leader_transfer", name=sick) == Code.SUCCESSOR_UNFIT
     assert world.manage(leader, "leader_transfer") == {"leader": other}
     assert without(survey, {sick})[1]["may_stop"]

@@ -7,7 +7,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MAX_LEASES
-from dkv.messages.entries import Kind, pack_opened
+from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 from tests.support.seeds import seeds
@@ -16,7 +16,7 @@ from tests.support.seeds import seeds
 def grant_near_the_share(seed: int) -> None:
     dice = Random(seed)
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(FEATURE_LEVEL_3, b"nonce"))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
     lasting = MAX_LEASES // 2 - 4  # the ids up to 20 come and go
     replica.request(*[("grant", 100 + n, 10**9) for n in range(lasting)], author="greedy")
     seen = set()
@@ -33,7 +33,7 @@ def grant_near_the_share(seed: int) -> None:
             assert replica.request(("grant", lease, 5_000), author=author)[0].code == due
             seen.add((author, due))
         replica.tick += dice.randrange(300)
-        replica.enter(Kind.TICK)
+        replica.enter(EntryKind.EXPIRE)
         if step == 150:
             replica.state.commit()
             replica.state.store.settle(wait=True)

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.limits import MAX_LEASES, MS, SECOND
-from dkv.messages.entries import Kind
+from dkv.messages.entries import EntryKind
 from dkv.messages.messages import AppendEntries
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.simulation.scenarios.test_snapshots import SHORT, becomes_equal, write
@@ -61,7 +61,7 @@ def test_attack_03_a_tick_that_is_lost_with_its_leader_is_written_again() -> Non
     world.run(4_800 * MS)
     world.cut(leader)
     world.run_until(lambda: world.leader() not in (None, leader))
-    assert Kind.TICK in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
+    assert EntryKind.EXPIRE in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
     lead_again(world, leader)
     assert 2.9 < seconds_until_it_ends(world) < 3.3
 
@@ -72,7 +72,7 @@ def test_attack_04_a_stale_leader_ends_no_renewed_lease() -> None:
     leader = holding(world, 8)
     world.peer_filter = lambda sender, _to, msg: sender != leader or type(msg) is not AppendEntries
     world.run(9 * SECOND)
-    assert Kind.TICK in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
+    assert EntryKind.EXPIRE in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
     world.cut(leader)
     world.run_until(lambda: world.leader() not in (None, leader))
     world.peer_filter, sent_us = everything, world.now_us
@@ -120,7 +120,7 @@ def test_attack_06_leases_that_end_at_once_take_several_entries() -> None:
     assert do(world, "n1", ("grant", MAX_LEASES + 1, 0)).code == "leases_full"
     node = world.nodes["n1"]
     world.run_until(lambda: not node.state.leases.by_id, 4 * SECOND)
-    assert [entry.kind for entry in node.disk.entries.values()].count(Kind.TICK) == 13
+    assert [entry.kind for entry in node.disk.entries.values()].count(EntryKind.EXPIRE) == 13
 
 
 def test_attack_07_the_keys_of_a_lease_end_in_one_revision_and_in_order() -> None:
@@ -143,7 +143,7 @@ def test_attack_24_a_plain_put_takes_the_key_from_its_lease_also_after_a_restart
     replica.put(b"b", b"plain")
     replica.do("put", key=b"c", value=b"kept", keep_lease=True)
     replica.tick = 2_000
-    replica.enter(Kind.TICK)
+    replica.enter(EntryKind.EXPIRE)
     assert [replica.value(key) for key in (b"a", b"b", b"c")] == [b"plain", b"plain", None]
 
 

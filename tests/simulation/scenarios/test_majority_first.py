@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderHeard
+from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderAlive
 from tests.support.seeds import seeds
 from tests.support.world import World
 
@@ -170,7 +170,7 @@ def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:
     written: list[int] = []
 
     def within(name: str, actor: Local, msg: Any) -> bool:
-        if name == follower and actor is Local.GATEWAY and isinstance(msg, LeaderHeard):
+        if name == follower and actor is Local.GATEWAY and isinstance(msg, LeaderAlive):
             heard.append(world.now_us)
         if name == follower and actor is Local.LOG:
             written.append(world.now_us)

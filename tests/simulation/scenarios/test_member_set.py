@@ -65,8 +65,8 @@ class Job:
         if told is None:
             raise request_error(Code.LOST, "no answer came", "unknown")
         if told.code != Code.OK:
-            raise request_error(Code(told.code), msgpack.unpackb(told.answer), "no")
-        return msgpack.unpackb(told.answer)
+            raise request_error(Code(told.code), msgpack.unpackb(told.result), "no")
+        return msgpack.unpackb(told.result)
 
     def _sleep(self, seconds: float) -> None:
         """Meanwhile all invited nodes start, and ask to join at the same moment."""

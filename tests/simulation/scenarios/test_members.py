@@ -82,7 +82,7 @@ def test_an_uninvited_node_or_another_disk_is_refused_with_the_command_to_type()
     follower = next(n for n in world.names if n != leader)
     told = world.answer(world.ask_leader(leader, "join", name=follower, **where(follower, disk=99)))
     assert told.code == Code.ANOTHER_DISK
-    assert f"dkvctl member replace {follower}`".encode() in told.answer
+    assert f"dkvctl member replace {follower}`".encode() in told.result
 
 
 def where(name: str, **more: Any) -> dict[str, Any]:
@@ -189,7 +189,7 @@ def test_no_other_disk_takes_the_place_of_a_working_one() -> None:
     assert world.nodes[leader].raft.config.record(name).is_replaceable
     told = world.answer(world.ask_leader(leader, "join", name=name, **where(name, disk=99)))
     assert told.code == Code.CHANGE_PENDING
-    assert b"is still at work" in told.answer
+    assert b"is still at work" in told.result
 
 
 def test_only_a_members_disk_can_be_replaced() -> None:
@@ -336,7 +336,7 @@ def test_a_change_that_leaves_no_live_majority_is_refused_unless_forced() -> Non
     number = world.ask_leader(leader, "member_remove", name=others[2])
     told = world.answer(number)
     assert told.code == Code.QUORUM_AT_RISK
-    assert others[0].encode() in told.answer
+    assert others[0].encode() in told.result
     assert not isinstance(world.manage(leader, "member_remove", name=others[0]), Code)
     assert not isinstance(world.manage(leader, "member_remove", name=others[1]), Code)
 

@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import MS, SECOND, Timing
 from dkv.messages.address import Peer
-from dkv.messages.codec import seal, unseal
+from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import AppendEntries, Commit, Heartbeat, HeartbeatResponse, ReadIndex
 from tests.support.requests import follower_of
 from tests.support.seeds import seeds
@@ -200,10 +200,12 @@ def read_of_a_later_term(seed: int) -> None:
     assert world.put(new, b"k", b"newest").ok
     asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
-    (relayed,) = [x for *_, frame in world.held for x in unseal(frame)[1] if type(x) is ReadIndex]
+    (relayed,) = [
+        x for *_, frame in world.held for x in decode_frame(frame)[1] if type(x) is ReadIndex
+    ]
     envelope = world.nodes[reader].actors.consensus._peer_filter.envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
     world.blocked.discard((old, reader))
-    world.receive(reader, old, seal(envelope, [relayed]))
+    world.receive(reader, old, encode_frame(envelope, [relayed]))
     world.run(5 * MS)
     world.heal()
     world.release()

@@ -56,7 +56,7 @@ class Secured(World):
 
     def _post(self, node: Node, outbox: Any) -> None:
         ends = [msg for _to, msg in outbox if type(msg) is CloseConnections]
-        self.cut_off += [(node.name, msg.users, self.now_us) for msg in ends]
+        self.cut_off += [(node.name, msg.user_ids, self.now_us) for msg in ends]
         super()._post(node, outbox)
 
     def begin(self, who: str, node: str, op: str, /, **values: Any) -> int:

@@ -11,7 +11,7 @@ import pytest
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, ClusterLimits, LogRetention
-from dkv.messages.entries import Position
+from dkv.messages.entries import LogPosition
 from dkv.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds
 from tests.support.stores import SimDisk
@@ -336,7 +336,7 @@ def test_a_state_older_than_the_base_of_its_log_is_refused() -> None:
     world.crash(victim)
     disk = world.nodes[victim].disk
     assert disk.hard is not None
-    assert disk.hard.base > Position(256, 0, b"")
+    assert disk.hard.base > LogPosition(256, 0, b"")
     latest = disk.copy()
     disk.meta = earlier.meta
     disk.versions = earlier.versions

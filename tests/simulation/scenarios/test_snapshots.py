@@ -9,7 +9,7 @@ import pytest
 from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND, LogRetention
 from dkv.messages.address import Local
-from dkv.messages.codec import unseal
+from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk
 from tests.support.plans import changed
 from tests.support.seeds import seeds
@@ -165,7 +165,7 @@ def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
 def test_a_late_snapshot_does_not_replace_newer_state() -> None:
     world = World(1, retention=SHORT, sizes=SMALL)
     leader, lagging = left_behind(world)
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta and not x.more)
+    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta and not x.has_more)
     world.heal()
     world.run_until(lambda: bool(world.held))
     late = [*world.held]
@@ -306,7 +306,7 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta)
     world.heal()
     world.run_until(lambda: bool(world.held))
-    _envelope, (chunk,) = unseal(world.held[0][2])
+    _envelope, (chunk,) = decode_frame(world.held[0][2])
     world.held.clear()
     world.crash(leader)
     machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]

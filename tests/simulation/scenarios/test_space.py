@@ -19,7 +19,13 @@ from dkv.kv.store import Meta
 from dkv.kv.version import pack_versions, unpack_versions, version_bytes
 from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.messages.entries import (
+    EntryKind,
+    create_entry,
+    pack_batch,
+    pack_bootstrapped,
+    pack_request,
+)
 from dkv.messages.messages import (
     Apply,
     Durable,
@@ -54,7 +60,7 @@ class Solo:
         self.is_full = False
         self._turn()
         if not self.state.applied:
-            self.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
+            self.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
 
     def _turn(self, *letters: Any) -> None:
         out = self._machine.handle(list(letters), Instant(self.now_us, 0))
@@ -67,19 +73,19 @@ class Solo:
                     self.logged.append(level)
         for _to, msg in out:
             if isinstance(msg, Durable) and msg.compaction:
-                self.enter(Kind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
+                self.enter(EntryKind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
         if self._machine._commits.under_way:
             self._turn(StateCommitted())
         elif self._machine.deadline == 0:
             self._turn()
 
-    def enter(self, kind: Kind, payload: bytes = b"") -> None:
+    def enter(self, kind: EntryKind, payload: bytes = b"") -> None:
         row = (self.state.applied + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
-        self._turn(Apply((follow(self.state.checksum, row),)))
+        self._turn(Apply((create_entry(self.state.checksum, row),)))
 
     def do(self, *ops: Op, session: int = 0, first: int = 0) -> None:
         request = pack_request("anna", session, first, max(first, 1), ops)
-        self.enter(Kind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
+        self.enter(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
     def rest(self) -> None:
         """Let time pass until the state machine has nothing to do."""
@@ -145,7 +151,7 @@ def space_follows_live_data(seed: int) -> None:
                 solo.compact()
                 solo.check_space(live_bytes(values))
             solo.now_us += 3_600 * SECOND
-            solo.enter(Kind.TICK)
+            solo.enter(EntryKind.EXPIRE)
             values = {key: value for key, value in values.items() if key not in leased}
             solo.compact()
             solo.check_space(live_bytes(values))

@@ -4,7 +4,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import KIB, SECOND
-from dkv.messages.entries import Kind, pack_opened
+from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE
@@ -18,7 +18,7 @@ PUT = ("put", b"k", b"v")
 
 def opened() -> Replica:
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     return replica
 
 

@@ -5,7 +5,7 @@ from cProfile import Profile
 
 from dkv.kv.answer import pack_answer
 from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
-from dkv.messages.messages import LeaderHeard, ReadResponse
+from dkv.messages.messages import LeaderAlive, ReadResponse
 from dkv.protocol.operations import end_of_prefix, operation
 from dkv.release import FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_compaction import is_swept
@@ -183,7 +183,7 @@ def test_attack_26_ranges_that_every_change_pays_for_are_limited() -> None:
 def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
     front = GatewayHarness()
     op = operation("watch", revision=1, wait_ms=1_000)
-    front.handle(LeaderHeard(1))
+    front.handle(LeaderAlive(1))
     for _ in range(MAX_WATCHES_PER_CONNECTION // 1_000):
         front.send(*[op] * 1_000)
     front.send(op)
@@ -227,7 +227,7 @@ def test_a_feed_of_all_changes_keeps_up_with_few_polls() -> None:
 
 def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
     front = GatewayHarness()
-    front.handle(LeaderHeard(1))
+    front.handle(LeaderAlive(1))
     front.send(operation("watch", revision=1))
     Pipe(front.gateway.unsent, b"c1").post(9 * MIB)
     front.handle(ReadResponse(front.inside[0].batch, (0,), (pack_answer(1, (bytes(MIB),)),)))
@@ -273,9 +273,9 @@ def test_a_node_that_hears_the_leader_but_takes_no_entries_ends_its_watches() ->
 
 def test_a_node_that_always_lags_a_little_keeps_its_watches() -> None:
     node = GatewayHarness()
-    node.handle(LeaderHeard(0))
+    node.handle(LeaderAlive(0))
     node.send(operation("watch", revision=1, wait_ms=60_000), ttl_ms=61_000)
     for second in range(1, 10):
         node.wait(SECOND)
-        node.handle(LeaderHeard(100 * second, lag=100))
+        node.handle(LeaderAlive(100 * second, lag=100))
     assert not node.told

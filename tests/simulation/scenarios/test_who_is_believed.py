@@ -9,7 +9,7 @@ from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local, Peer
-from dkv.messages.codec import seal, unseal
+from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import (
     AdminCall,
     AppendAccepted,
@@ -237,7 +237,7 @@ def introduction(world: World, by: str, to: str, *members: DiskMember) -> FromPe
     """Return a letter of a thief that has the key of `by`, and knows what that node knows now."""
     stolen = world.nodes[by]
     envelope = stolen.actors.consensus._peer_filter.envelope(Peer(to, 0, 0))  # type: ignore[union-attr]
-    return FromPeer(stolen.key, seal(envelope, [Hello(2**40, members)]))
+    return FromPeer(stolen.key, encode_frame(envelope, [Hello(2**40, members)]))
 
 
 def introduce(world: World, to: str, frame: FromPeer) -> None:
@@ -273,7 +273,7 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     node = world.nodes[behind]
     envelope = node.actors.consensus._peer_filter.envelope(Peer(behind, 0, 0))  # type: ignore[union-attr]
     said = Hello(2**41, tuple(as_told((friend, friend._replace(name="n00", disk_id=8)))))
-    frame = seal(envelope._replace(name="n0", disk=7), [said])
+    frame = encode_frame(envelope._replace(name="n0", disk_id=7), [said])
     world.deliver(behind, Local.CONSENSUS, FromPeer(friend.key, frame))
     world.run_until(lambda: "n00" in node.address_book.names(node.raft.config))
     assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
@@ -304,7 +304,7 @@ def test_a_key_that_only_a_thief_has_named_confirms_no_read() -> None:
     introduce(world, leader, introduction(world, victim, leader, *as_told(forged(world, victim))))
     consensus = world.nodes[other].actors.consensus  # type: ignore[union-attr]
     envelope = consensus._peer_filter.envelope(Peer(leader, 0, 0))
-    frame = seal(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
+    frame = encode_frame(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
     peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
     assert peer_filter.read(key_of(other, 9), frame)[1] == [ReadIndex(1, 0)]
 
@@ -393,11 +393,13 @@ def test_claims_about_members_are_not_passed_on() -> None:
 
 def as_somebody(frame: FromPeer, seat: MemberRecord, msg: Any) -> FromPeer:
     """Return a letter of the same thief under the name, disk and key of a member it introduced."""
-    envelope, _letters = unseal(frame.frame)
-    return FromPeer(seat.key, seal(envelope._replace(name=seat.name, disk=seat.disk_id), [msg]))
+    envelope, _letters = decode_frame(frame.frame)
+    return FromPeer(
+        seat.key, encode_frame(envelope._replace(name=seat.name, disk_id=seat.disk_id), [msg])
+    )
 
 
-@pytest.mark.parametrize("msg", [Removed(2**40), DiskReplaced(opened=True)])
+@pytest.mark.parametrize("msg", [Removed(2**40), DiskReplaced(is_bootstrapped=True)])
 def test_a_thief_counts_once_however_many_members_it_introduces(
     msg: Removed | DiskReplaced,
 ) -> None:
@@ -411,9 +413,11 @@ def test_a_thief_counts_once_however_many_members_it_introduces(
     for seat in lies:
         for disk in (seat.disk_id, 7):
             lie = as_somebody(frame, seat._replace(disk_id=disk), msg)
-            envelope, letters = unseal(lie.frame)
+            envelope, letters = decode_frame(lie.frame)
             world.deliver(target, Local.CONSENSUS, lie)
-            other = seal(envelope._replace(formed=b"another formation"), letters)
+            other = encode_frame(
+                envelope._replace(bootstrap_checksum=b"another formation"), letters
+            )
             world.deliver(target, Local.CONSENSUS, lie._replace(frame=other))
     world.run(SECOND)
     assert world.nodes[target].ended is None
@@ -451,7 +455,7 @@ def test_addresses_announced_by_a_thiefs_friend_are_forgotten_with_the_thief() -
     frame = introduction(world, victim, target, *as_told(lies))
     world.deliver(target, Local.CONSENSUS, frame)
     for seat in lies:
-        moved = Hello(peer="thief:3", client="thief:4")
+        moved = Hello(peer_address="thief:3", client_address="thief:4")
         world.deliver(target, Local.CONSENSUS, as_somebody(frame, seat, moved))
     world.run(SECOND)
     assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
@@ -467,7 +471,10 @@ def copy_speaks(world: World, original: str) -> None:
     for name in world.names:
         if name != original:
             envelope = node.actors.consensus._peer_filter.envelope(Peer(name, 0, 0))  # type: ignore[union-attr]
-            said = seal(envelope._replace(boot=4711), [Hello(peer="copy:1", client="copy:2")])
+            said = encode_frame(
+                envelope._replace(boot_id=4711),
+                [Hello(peer_address="copy:1", client_address="copy:2")],
+            )
             world.deliver(name, Local.CONSENSUS, FromPeer(node.key, said))
 
 
@@ -575,6 +582,6 @@ def test_a_stolen_key_of_a_current_member_can_remove_another_member() -> None:
     leader = world.serve()
     stolen, victim = (name for name in world.names if name != leader)
     request = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, "thief"))
-    envelope, _messages = unseal(introduction(world, stolen, leader).frame)
-    world.receive(stolen, leader, seal(envelope, [AdminCall(0, 5_000, 2**40, request)]))
+    envelope, _messages = decode_frame(introduction(world, stolen, leader).frame)
+    world.receive(stolen, leader, encode_frame(envelope, [AdminCall(0, 5_000, 2**40, request)]))
     world.run_until(lambda: ending_of(world, victim) is ExitCode.REMOVED)

@@ -10,8 +10,8 @@ from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.messages import messages
 from dkv.messages.address import Local
-from dkv.messages.codec import seal, unseal
-from dkv.messages.messages import APPEND_BYTES_MAX, Persist, PreVote
+from dkv.messages.codec import decode_frame, encode_frame
+from dkv.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
 from dkv.protocol.frames import Op
 from tests.support.outcome import Outcome
 from tests.support.world import World
@@ -109,7 +109,7 @@ class ScriptCluster:
         limits: ClusterLimits | None = None,
         retention: LogRetention = RETENTION,
         sizes: StepSizes = STEP_SIZES,
-        append_bytes: int = APPEND_BYTES_MAX,
+        append_bytes: int = MAX_APPEND_BYTES,
     ) -> None:
         self.world = WatchedWorld(
             seed,
@@ -164,9 +164,9 @@ class ScriptCluster:
         taken = []
         left = []
         for sender, receiver, frame in self.world.held:
-            envelope, letters = unseal(frame)
+            envelope, letters = decode_frame(frame)
             for msg in letters:
-                one = (sender, receiver, seal(envelope, [msg]))
+                one = (sender, receiver, encode_frame(envelope, [msg]))
                 if Spoken(sender, receiver, msg) in self._lost:
                     continue
                 (taken if rule.meets(sender, receiver, msg) else left).append(one)

@@ -11,11 +11,11 @@ from dkv.ids import generate_id
 from dkv.messages.entries import (
     NO_CHECKSUM,
     Entry,
-    Kind,
-    follow,
+    EntryKind,
+    create_entry,
     genesis,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
     pack_request,
 )
 from dkv.protocol.operations import operation
@@ -40,7 +40,7 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
     entries = [first]
     for index, of in enumerate(terms, 2):
         kind, payload = _content(index, of, disks)
-        entries.append(follow(entries[-1].checksum, (index, of, kind, index, index, payload)))
+        entries.append(create_entry(entries[-1].checksum, (index, of, kind, index, index, payload)))
     disk = SimDisk()
     disk.hard = HardState(
         DIRECTORY_FORMAT,
@@ -56,7 +56,7 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
     return disk
 
 
-def _content(index: int, term: int, disks: dict[str, int]) -> tuple[Kind, bytes]:
+def _content(index: int, term: int, disks: dict[str, int]) -> tuple[EntryKind, bytes]:
     if index == 2:
         seats = (
             MemberRecord(
@@ -69,12 +69,12 @@ def _content(index: int, term: int, disks: dict[str, int]) -> tuple[Kind, bytes]
             )
             for n, d in disks.items()
         )
-        return Kind.FORMED, pack_members(seats)
+        return EntryKind.INITIAL_CONFIG, pack_members(seats)
     if index == 3:
-        return Kind.OPENED, pack_opened(CURRENT_RELEASE.level)
+        return EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level)
     put = operation("put", key=b"%d" % index, value=b"of term %d" % term)
     request = pack_request("insecure", 0, 0, 0, (put,))
-    return Kind.COMMANDS, pack_batch("nobody", 1, index, (request,))
+    return EntryKind.COMMANDS, pack_batch("nobody", 1, index, (request,))
 
 
 def terms_of(entries: dict[int, Entry]) -> list[int]:

@@ -17,7 +17,7 @@ from dkv.limits import (
     LogRetention,
     Timing,
 )
-from dkv.messages.messages import APPEND_BYTES_MAX
+from dkv.messages.messages import MAX_APPEND_BYTES
 from dkv.protocol.operations import operation
 from tests.simulation.random import Step
 from tests.simulation.random.churn import Churn
@@ -99,7 +99,7 @@ class Interpreter:
             limits=limits,
             retention=retention,
             sizes=sizes,
-            append_bytes=int(given.get("append_bytes", APPEND_BYTES_MAX)),
+            append_bytes=int(given.get("append_bytes", MAX_APPEND_BYTES)),
         )
 
     def log(self, name: str, *terms: str) -> None:
@@ -277,7 +277,7 @@ class Interpreter:
             entry = disk.entries.get(index)
             if entry is not None and index > 1:
                 flipped = bytes([*entry.payload[:-1], *(b ^ 1 for b in entry.payload[-1:])])
-                disk.entries[index] = entry._replace(payload=flipped, wall=entry.wall ^ 1)
+                disk.entries[index] = entry._replace(payload=flipped, wall_ms=entry.wall_ms ^ 1)
                 self.cluster.must_refuse.add(name)
 
     def image(self, name: str) -> None:

@@ -8,7 +8,14 @@ from typing import Any
 
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
-from dkv.messages.entries import Entry, Kind, Position, follow, genesis, position_of
+from dkv.messages.entries import (
+    Entry,
+    EntryKind,
+    LogPosition,
+    create_entry,
+    entry_position,
+    genesis,
+)
 from dkv.raft.configuration import pack_members
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
@@ -97,29 +104,29 @@ class LogPair:
     def entries(self) -> list[Entry]:
         return list(self.memory.entries(0, _ALL))
 
-    def _more(self, dice: Random, last: Position) -> list[Entry]:
+    def _more(self, dice: Random, last: LogPosition) -> list[Entry]:
         found: list[Entry] = []
         for _ in range(dice.choice((0, 1, 1, 2, 4))):
-            kind = dice.choice(list(Kind))
+            kind = dice.choice(list(EntryKind))
             payload = dice.randbytes(dice.choice(_SIZES))
-            if kind == Kind.FORMED:
+            if kind == EntryKind.INITIAL_CONFIG:
                 payload = pack_members([("n1", 7)])
             row = (last.index + 1, dice.randint(0, 2**40), kind, dice.randint(0, 2**50), 6, payload)
-            found.append(follow(last.checksum, row))
-            last = position_of(found[-1])
+            found.append(create_entry(last.checksum, row))
+            last = entry_position(found[-1])
         return found
 
     # -- steps -------------------------------------------------------------------------------------
     def _append(self, dice: Random) -> None:
         held = self.entries
-        more = self._more(dice, position_of(held[-1]) if held else self.hard.base)
+        more = self._more(dice, entry_position(held[-1]) if held else self.hard.base)
         self.both("append", lambda log_store: log_store.replace(0, more))
 
     def _truncate(self, dice: Random) -> None:
         held = self.entries
         if held:
             place = dice.randrange(max(0, len(held) - 6), len(held))
-            before = position_of(held[place - 1]) if place else self.hard.base
+            before = entry_position(held[place - 1]) if place else self.hard.base
             more = self._more(dice, before)
             self.both("truncate", lambda log_store: log_store.replace(held[place].index, more))
 
@@ -127,7 +134,9 @@ class LogPair:
         held = self.entries
         if held:
             last = dice.choice(held[:6])
-            hard = self.hard._replace(base=position_of(last), base_cluster_time_ms=last.tick)
+            hard = self.hard._replace(
+                base=entry_position(last), base_cluster_time_ms=last.cluster_time_ms
+            )
 
             def cut(log_store: Any) -> None:
                 log_store.trim(last.index)

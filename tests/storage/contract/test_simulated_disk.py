@@ -10,7 +10,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, id_at
 from dkv.limits import ClusterLimits
-from dkv.messages.entries import Kind, follow, genesis
+from dkv.messages.entries import EntryKind, create_entry, genesis
 from dkv_actors.storage import interfaces as ports
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from tests.support.stores import (
@@ -23,7 +23,7 @@ from tests.support.stores import (
 from tests.support.stores.disk import LOG, STATE, WATERMARK
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-SECOND = follow(FIRST.checksum, (2, 1, Kind.NOOP, 0, 0, b""))
+SECOND = create_entry(FIRST.checksum, (2, 1, EntryKind.NOOP, 0, 0, b""))
 HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
 SEEN = ports.Watermark(1, 0, FIRST.checksum, 0, 0)
 VERSION = Version(id_at(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)

@@ -18,7 +18,7 @@ from dkv.kv.store import Store
 from dkv.kv.version import VersionTuple
 from dkv.limits import NEVER_US
 from dkv.messages.address import Instant, Local, Peer
-from dkv.messages.entries import NO_CERTIFICATE, Entry, position_of
+from dkv.messages.entries import NO_CERTIFICATE, Entry, entry_position
 from dkv.messages.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.operations import operation
@@ -142,7 +142,7 @@ class Node:
 
     @staticmethod
     def _compare_answer(origin: Origin, found: ReadResponse, reads: tuple[bytes, ...]) -> None:
-        for position, answer in zip(found.places, found.answers, strict=True):
+        for position, answer in zip(found.indexes, found.responses, strict=True):
             reading = OpenRead(origin.history.model, unpack_fast(reads[position], use_list=False))
             expected = next(x for x in iter(reading.step, 0) if x is not None)
             if answer != expected:
@@ -187,7 +187,7 @@ class Node:
         hard = self.log_store.hard_state()
         rows = self._rows()
         assert hard is not None
-        last = position_of(rows[-1]) if rows else hard.base
+        last = entry_position(rows[-1]) if rows else hard.base
         found = Promise(last.index, last.checksum, hard.term, hard.voted_for, hard.base.index)
         return "" if found == promised else f"{found}, and {promised} was promised"
 
@@ -211,7 +211,7 @@ class Node:
         raft = Raft(start, 101, RaftSettings(), Random(1))
         raft.peers = {"n2": leader}
         turn.begin(raft)
-        heartbeat = Heartbeat(promised.term, 1, 0, match=promised.index, min_match=0)
+        heartbeat = Heartbeat(promised.term, 1, 0, match_index=promised.index, min_match_index=0)
         handlers.receive(raft, leader, heartbeat)
         letters = [x for to, x in raft.outbox if to == Local.LOG and isinstance(x, DeclareDataLost)]
         if not letters:

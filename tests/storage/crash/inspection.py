@@ -11,7 +11,7 @@ from typing import Any
 
 from dkv.errors import FatalError
 from dkv.messages.address import Instant
-from dkv.messages.entries import Entry, position_of
+from dkv.messages.entries import Entry, entry_position
 from dkv_actors.assembly import assemble
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -80,7 +80,7 @@ class _Found:
         hard = self.log_store.hard_state()
         assert hard is not None
         entries: list[Entry] = list(self.log_store.entries(hard.base.index + 1, 2**62))
-        last = position_of(entries[-1]) if entries else hard.base
+        last = entry_position(entries[-1]) if entries else hard.base
         found = Promise(last.index, last.checksum, hard.term, hard.voted_for, hard.base.index)
         if found in history.possible:
             return ""

@@ -26,13 +26,13 @@ from dkv.limits import KIB, MS
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
     Entry,
-    Kind,
-    Position,
-    follow,
+    EntryKind,
+    LogPosition,
+    create_entry,
+    entry_position,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
     pack_request,
-    position_of,
 )
 from dkv.messages.messages import (
     AdvanceBase,
@@ -149,8 +149,8 @@ class Life:
 
     # -- the log ---------------------------------------------------------------------------------
     @property
-    def last(self) -> Position:
-        return position_of(self.tail[-1]) if self.tail else self.base
+    def last(self) -> LogPosition:
+        return entry_position(self.tail[-1]) if self.tail else self.base
 
     def write(self) -> Persist:
         """Return what consensus may ask for: more entries, replaced ones, a promise, or nothing."""
@@ -171,20 +171,20 @@ class Life:
     def _entry(self) -> Entry:
         index = self.last.index + 1
         rng = self.rng
-        kind = Kind.COMMANDS
+        kind = EntryKind.COMMANDS
         payload = b""
         if index == 2:
-            kind = Kind.FORMED
+            kind = EntryKind.INITIAL_CONFIG
             payload = pack_members((name, 7) for name in NAMES)
         elif index == 3:
-            kind = Kind.OPENED
-            payload = pack_opened(CURRENT_RELEASE.level)
+            kind = EntryKind.BOOTSTRAPPED
+            payload = pack_bootstrapped(CURRENT_RELEASE.level)
         elif rng.random() < 0.1:
-            kind = Kind.TICK
+            kind = EntryKind.EXPIRE
         else:
             payload = self._requests(index)
         row = (index, max(self.term, 1), int(kind), index * _ENTRY_MS, rng.getrandbits(40), payload)
-        self.tail.append(follow(self.last.checksum, row))
+        self.tail.append(create_entry(self.last.checksum, row))
         return self.tail[-1]
 
     def _requests(self, index: int) -> bytes:
@@ -242,7 +242,7 @@ class Life:
         if through <= max(self.base.index, 1):  # the first configuration is deleted with it
             return None
         place = through - self.base.index
-        self.base = position_of(self.tail[place - 1])
+        self.base = entry_position(self.tail[place - 1])
         del self.tail[:place]
         return AdvanceBase(through)
 

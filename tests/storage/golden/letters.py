@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.messages.codec import seal
+from dkv.messages.codec import encode_frame
 from dkv.messages.entries import CHECKSUM_BYTES
-from dkv.messages.messages import CATALOGUE, Envelope
+from dkv.messages.messages import PEER_MESSAGE_TYPES, Envelope
 
 ENVELOPE = Envelope(
     bytes(range(CLUSTER_ID_BYTES)),
@@ -30,14 +30,14 @@ _NUMBERS = (0, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63 - 1)
 
 def records() -> list[dict[str, Any]]:
     """Return the letters in the order of their tags."""
-    letters = (CATALOGUE[tag] for tag in sorted(CATALOGUE))
+    letters = (PEER_MESSAGE_TYPES[tag] for tag in sorted(PEER_MESSAGE_TYPES))
     return [_record(msg) for msg in letters]
 
 
 def _record(kind: type) -> dict[str, Any]:
     numbers = itertools.cycle(_NUMBERS)
     fields = {name: _example(hint, numbers) for name, hint in get_type_hints(kind).items()}
-    frame = seal(ENVELOPE, [kind(**fields)])
+    frame = encode_frame(ENVELOPE, [kind(**fields)])
     told = {name: to_json(value) for name, value in fields.items()}
     return {"letter": kind.__name__, "fields": told, "frame": frame.hex()}
 

@@ -16,12 +16,12 @@ from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
     Entry,
-    Kind,
+    EntryKind,
     genesis,
-    pack_agreed,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
     pack_request,
+    pack_state_hash,
     read_genesis,
 )
 from dkv.packing import pack, unpack
@@ -103,7 +103,7 @@ class _Log:
         self.replica = Replica(LIMITS)
         self.agreed = (0, 0)  # the last state hash that replicas compare, and its index
 
-    def enter(self, about: str, kind: Kind, payload: bytes = b"") -> None:
+    def enter(self, about: str, kind: EntryKind, payload: bytes = b"") -> None:
         state = self.replica.state
         results = self.replica.enter(kind, payload)
         tick = self.replica.tick
@@ -115,7 +115,7 @@ class _Log:
 
     def write(self, about: str, *requests: bytes) -> list[Any]:
         """Add an entry with these requests, and return the results of the first one."""
-        self.enter(about, Kind.COMMANDS, pack_batch("n1", 7, len(self.records), requests))
+        self.enter(about, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests))
         results: list[Any] = self.records[-1]["answers"][0][2]
         return results
 
@@ -154,10 +154,12 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> Op:
 # -- what is in the log ----------------------------------------------------------------------------
 def _begin(log: _Log) -> None:
     seed = ClusterSeed(b"", "golden", ("n1", "n2"))
-    log.enter("the cluster's seed and limits", Kind.GENESIS, genesis(seed, LIMITS).payload)
-    log.enter("a leader begins", Kind.NOOP)
-    log.enter("the first configuration", Kind.FORMED, pack_members(m[:2] for m in MEMBERS))
-    log.enter("clients are served", Kind.OPENED)
+    log.enter("the cluster's seed and limits", EntryKind.GENESIS, genesis(seed, LIMITS).payload)
+    log.enter("a leader begins", EntryKind.NOOP)
+    log.enter(
+        "the first configuration", EntryKind.INITIAL_CONFIG, pack_members(m[:2] for m in MEMBERS)
+    )
+    log.enter("clients are served", EntryKind.BOOTSTRAPPED)
 
 
 def _write_keys(log: _Log) -> None:
@@ -267,15 +269,17 @@ def _lose_sessions(log: _Log) -> None:
     log.write("a session ends", _request(("close_session", 1), ("keep_alive", 1)))
     log.write("it is kept", _request(_put(b"kept"), session=3, first=1))
     log.wait(LIMITS.session_ttl_ms - 1)
-    log.enter("no session expires yet", Kind.TICK)
+    log.enter("no session expires yet", EntryKind.EXPIRE)
     log.write("one is used in time", _request(("keep_alive", 3)))
     log.wait(LIMITS.session_ttl_ms)
-    log.enter("all sessions expire", Kind.TICK)
+    log.enter("all sessions expire", EntryKind.EXPIRE)
     log.write("a retry after that", _request(_put(b"kept"), session=3, first=1))
 
 
 def _set_level(log: _Log, level: int) -> None:
-    log.enter(f"the feature level {level}", Kind.MEMBERS, pack_change(MEMBERS, (), level))
+    log.enter(
+        f"the feature level {level}", EntryKind.CONFIG_CHANGE, pack_change(MEMBERS, (), level)
+    )
 
 
 def _raise_level(log: _Log) -> None:
@@ -294,7 +298,7 @@ def _use_level_2(log: _Log) -> None:
     for number, (about, step) in enumerate(level_2.STEPS.items(), 1):
         if isinstance(step, int):
             log.wait(step)
-            log.enter(about, Kind.TICK)
+            log.enter(about, EntryKind.EXPIRE)
         else:
             log.write(about, _request(*step, session=session, first=number * SEQUENCE_WINDOW))
 
@@ -317,10 +321,12 @@ def _end(log: _Log) -> None:
         ],
     )
     log.enter(
-        "the nonce of a new cluster", Kind.OPENED, pack_opened(CURRENT_RELEASE.level, b"a nonce.")
+        "the nonce of a new cluster",
+        EntryKind.BOOTSTRAPPED,
+        pack_bootstrapped(CURRENT_RELEASE.level, b"a nonce."),
     )
     log.write("it chooses the ids of sessions", _request(("open_session",)))
-    log.enter("replicas compare their states", Kind.AGREED, pack_agreed(*log.agreed))
+    log.enter("replicas compare their states", EntryKind.STATE_HASH, pack_state_hash(*log.agreed))
     log.write("a write after the comparison", _request(_put(b"a", b"last")))
 
 

@@ -17,9 +17,9 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv import access, apply, sessions, state, txn
-from dkv.messages.codec import seal, unseal
-from dkv.messages.entries import Entry, Kind, Request, read_batch
-from dkv.messages.messages import CATALOGUE
+from dkv.messages.codec import decode_frame, encode_frame
+from dkv.messages.entries import Entry, EntryKind, Request, read_batch
+from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.packing import unpack
 from dkv.protocol import checking
 from dkv.protocol import txn as bodies
@@ -73,9 +73,9 @@ def test_the_log_of_this_release_has_everything_that_can_be_applied() -> None:
     """A new operation, kind of entry or refusal must be added to `log.py`."""
     records = log.records()
     entries = [Entry(*unpack(bytes.fromhex(r["entry"]), use_list=False)) for r in records]
-    assert {entry.kind for entry in entries} == set(Kind)
+    assert {entry.kind for entry in entries} == set(EntryKind)
     answers = [answer for record in records for answer in record["answers"]]
-    batches = [read_batch(entry.payload) for entry in entries if entry.kind == Kind.COMMANDS]
+    batches = [read_batch(entry.payload) for entry in entries if entry.kind == EntryKind.COMMANDS]
     requests = [request for batch in batches for request in batch.requests]
     done = {
         op[0]
@@ -154,7 +154,7 @@ def test_a_backup_and_an_export_bring_back_the_same_keys(release: Path, tmp_path
 def kind_of(record: dict[str, Any]) -> Any:
     """Find the class by its tag, because it may have another name today."""
     _version, _envelope, [msg] = msgpack.unpackb(bytes.fromhex(record["frame"]))
-    return CATALOGUE[msg[0]]
+    return PEER_MESSAGE_TYPES[msg[0]]
 
 
 def letter_of(record: dict[str, Any]) -> Any:
@@ -168,7 +168,7 @@ def letters_of(release: Path) -> Any:
 @with_file("letters.json")
 def test_an_old_frame_gives_the_same_letter(release: Path) -> None:
     for record in letters_of(release):
-        envelope, found = unseal(bytes.fromhex(record["frame"]))
+        envelope, found = decode_frame(bytes.fromhex(record["frame"]))
         assert repr(found) == repr([letter_of(record)])
         assert envelope == letters.ENVELOPE
 
@@ -177,7 +177,7 @@ def test_an_old_frame_gives_the_same_letter(release: Path) -> None:
 def test_a_letter_is_encoded_so_that_older_versions_can_read_it(release: Path) -> None:
     """The bytes are equal. A letter that has grown since begins with the same fields."""
     for record in letters_of(release):
-        written = seal(letters.ENVELOPE, [letter_of(record)])
+        written = encode_frame(letters.ENVELOPE, [letter_of(record)])
         version, envelope, [msg] = msgpack.unpackb(written, use_list=False)
         known = msgpack.packb((version, envelope, [msg[: 1 + len(record["fields"])]]))
         assert known.hex() == record["frame"], record["letter"]

@@ -11,7 +11,7 @@ from dkv.errors import Code
 from dkv.kv.answer import is_refusal, read_answer
 from dkv.kv.apply import EntryResults
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Entry, Kind, Request, read_batch, read_level
+from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
 from tests.support.model.interpreter import Refused, agrees
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica
@@ -34,14 +34,14 @@ class Comparison:
         before = self.model.revision
         self.executed = []
         self.expired = []
-        if entry.kind == Kind.COMMANDS:
+        if entry.kind == EntryKind.COMMANDS:
             requests = starmap(Request, read_batch(entry.payload).requests)
             for request, answer in zip(requests, results.answers, strict=True):
                 if not is_refusal(answer) and not self._is_retry(request, answer):
                     self._execute(request, answer, entry)
-        elif entry.kind == Kind.TICK:
+        elif entry.kind == EntryKind.EXPIRE:
             self.expired = model.expire(entry)
-        elif entry.kind in (Kind.OPENED, Kind.MEMBERS):
+        elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
             model.rise(read_level(entry.payload))
         self._compare(replica, before)
 

@@ -32,7 +32,7 @@ class ModelStore:
             if op[0] == "compact":
                 return self._compact(**arguments_of(op))
             if op[0] == "renew":
-                return self._renew(op[1], entry.tick)
+                return self._renew(op[1], entry.cluster_time_ms)
             return self._transact(op, author, entry)
         except Refused as refused:
             refused.at = refused.at or 0
@@ -48,7 +48,9 @@ class ModelStore:
 
     def expire(self, entry: Entry) -> list[int]:
         """End the leases that are due at a TICK, and return them."""
-        due = sorted((tick, lease) for lease, tick in self.deadlines.items() if tick <= entry.tick)
+        due = sorted(
+            (tick, lease) for lease, tick in self.deadlines.items() if tick <= entry.cluster_time_ms
+        )
         for _tick, lease in due:
             self._transact(("revoke", lease), "", entry)
         return [lease for _tick, lease in due]
@@ -69,13 +71,15 @@ class ModelStore:
         return self.ttls.get(lease, 0)
 
     def _transact(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
-        run = Interpreter(self.past, self.compacted, self.ttls, author, entry.wall, self.foreign)
+        run = Interpreter(self.past, self.compacted, self.ttls, author, entry.wall_ms, self.foreign)
         result = run.execute(op)
         if run.changes:
             self.past.append(run.keys)
             self.changes.append(run.changes)
         self.ttls = run.ttls
-        self.deadlines = {x: self.deadlines.get(x, entry.tick + ms) for x, ms in run.ttls.items()}
+        self.deadlines = {
+            x: self.deadlines.get(x, entry.cluster_time_ms + ms) for x, ms in run.ttls.items()
+        }
         if op[0] == "txn":
             return *result, self.revision, len(run.changes)
         if op[0] == "delete_range":

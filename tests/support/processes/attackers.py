@@ -18,7 +18,7 @@ from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
-from dkv.messages.codec import seal, unseal
+from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import Envelope
 from dkv.protocol.frames import Op, Reply, pack_message, read_replies
 from dkv.protocol.operations import operation
@@ -185,7 +185,7 @@ class Thief(Dealer):
         return self
 
     def post(self, *letters: Any, **changes: Any) -> None:
-        self.say(seal(self.envelope._replace(**changes), letters))
+        self.say(encode_frame(self.envelope._replace(**changes), letters))
 
     def say(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
@@ -205,7 +205,7 @@ def overhear(cluster: Cluster, name: str) -> Envelope:
     port.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(cluster, name).secret))
     port.bind(f"tcp://127.0.0.1:{cluster.peers[name]}")
     assert port.poll(int(WAIT_TIMEOUT_S * 1_000)), "nobody writes to it"
-    envelope, _letters = unseal(port.recv_multipart()[-1])
+    envelope, _letters = decode_frame(port.recv_multipart()[-1])
     context.destroy(0)
     cluster.start(name)
     cluster.wait_serving(name)
@@ -217,7 +217,7 @@ def envelope_of(cluster: Cluster, name: str, overheard: Envelope) -> Envelope:
     with cluster.client(name) as kv:
         facts = kv.status()["consensus"]
     return overheard._replace(
-        name=name, disk=facts["disk"], boot=facts["boot"], to_disk=0, to_boot=0
+        name=name, disk_id=facts["disk"], boot_id=facts["boot"], to_disk_id=0, to_boot_id=0
     )
 
 

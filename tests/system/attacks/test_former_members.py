@@ -19,7 +19,7 @@ from dkv.client import Client, RequestError
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
-from dkv.messages.entries import CONFIGURING, read_genesis
+from dkv.messages.entries import CONFIGURATION_KINDS, read_genesis
 from dkv.messages.messages import (
     AdminCall,
     DiskReplaced,
@@ -49,7 +49,7 @@ def envelope_of(data: Path) -> Envelope:
         rows = list(log_store.entries(1, FAR))
         config = hard.configuration()
         for entry in rows:
-            config = apply_entry(entry, config) if entry.kind in CONFIGURING else config
+            config = apply_entry(entry, config) if entry.kind in CONFIGURATION_KINDS else config
         founding, _limits = read_genesis(rows[0])
     cluster = founding.cluster_id()
     return Envelope(
@@ -115,7 +115,7 @@ def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
     for process in cluster.processes.values():
         process.send_signal(signal.SIGHUP)
     envelope = envelope_of(cluster.data_dir(gone))
-    lie(cluster, gone, envelope, envelope.disk, 424_242)
+    lie(cluster, gone, envelope, envelope.disk_id, 424_242)
     certs = cluster.directory / "certs"
     files = {"cert": cluster.directory / f"{gone}.cert", "key": certs / f"{gone}.key"}
     with (
@@ -135,7 +135,7 @@ def test_an_address_that_only_one_member_claims_is_not_saved(cluster: Cluster) -
     cluster.stop("n2")
     cluster.stop("n3")
     envelope = envelope_of(cluster.data_dir("n2"))
-    disk = envelope_of(cluster.data_dir("n3")).disk
+    disk = envelope_of(cluster.data_dir("n3")).disk_id
     elsewhere = "127.0.0.1:1"
 
     def facts(part: str) -> dict[str, Any]:

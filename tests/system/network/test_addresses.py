@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from dkv.client import Client
-from dkv.messages.entries import CONFIGURING, Kind, follow
+from dkv.messages.entries import CONFIGURATION_KINDS, EntryKind, create_entry
 from dkv.raft.configuration import Configuration, MemberRecord, apply_entry, pack_change
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -41,12 +41,19 @@ def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
     entries = list(log_store.entries(1, 1_000))
     config = Configuration(())
     for entry in entries:
-        if entry.kind in CONFIGURING:
+        if entry.kind in CONFIGURATION_KINDS:
             config = apply_entry(entry, config)
     last = entries[-1]
     payload = pack_change((*config.records, newcomer), config.removed)
-    row = (last.index + 1, last.term, Kind.MEMBERS, last.tick, last.wall, payload)
-    log_store.replace(0, [follow(last.checksum, row)])
+    row = (
+        last.index + 1,
+        last.term,
+        EntryKind.CONFIG_CHANGE,
+        last.cluster_time_ms,
+        last.wall_ms,
+        payload,
+    )
+    log_store.replace(0, [create_entry(last.checksum, row)])
 
 
 # -- typed addresses -------------------------------------------------------------------------------

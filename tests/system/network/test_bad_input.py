@@ -22,7 +22,7 @@ from dkv.limits import (
     ClusterLimits,
     client_frame_bytes_max,
 )
-from dkv.messages.codec import peer_frame_bytes_max
+from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL, RequestMessage, pack_message, read_message
@@ -147,7 +147,7 @@ def test_row_02_a_too_large_frame_ends_the_connection(site: Site, who: str) -> N
 
 def test_row_02_a_too_large_frame_of_a_member_ends_the_connection(site: Site) -> None:
     with site.unharmed(), site.steal(site.target) as thief:
-        thief.say(bytes(peer_frame_bytes_max(ClusterLimits()) + 1))
+        thief.say(bytes(max_peer_frame_bytes(ClusterLimits()) + 1))
         thief.wait_for_the_end()
 
 

@@ -68,7 +68,7 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
             PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), {}, Resolver(), print)
         ) as links:
             links.introduce(PeerList((n2,)))
-            links.introduce(PeerList((n2,), gone=("n2",)))
+            links.introduce(PeerList((n2,), removed=("n2",)))
 
             def is_told() -> bool:
                 links.poll()

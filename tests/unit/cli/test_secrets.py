@@ -21,7 +21,7 @@ from dkv.dashboard.server import Orders
 from dkv.etcd.dispatcher import Caller
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
-from dkv.messages.entries import Entry, Kind
+from dkv.messages.entries import Entry, EntryKind
 from dkv.packing import pack
 from dkv.redaction import redact
 from dkv_actors.net.sockets import KeyPair
@@ -282,7 +282,7 @@ def test_every_kind_of_key_is_removed_from_log_lines(
 def test_a_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> None:
     hashed = Secret("$argon2id$v=19$m=8,t=1,p=1$c2FsdHNhbHQ$aGFzaGhhc2g", "aGFzaGhhc2g")
     for number, secret in enumerate([hashed, *secrets]):
-        batch = [Entry(1, 1, Kind.NOOP, 0, 0, pack(("put", secret.given)), b"harmless")]
+        batch = [Entry(1, 1, EntryKind.NOOP, 0, 0, pack(("put", secret.given)), b"harmless")]
         dump = write_crash_dump(
             Path(), "n1", f"log{number}", batch, ValueError(secret.given)
         ).read_text()

@@ -16,8 +16,8 @@ from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
 from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
-from dkv.messages.address import Instant, Member
-from dkv.messages.codec import seal, unseal
+from dkv.messages.address import Instant, PeerConnection
+from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import (
     PEER_PROTOCOL_VERSION,
     AppendEntries,
@@ -135,7 +135,7 @@ class Peering:
 
     def take(self, envelope: Envelope, *letters: Any, whose: str = "n2") -> list[tuple[Any, Any]]:
         """Handle these letters, sent over a connection with the key of `whose`."""
-        return self.handle([FromPeer(key_of(whose), seal(envelope, letters))])
+        return self.handle([FromPeer(key_of(whose), encode_frame(envelope, letters))])
 
     def facts(self) -> tuple[int, ...]:
         raft = self.actor._raft
@@ -154,8 +154,8 @@ class Peering:
 
 
 def answers(out: list[tuple[Any, Any]]) -> list[Any]:
-    frames = [frame for to, frame in out if isinstance(to, Member)]
-    return [msg for frame in frames for msg in unseal(frame)[1]]
+    frames = [frame for to, frame in out if isinstance(to, PeerConnection)]
+    return [msg for frame in frames for msg in decode_frame(frame)[1]]
 
 
 HUGE = RequestVote(1_000_000, 9_999, 999_999)
@@ -169,13 +169,13 @@ def test_a_correct_letter_is_accepted() -> None:
 
 def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
     """One round can confirm thousands of batches of reads, and one step-down refuse them."""
-    asked = [FromPeer(key_of("n2"), seal(LEADER, [ReadIndex(n)])) for n in range(5_000)]
+    asked = [FromPeer(key_of("n2"), encode_frame(LEADER, [ReadIndex(n)])) for n in range(5_000)]
     assert [refused.batch for refused in answers(Peering().handle(asked))] == [*range(5_000)]
 
 
 def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None:
     peering = Peering()
-    stranger = LEADER._replace(cluster=bytes(16))
+    stranger = LEADER._replace(cluster_id=bytes(16))
     assert [type(x) for x in answers(peering.take(stranger, HUGE))] == [ClusterMismatched]
     assert answers(peering.take(stranger, HUGE)) == []
     assert peering.facts() == peering.before
@@ -184,7 +184,10 @@ def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None
 
 @pytest.mark.parametrize(
     ("field", "counter"),
-    [("genesis", "peer_of_another_cluster"), ("formed", "letter_of_another_formation")],
+    [
+        ("genesis_checksum", "peer_of_another_cluster"),
+        ("bootstrap_checksum", "letter_of_another_formation"),
+    ],
 )
 def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter: str) -> None:
     peering = Peering()
@@ -196,7 +199,7 @@ def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter
 
 @pytest.mark.parametrize(
     ("field", "counter"),
-    [("to_disk", "letter_for_another_disk"), ("to_boot", "letter_for_another_boot")],
+    [("to_disk_id", "letter_for_another_disk"), ("to_boot_id", "letter_for_another_boot")],
 )
 def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter: str) -> None:
     peering = Peering()
@@ -228,7 +231,7 @@ def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
 )
 def test_row_17_a_foreign_disk_changes_no_term(formed: bytes, counter: str) -> None:
     peering = Peering()
-    peering.take(LEADER._replace(disk=99, formed=formed), HUGE)
+    peering.take(LEADER._replace(disk_id=99, bootstrap_checksum=formed), HUGE)
     assert peering.facts() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
 
@@ -266,7 +269,7 @@ def test_row_19_a_commit_index_beyond_the_log_counts_up_to_the_verified_entry() 
     peering = Peering()
     out = peering.take(LEADER, AppendEntries(3, 2, 1, CHECK, (), 999, 0, 0))
     assert peering.actor._raft.commit_index == 2
-    assert [x.commit for _to, x in out if isinstance(x, Persist)] == [2]
+    assert [x.commit_index for _to, x in out if isinstance(x, Persist)] == [2]
 
 
 @pytest.mark.parametrize("address", ["n2", "n2:0", "n2:2380/x", "n 2:2380", ":2380"])
@@ -333,7 +336,7 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
 ) -> None:
     peering = Peering()
     misfit = ClusterMismatched((ESCAPE,), bytes(8), b"", ())
-    out = peering.take(LEADER._replace(cluster=bytes(16)), misfit)
+    out = peering.take(LEADER._replace(cluster_id=bytes(16)), misfit)
     said = [x for _to, x in out if isinstance(x, LogLine)]
     logger = Logger("n1", "debug")
     for say in said:

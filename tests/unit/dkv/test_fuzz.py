@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from dkv.errors import CODE_BY_NAME
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages.codec import DecodeError, seal, unseal
-from dkv.messages.entries import CHECKSUM_BYTES, Kind, pack_batch
+from dkv.messages.codec import DecodeError, decode_frame, encode_frame
+from dkv.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
 from dkv.messages.messages import AppendEntries, Envelope, Propose
 from dkv.packing import pack
 from dkv.protocol.checking import Checker
@@ -128,7 +128,7 @@ def test_any_frame_is_answered_or_accepted_and_can_be_applied(frame: bytes) -> N
     replica = opened(LIMITS)
     for msg in front.inside:
         if isinstance(msg, Propose):
-            outcome = replica.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
+            outcome = replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
             assert len(outcome.answers) == len(msg.requests)
 
 
@@ -188,17 +188,19 @@ def _as_read(found: list[Any]) -> Op:
 
 
 ENVELOPE = Envelope(bytes(16), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(CHECKSUM_BYTES))
-FRAME = seal(ENVELOPE, [AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)])
+FRAME = encode_frame(
+    ENVELOPE, [AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)]
+)
 
 
 @settings(max_examples=400)
 @given(damaged(st.just(FRAME)) | st.binary(max_size=80) | ANYTHING.map(msgpack.packb))
 def test_any_frame_of_a_peer_is_a_list_of_letters_or_garbled(frame: bytes) -> None:
     try:
-        _envelope, letters = unseal(frame)
+        _envelope, letters = decode_frame(frame)
     except DecodeError:
         return
-    assert seal(ENVELOPE, letters)
+    assert encode_frame(ENVELOPE, letters)
 
 
 def test_the_generators_reach_all_kinds_of_operations() -> None:

@@ -13,8 +13,15 @@ from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.txn import FILL
 from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, SEQUENCE_WINDOW, ClusterLimits
-from dkv.messages.codec import peer_frame_bytes_max
-from dkv.messages.entries import Caller, Kind, digest_of, pack_batch, pack_opened, pack_request
+from dkv.messages.codec import max_peer_frame_bytes
+from dkv.messages.entries import (
+    Caller,
+    EntryKind,
+    compute_digest,
+    pack_batch,
+    pack_bootstrapped,
+    pack_request,
+)
 from dkv.messages.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
 from dkv.protocol.frames import Op
@@ -34,13 +41,13 @@ TOKEN_PLACES = {"list": 2, "watch": 1, "history": 1, "leases": 1}  # in the resu
 
 def opened(limits: ClusterLimits | None = None) -> Replica:
     replica = Replica(limits)
-    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     return replica
 
 
 def write(replica: Replica, op: Op) -> bytes:
     batch = pack_batch("n1", 1, 1, (pack_request("anna", 0, 0, 0, (op,)),))
-    return replica.enter(Kind.COMMANDS, batch).answers[0]
+    return replica.enter(EntryKind.COMMANDS, batch).answers[0]
 
 
 def read(replica: Replica, op: Op) -> bytes:
@@ -52,7 +59,7 @@ def read(replica: Replica, op: Op) -> bytes:
     Watches(runner).add(AwaitChanges(1, 0, pack((op,)), Caller(""), 60_000))
     while not runner.out:
         runner.run()
-    return runner.out[0][1].answers[0]
+    return runner.out[0][1].responses[0]
 
 
 def without_pages(value: Any) -> Any:
@@ -81,7 +88,7 @@ class Fuzzer(RandomOperations):
             self._write(("compact", None, self.dice.randrange(15)))
             for replica in (self.one, self.other):
                 replica.tick += 900
-                replica.enter(Kind.TICK)
+                replica.enter(EntryKind.EXPIRE)
             self.other.sweep()
             self.other.state.commit()
             self.other = self.other.restart()
@@ -160,6 +167,6 @@ def test_the_largest_session_fits_into_a_chunk_of_a_snapshot() -> None:
     session = replica.state.sessions.use(number, "anna", 0)
     assert not isinstance(session, Code)
     for first in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):
-        session.keep(first, (1, digest_of(b""), answer))
+        session.keep(first, (1, compute_digest(b""), answer))
     versions = CHUNK_BYTES + replica.limits.value_bytes_max
-    assert versions + len(session.pack()) < peer_frame_bytes_max(replica.limits)
+    assert versions + len(session.pack()) < max_peer_frame_bytes(replica.limits)

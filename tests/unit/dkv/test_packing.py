@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dkv.packing import NotMsgpack, new_packer, pack, pack_array_header, unpack
+from dkv.packing import UnpackError, new_packer, pack, pack_array_header, unpack
 
 VALUE = {"a": [1, -2, 2**63, b"bytes", "text", None, True, 1.5], "b": {}}
 
@@ -26,12 +26,12 @@ def test_damaged_bytes_raise_one_exception() -> None:
     for _ in range(5_000):
         packed = bytearray(pack(VALUE))
         packed[dice.randrange(len(packed))] = dice.randrange(256)
-        with suppress(NotMsgpack):
+        with suppress(UnpackError):
             unpack(bytes(packed[: dice.randrange(len(packed) + 1)]))
 
 
 @pytest.mark.parametrize(
-    ("raised", "seen"), [(ValueError, NotMsgpack), (TimeoutError, TimeoutError)]
+    ("raised", "seen"), [(ValueError, UnpackError), (TimeoutError, TimeoutError)]
 )
 def test_a_hook_may_refuse_but_other_exceptions_pass(raised: Any, seen: Any) -> None:
     """A signal handler of the application may raise one at any time."""

@@ -11,8 +11,8 @@ from dkv.messages.entries import NO_CERTIFICATE, Request
 from dkv.messages.messages import (
     Applied,
     FromClient,
+    LeaderAlive,
     LeaderChanged,
-    LeaderHeard,
     Propose,
     Read,
     ReadIndexResponse,
@@ -45,14 +45,14 @@ def test_all_waiting_writes_become_one_proposal() -> None:
 def test_writes_that_grow_the_store_are_proposed_apart_from_others() -> None:
     front = GatewayHarness()
     front.handle(*messages(PUT, ("delete", b"k")))
-    assert [(x.grows, len(x.requests)) for x in front.inside] == [(True, 1), (False, 1)]
+    assert [(x.needs_space, len(x.requests)) for x in front.inside] == [(True, 1), (False, 1)]
 
 
 def test_the_writes_of_a_message_stay_together() -> None:
     front = GatewayHarness()
     front.send(PUT, ("delete", b"k"), PUT, **PLACE)
     msg = front.posted()
-    assert (msg.grows, len(msg.requests)) == (True, 1)
+    assert (msg.needs_space, len(msg.requests)) == (True, 1)
     front.handle(Applied(msg.batch, (pack_answer(7, (5, 6, 7)),)))
     assert [(x.place, x.outcome.result) for x in front.told] == [(0, 5), (1, 6), (2, 7)]
 
@@ -239,7 +239,7 @@ def test_a_serializable_read_asks_no_other_node_and_says_how_old_it_may_be() -> 
     front.send(OLD_GET)
     found = front.posted()
     assert (found.index, type(found)) == (0, Read)
-    front.handle(LeaderHeard(1))
+    front.handle(LeaderAlive(1))
     front.now_us += 7 * MS
     front.handle(ReadResponse(found.batch, (0,), (DONE,)))
     assert front.told[0].outcome.lag_ms == 7

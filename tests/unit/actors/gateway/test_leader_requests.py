@@ -68,7 +68,7 @@ def ask(made: GatewayHarness, op: Op) -> AdminCall:
 
 
 def question(made: GatewayHarness, op: Op) -> AdminRequest:
-    return read_request(ask(made, op).question)
+    return read_request(ask(made, op).request)
 
 
 def told(made: GatewayHarness, batch: int, code: Code, answer: Any, applied: str = "no") -> None:
@@ -197,7 +197,7 @@ def test_a_retry_says_how_much_time_is_left() -> None:
     told(made, first.batch, Code.NOT_LEADER, "")
     made.wait(60_000)
     (again,) = made.inside
-    assert (first.ttl_ms, again.question) == (5_000, first.question)
+    assert (first.ttl_ms, again.request) == (5_000, first.request)
     assert 4_900 <= again.ttl_ms < 5_000
 
 
@@ -300,7 +300,7 @@ def test_only_what_changes_nothing_is_sent_again_to_a_new_leader() -> None:
     ask(made, LIST)
     ask(made, REMOVE)
     made.lead("n2", 2)
-    assert [read_request(x.question).op for x in made.inside if isinstance(x, AdminCall)] == [
+    assert [read_request(x.request).op for x in made.inside if isinstance(x, AdminCall)] == [
         "member_list"
     ]
 

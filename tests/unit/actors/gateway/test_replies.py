@@ -71,7 +71,7 @@ def test_a_long_answer_comes_in_pieces() -> None:
     front = GatewayHarness()
     front.send(*[GET] * 5)
     first = front.posted()
-    front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"a", b"b")),), left=3))
+    front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"a", b"b")),), remaining_gets=3))
     assert [told.outcome.result for told in front.told] == [b"a", b"b"]
     front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"c", b"d", b"e")),)))
     assert [(told.place, told.outcome.result) for told in front.told] == [

@@ -7,7 +7,7 @@ import pytest
 from dkv.counters import Counters
 from dkv.limits import KIB, MS, NEVER_US
 from dkv.messages.address import Instant
-from dkv.messages.entries import Kind, follow, position_of
+from dkv.messages.entries import EntryKind, create_entry, entry_position
 from dkv.messages.messages import DiskSpaceChanged, Fetch, Persist
 from dkv_actors.log.log import MAINTENANCE_INTERVAL_US, Log
 from dkv_actors.storage.interfaces import Watermark
@@ -24,7 +24,7 @@ class Running:
         self.now_us = 0
         self.disk.sync_us = 300
         store = MemoryLogStore(self.disk)
-        last = position_of(FIRST)
+        last = entry_position(FIRST)
         store.create(HARD, [FIRST])
         stores = store, MemoryWatermarkStore(self.disk), MemoryDiskSpace(self.disk)
         self.log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
@@ -32,7 +32,9 @@ class Running:
 
     def write(self, size: int = 0) -> Persist:
         index = self._last.index + 1
-        self._last = follow(self._last.checksum, (index, 1, Kind.NOOP, 5, 6, bytes(size)))
+        self._last = create_entry(
+            self._last.checksum, (index, 1, EntryKind.NOOP, 5, 6, bytes(size))
+        )
         return Persist(index - 1, 0, (self._last,), 0, 0, index, ())
 
     def turn(self, *letters: Any) -> list[Any]:
@@ -85,7 +87,7 @@ def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
             return 0
 
     disk = SimDisk()
-    last = position_of(FIRST)
+    last = entry_position(FIRST)
     stores = WatchedStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
     log.handle([Persist(1, 0, (), 0, 0, 0, ())], Instant(77, 0))

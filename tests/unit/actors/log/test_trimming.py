@@ -13,7 +13,14 @@ from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import Entry, Kind, Position, follow, genesis, position_of
+from dkv.messages.entries import (
+    Entry,
+    EntryKind,
+    LogPosition,
+    create_entry,
+    entry_position,
+    genesis,
+)
 from dkv.messages.messages import AdvanceBase, Persist
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv_actors.log.log import Log
@@ -30,10 +37,19 @@ JOINED = pack_change((MemberRecord("n1", 7, True), MemberRecord("n2", 8, True)),
 
 def entries() -> list[Entry]:
     found = [FIRST]
-    kinds = (Kind.FORMED, Kind.OPENED, Kind.NOOP, Kind.NOOP, Kind.MEMBERS, Kind.NOOP)
+    kinds = (
+        EntryKind.INITIAL_CONFIG,
+        EntryKind.BOOTSTRAPPED,
+        EntryKind.NOOP,
+        EntryKind.NOOP,
+        EntryKind.CONFIG_CHANGE,
+        EntryKind.NOOP,
+    )
     for index, kind in enumerate(kinds, 2):
-        payload = {Kind.FORMED: MEMBERS, Kind.MEMBERS: JOINED}.get(kind, b"")
-        found.append(follow(found[-1].checksum, (index, 1, kind, 5, 6, payload)))
+        payload = {EntryKind.INITIAL_CONFIG: MEMBERS, EntryKind.CONFIG_CHANGE: JOINED}.get(
+            kind, b""
+        )
+        found.append(create_entry(found[-1].checksum, (index, 1, kind, 5, 6, payload)))
     return found
 
 
@@ -42,8 +58,8 @@ def cut(disk: SimDisk, through: int) -> HardState:
     watermark_store = MemoryWatermarkStore(disk)
     hard = log_store.hard_state()
     assert hard is not None
-    watermark = ports.Watermark(*position_of(entries()[-1]), 0, 0)
-    last = Position(*watermark[:3])
+    watermark = ports.Watermark(*entry_position(entries()[-1]), 0, 0)
+    last = LogPosition(*watermark[:3])
     configuring = [i for i in (2, 3, 6) if i > hard.base.index]
     disk_space = MemoryDiskSpace(disk)
     log = Log(
@@ -65,7 +81,7 @@ def test_the_configuration_of_intact_entries_is_kept(disk: SimDisk) -> None:
     hard = cut(disk, 4)
     config = hard.configuration()
     assert (config.formed_index, config.members, config.opened_index) == (2, (("n1", 7),), 3)
-    assert hard.base == position_of(entries()[3])
+    assert hard.base == entry_position(entries()[3])
     assert cut(disk, 5).configuration() == config
     assert cut(disk, 7).configuration().names == ("n1", "n2")
 
@@ -79,16 +95,16 @@ def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
     [
         damaged(2, payload=pack_members([("n1", 6)])),
         damaged(2, payload=b"\xc1"),
-        damaged(2, kind=Kind.NOOP),
+        damaged(2, kind=EntryKind.NOOP),
         damaged(2, checksum=bytes(8)),
         damaged(3, checksum=bytes(8)),
         damaged(5, checksum="text"),  # only read as the checksum before entry 6
         damaged(5, checksum=None),
         damaged(6, checksum=bytes(8)),
-        damaged(6, kind=Kind.NOOP),  # once, the node forgot who had joined
+        damaged(6, kind=EntryKind.NOOP),  # once, the node forgot who had joined
         damaged(6, payload=MEMBERS),
         damaged(7, tick=6),
-        damaged(7, kind=Kind.OPENED),
+        damaged(7, kind=EntryKind.BOOTSTRAPPED),
         lambda disk: disk.entries.pop(7),
         lambda disk: disk.entries.pop(6),
         lambda disk: disk.entries.pop(2),
@@ -110,12 +126,14 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
     held = entries()
     log_store.create(HARD, held)
     log_store.preallocate_wal(MIB)
-    last = position_of(held[-1])
+    last = entry_position(held[-1])
     stores = log_store, MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, ports.Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())
 
     def write(size: int) -> Persist:
-        held.append(follow(held[-1].checksum, (len(held) + 1, 1, Kind.NOOP, 5, 6, bytes(size))))
+        held.append(
+            create_entry(held[-1].checksum, (len(held) + 1, 1, EntryKind.NOOP, 5, 6, bytes(size)))
+        )
         return Persist(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
 
     log.handle([write(MIB) for _ in range(10)], Instant(0, 0))
@@ -137,10 +155,10 @@ def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: i
     """The watermark is written lazily, so after a crash it may be older than the base."""
     hard = cut(disk, 6)
     held = entries()
-    watermark = ports.Watermark(*position_of(held[marked - 1]), 0, 0)
+    watermark = ports.Watermark(*entry_position(held[marked - 1]), 0, 0)
     stores = MemoryLogStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
-    last = position_of(held[-1])
+    last = entry_position(held[-1])
     log = Log(*stores, hard, watermark, last, (last,), (), Counters())
-    other = follow(hard.base.checksum, (7, 2, Kind.NOOP, 5, 6, b""))
+    other = create_entry(hard.base.checksum, (7, 2, EntryKind.NOOP, 5, 6, b""))
     log.handle([Persist(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
     assert list(disk.entries.values()) == [other]

@@ -14,7 +14,7 @@ from dkv.limits import (
     SECOND,
     ClusterLimits,
 )
-from dkv.messages.codec import peer_frame_bytes_max
+from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import WINDOW_BYTES
 from dkv_actors.net.connections import Connections, KeyHolder
 from dkv_actors.net.descriptors import Traffic
@@ -60,7 +60,7 @@ def test_a_connection_ends_when_too_much_of_it_is_unread() -> None:
 
 
 def test_clients_and_members_within_their_windows_stay_if_nothing_is_read() -> None:
-    largest = peer_frame_bytes_max(ClusterLimits(request_bytes_max=24 * MIB))
+    largest = max_peer_frame_bytes(ClusterLimits(request_bytes_max=24 * MIB))
     port = Port("app", "app", "guest")
     port.received = [WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
     assert port.look() == []

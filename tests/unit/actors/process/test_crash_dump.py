@@ -4,13 +4,13 @@ import runpy
 from pathlib import Path
 
 from dkv.errors import Code
-from dkv.messages.entries import Entry, Kind
+from dkv.messages.entries import Entry, EntryKind
 from dkv.messages.messages import Fetched, Refused, Stop
 from dkv_actors.process.crash_dump import write_crash_dump
 
 
 def test_the_file_is_python_that_gives_the_same_letters(tmp_path: Path) -> None:
-    entry = Entry(1, 1, Kind.NOOP, 0, 0, b"<Kind.NOOP: 3>", bytes(8))
+    entry = Entry(1, 1, EntryKind.NOOP, 0, 0, b"<Kind.NOOP: 3>", bytes(8))
     batch = [Fetched(1, (entry,)), Refused(7, Code.BUSY), Stop()]
     path = write_crash_dump(tmp_path, "n1", "consensus", batch, ValueError(r'"""\x'))
     found = runpy.run_path(str(path))["BATCH"]

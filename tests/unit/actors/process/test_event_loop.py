@@ -12,7 +12,16 @@ import zmq
 
 from dkv.counters import Counters
 from dkv.limits import NEVER_US
-from dkv.messages.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
+from dkv.messages.address import (
+    CONSENSUS,
+    GATEWAY,
+    LOG,
+    MACHINE,
+    Instant,
+    Local,
+    Outbox,
+    PeerConnection,
+)
 from dkv.messages.messages import Stop, Stopped
 from dkv_actors.net.mailbox import Budget, Context, Mailbox
 from dkv_actors.process.event_loop import ActorFailed, EventLoop
@@ -91,7 +100,7 @@ def running() -> Iterator[Running]:
 
 def test_an_append_leaves_before_the_log_writes(running: Running) -> None:
     running.on(GATEWAY, "put", lambda: [(CONSENSUS, "propose")])
-    running.on(CONSENSUS, "propose", lambda: [(LOG, "write"), (Member("n2"), "append")])
+    running.on(CONSENSUS, "propose", lambda: [(LOG, "write"), (PeerConnection("n2"), "append")])
     running.clients.post("put")
     assert running.next(4) == ["put", "propose", "append", "write"]
 
@@ -129,7 +138,9 @@ def test_after_a_stalled_sync_the_peers_and_then_the_clock_are_read(running: Run
 
 def test_only_the_log_waits_for_its_slow_turn(running: Running) -> None:
     synced = threading.Event()
-    running.on(LOG, "slow", lambda: [(Member("n2"), "sealed")] * synced.wait(WAIT_TIMEOUT_S))
+    running.on(
+        LOG, "slow", lambda: [(PeerConnection("n2"), "sealed")] * synced.wait(WAIT_TIMEOUT_S)
+    )
     running.loop.post(LOG, "slow")
     assert running.next(1) == ["slow"]
     running.loop.post(LOG, "quick")

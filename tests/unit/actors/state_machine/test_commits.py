@@ -16,10 +16,10 @@ from dkv.messages.entries import (
     NO_CERTIFICATE,
     NO_CHECKSUM,
     Entry,
-    Kind,
-    follow,
+    EntryKind,
+    create_entry,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
     pack_request,
 )
 from dkv.messages.messages import (
@@ -67,11 +67,11 @@ class Running:
 
     def entry(self, *ops: Op) -> Entry:
         request = pack_request("", 0, 0, 0, ops)
-        return self.entry_of(Kind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
+        return self.entry_of(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
-    def entry_of(self, kind: Kind, payload: bytes) -> Entry:
+    def entry_of(self, kind: EntryKind, payload: bytes) -> Entry:
         self.index += 1
-        entry = follow(self.checksum, (self.index, 1, kind, 1, 1, payload))
+        entry = create_entry(self.checksum, (self.index, 1, kind, 1, 1, payload))
         self.checksum = entry.checksum
         return entry
 
@@ -131,7 +131,9 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
 def test_small_entries_that_write_much_wait_for_a_slow_disk() -> None:
     """The window of consensus counts the bytes of entries, so it would let all of these pass."""
     running = Running()
-    Applier(running.state).apply(running.entry_of(Kind.OPENED, pack_opened(FEATURE_LEVEL_3)))
+    Applier(running.state).apply(
+        running.entry_of(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
+    )
     running.turn(Apply((running.entry(("put", b"k", bytes(MIB))),)))
     copies = [running.entry(("copy", b"k", b"%d" % number)) for number in range(100)]
     running.turn(Apply(tuple(copies)))
@@ -204,7 +206,7 @@ def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_i
     assert (out[1:], running.state.applied, running.machine.deadline) == ([], 0, 0)  # AccessChanged
     assert 0 < running.state.revision < 5_000
     (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadResponse)]
-    assert read_answer(found.answers[0]).revision == 5_000
+    assert read_answer(found.responses[0]).revision == 5_000
     assert running.end_commit() == [1]
 
 

@@ -26,10 +26,10 @@ from dkv.messages.address import Instant
 from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
-    Kind,
-    follow,
+    EntryKind,
+    create_entry,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
     pack_request,
 )
 from dkv.messages.messages import Apply, AwaitChanges, Read
@@ -63,7 +63,7 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
     replica = Replica()
     store = CountingStore(replica.disk, 1)
     replica.state = State(store, replica.limits)
-    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     for number in range(keys):
         replica.put(b"k%d" % number, value)
     return replica, store
@@ -128,7 +128,7 @@ def test_a_tick_deletes_a_limited_number_of_keys() -> None:
     replica.request(("grant", 2, 60_000), ("put", b"more", b"", None, 2))
     replica.tick += 60_000
     for left in ([2], []):
-        replica.enter(Kind.TICK)
+        replica.enter(EntryKind.EXPIRE)
         assert [*replica.state.leases.by_id] == left
 
 
@@ -191,7 +191,7 @@ class Watched:
         self.runner.out = []
         self.watches.wake()
         self.runner.run()
-        return {msg.batch: msg.answers[0] for _to, msg in self.runner.out}
+        return {msg.batch: msg.responses[0] for _to, msg in self.runner.out}
 
 
 @pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])
@@ -299,7 +299,9 @@ def applying(replica: Replica, *ops: Op) -> tuple[StateMachine, Apply]:
     """Return a machine for the replica, and a letter with an entry of these operations."""
     state = replica.state
     batch = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
-    entry = follow(state.checksum, (state.applied + 1, state.term, Kind.COMMANDS, 0, 0, batch))
+    entry = create_entry(
+        state.checksum, (state.applied + 1, state.term, EntryKind.COMMANDS, 0, 0, batch)
+    )
     return StateMachine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 
 
@@ -336,7 +338,7 @@ def test_a_search_through_recent_deletions_counts_as_work() -> None:
 @pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
 def test_one_request_deletes_a_bounded_number_of_keys(level: int) -> None:
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(level))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level))
     ranges = MAX_KEYS_PER_REQUEST // 1_000 + 2
     for batch in range(ranges + 1):
         replica.request(*[("put", b"k%d/%d" % (batch, n), b"") for n in range(1_000)])

@@ -17,7 +17,7 @@ from dkv.limits import (
 )
 from dkv.messages.address import Instant
 from dkv.messages.messages import (
-    ForgetReads,
+    CancelReads,
     FromClient,
     Read,
     ReadIndex,
@@ -91,10 +91,10 @@ class House(GatewayHarness):
         self.now_us += 100
         inside = self.inside
         self.inside = []
-        lookups = [x for x in inside if isinstance(x, Read | ForgetReads)]
+        lookups = [x for x in inside if isinstance(x, Read | CancelReads)]
         out = self._machine.handle(lookups, Instant(self.now_us, 1))
         found = [msg for _to, msg in out if isinstance(msg, ReadResponse)]
-        size = sum(len(answer) for msg in found for answer in msg.answers)
+        size = sum(len(answer) for msg in found for answer in msg.responses)
         self.letters_max = max(self.letters_max, size)
         self.handle(
             *[ReadIndexResponse(x.batch, self.index) for x in inside if isinstance(x, ReadIndex)],

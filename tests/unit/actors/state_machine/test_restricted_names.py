@@ -16,9 +16,9 @@ from dkv.messages.address import Instant
 from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
-    Kind,
+    EntryKind,
     Request,
-    follow,
+    create_entry,
     pack_batch,
     pack_request,
 )
@@ -36,7 +36,9 @@ WEB = Caller("web", False, 1, b"w" * 32)
 
 def write(replica: Replica, caller: Caller, *ops: Op) -> list[Answer]:
     request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
-    return answers_of(replica.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (request,))).answers[0])
+    return answers_of(
+        replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).answers[0]
+    )
 
 
 def restricted() -> Replica:
@@ -68,7 +70,7 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
     state = replica.state
     if meanwhile == "a put":
         put = pack_batch("n2", 1, 1, (pack_request("anna", 0, 0, 0, (("put", b"web/a", b""),)),))
-        entry = follow(state.checksum, (state.applied + 1, 1, Kind.COMMANDS, 0, 0, put))
+        entry = create_entry(state.checksum, (state.applied + 1, 1, EntryKind.COMMANDS, 0, 0, put))
         turns.append(turn(machine, [Apply((entry,))]))
     turns += [turn(machine, [], SECOND if meanwhile == "time" else 1) for _ in range(100)]
     assert [code for codes in turns for code in codes] == [Code.DENIED] * count

@@ -186,7 +186,7 @@ def damaged(chunk: Chunk) -> Iterator[Chunk]:
     yield chunk._replace(versions=b"")
     yield chunk._replace(checksum=bytes(8))
     yield chunk._replace(version_id=chunk.version_id + 1)
-    yield chunk._replace(place=1)
+    yield chunk._replace(session_offset=1)
 
 
 def test_a_damaged_or_foreign_chunk_changes_nothing(
@@ -226,7 +226,7 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
 ) -> None:
     receiver = Receiver(source, reopen().stores)
     receiver.go_on(3)
-    chunk = receiver.chunk()._replace(more=False, **junk)
+    chunk = receiver.chunk()._replace(has_more=False, **junk)
     parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
     chunk = chunk._replace(checksum=running_checksum(receiver.staging._checksum, *parts))
     assert receiver.staging.receive(chunk) is None

@@ -20,7 +20,14 @@ from dkv.counters import Counters
 from dkv.kv.state import State
 from dkv.limits import MAX_KEYS_PER_LEASE, MS, NEVER_US, ClusterLimits, Timing
 from dkv.messages.address import Instant
-from dkv.messages.entries import NO_CERTIFICATE, Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.messages.entries import (
+    NO_CERTIFICATE,
+    EntryKind,
+    create_entry,
+    pack_batch,
+    pack_bootstrapped,
+    pack_request,
+)
 from dkv.messages.messages import (
     Apply,
     ChunkRead,
@@ -73,19 +80,21 @@ class Timed:
             out += self.turn(StateCommitted())
         return out
 
-    def enter(self, kind: Kind, payload: bytes, tick: int = 0) -> None:
+    def enter(self, kind: EntryKind, payload: bytes, tick: int = 0) -> None:
         state = self.machine._runner.state
-        self.run(Apply((follow(state.checksum, (state.applied + 1, 1, kind, tick, 0, payload)),)))
+        self.run(
+            Apply((create_entry(state.checksum, (state.applied + 1, 1, kind, tick, 0, payload)),))
+        )
 
     def write(self, *ops: Op) -> None:
-        self.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),)))
+        self.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),)))
 
     def read(self, name: str, **fields: Any) -> Any:
         out = self.run(
             Read(1, 0, ((b"client", NEVER_US, pack([operation(name, **fields)]), NO_CERTIFICATE),))
         )
         (found,) = [msg for msg in out if isinstance(msg, ReadResponse)]
-        return answers_of(found.answers[0])[0].result
+        return answers_of(found.responses[0])[0].result
 
     def receive(self, sender: "Timed") -> None:
         out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied))
@@ -129,7 +138,7 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
 
     first, second = (Timed(tmp_path / name, turns_us, files) for name in ("n1", "n2"))
     with doing("puts"):
-        first.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
+        first.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
         for _ in range(keys // 1_000):
             first.write(*[("put", b"k" + os.urandom(12), bytes(32)) for _ in range(1_000)])
     with doing("a count", 100 * MS):
@@ -143,7 +152,7 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
     with doing("the end of a lease"):
         first.write(("grant", 1, 2_000))
         first.write(*[("put", b"l%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
-        first.enter(Kind.TICK, b"", tick=2_000)
+        first.enter(EntryKind.EXPIRE, b"", tick=2_000)
     with doing("one request that deletes 32,000 keys"):
         first.write(*[operation("delete_range", start=b"k", limit=1_000)] * 32)
     with doing("a snapshot that replaces a large state"):

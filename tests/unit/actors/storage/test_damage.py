@@ -19,7 +19,7 @@ from dkv.kv.steps import finish
 from dkv.kv.store import Meta
 from dkv.kv.version import id_at
 from dkv.limits import ClusterLimits
-from dkv.messages.entries import Entry, Kind, follow, genesis, is_intact
+from dkv.messages.entries import Entry, EntryKind, create_entry, genesis, is_intact
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -36,7 +36,9 @@ def make_log(directory: Path) -> Path:
     entry = FIRST
     entries = []
     for index in range(2, 60):
-        entry = follow(entry.checksum, (index, 1, Kind.COMMANDS, index, index, b"x" * index))
+        entry = create_entry(
+            entry.checksum, (index, 1, EntryKind.COMMANDS, index, index, b"x" * index)
+        )
         entries.append(entry)
     log_store.replace(0, entries)
     log_store.close()

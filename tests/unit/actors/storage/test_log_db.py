@@ -11,7 +11,14 @@ from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
-from dkv.messages.entries import Entry, Kind, follow, genesis, pack_opened, position_of
+from dkv.messages.entries import (
+    Entry,
+    EntryKind,
+    create_entry,
+    entry_position,
+    genesis,
+    pack_bootstrapped,
+)
 from dkv.raft.configuration import pack_members
 from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, LogStore
@@ -27,14 +34,17 @@ Open = Callable[[], LogStore]
 def log_of(*kinds: int) -> list[Entry]:
     entries = [FIRST]
     for index, kind in enumerate(kinds, 2):
-        payload = {Kind.FORMED: pack_members([("n1", 7)]), Kind.OPENED: pack_opened(3)}.get(
-            kind, b"payload"
-        )
-        entries.append(follow(entries[-1].checksum, (index, 1, kind, 5, 6, payload)))
+        payload = {
+            EntryKind.INITIAL_CONFIG: pack_members([("n1", 7)]),
+            EntryKind.BOOTSTRAPPED: pack_bootstrapped(3),
+        }.get(kind, b"payload")
+        entries.append(create_entry(entries[-1].checksum, (index, 1, kind, 5, 6, payload)))
     return entries
 
 
-LOG = log_of(Kind.FORMED, Kind.OPENED, Kind.COMMANDS, Kind.COMMANDS)
+LOG = log_of(
+    EntryKind.INITIAL_CONFIG, EntryKind.BOOTSTRAPPED, EntryKind.COMMANDS, EntryKind.COMMANDS
+)
 
 
 @pytest.fixture(params=["memory", "sqlite"])
@@ -91,7 +101,7 @@ def test_entries_come_back_as_they_were(log_store: LogStore) -> None:
 
 
 def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open) -> None:
-    more = follow(LOG[-1].checksum, (6, 1, Kind.NOOP, 0, 0, b""))
+    more = create_entry(LOG[-1].checksum, (6, 1, EntryKind.NOOP, 0, 0, b""))
     log_store.replace(0, (more,))
     log_store.set_hard_state(HARD._replace(term=9, voted_for=7))
     assert rows(log_store) == [*LOG, more]
@@ -103,7 +113,7 @@ def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open
 def test_a_truncation_drops_the_entries_that_follow_and_adds_new_ones(
     log_store: LogStore, crash: Open
 ) -> None:
-    other = follow(LOG[2].checksum, (4, 2, Kind.NOOP, 0, 0, b"other"))
+    other = create_entry(LOG[2].checksum, (4, 2, EntryKind.NOOP, 0, 0, b"other"))
     log_store.replace(4, (other,))
     log_store.commit()
     assert rows(log_store) == [*LOG[:3], other]
@@ -119,7 +129,7 @@ def test_a_truncation_that_was_not_committed_has_not_happened(
 
 
 def test_hard_state_and_entries_are_committed_together(log_store: LogStore, crash: Open) -> None:
-    hard = HARD._replace(term=3, voted_for=7, base=position_of(LOG[2]), base_cluster_time_ms=5)
+    hard = HARD._replace(term=3, voted_for=7, base=entry_position(LOG[2]), base_cluster_time_ms=5)
     log_store.trim(3)
     log_store.set_hard_state(hard)
     log_store.commit()
@@ -219,7 +229,7 @@ def damage(path: Path, statement: str) -> SqliteLogStore:
 )
 def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
-    watermark_store.write(interfaces.Watermark(*position_of(LOG[4]), 0, 0))
+    watermark_store.write(interfaces.Watermark(*entry_position(LOG[4]), 0, 0))
     log_store = damage(file, statement)
     with pytest.raises(FatalError) as caught:
         start_checks.verify(log_store, watermark_store, Meta(7))
@@ -229,10 +239,10 @@ def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str)
 
 def test_a_sound_log_is_accepted(file: Path) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
-    watermark_store.write(interfaces.Watermark(*position_of(LOG[0]), 0, 0))
+    watermark_store.write(interfaces.Watermark(*entry_position(LOG[0]), 0, 0))
     log_store = damage(file, "UPDATE entries SET payload = payload")
     found = start_checks.verify(log_store, watermark_store, Meta(7))
-    assert found.last == position_of(LOG[4])
+    assert found.last == entry_position(LOG[4])
     assert found.start.config_history[-1].opened_index == 3
     log_store.close()
 

@@ -11,7 +11,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import Position, genesis, position_of
+from dkv.messages.entries import LogPosition, entry_position, genesis
 from dkv.messages.messages import DeclareDataLost
 from dkv_actors.log.log import Log
 from dkv_actors.storage import interfaces as ports
@@ -179,7 +179,7 @@ FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 HARD = HardState(
     DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum, term=5, voted_for=7
 )
-SEEN = ports.Watermark(*position_of(FIRST), 5, 7)
+SEEN = ports.Watermark(*entry_position(FIRST), 5, 7)
 
 
 def examine(slots: Slots, hard: HardState, *watermarks: ports.Watermark) -> start_checks.Recovered:
@@ -190,7 +190,7 @@ def examine(slots: Slots, hard: HardState, *watermarks: ports.Watermark) -> star
 
 
 def test_a_log_that_fits_its_watermark_is_accepted(slots: Slots) -> None:
-    assert examine(slots, HARD, SEEN).last == position_of(FIRST)
+    assert examine(slots, HARD, SEEN).last == entry_position(FIRST)
     assert examine(slots, HARD, SEEN._replace(voted_for=0)).start.voted_for == 7
     assert examine(slots, HARD, SEEN._replace(current_term=4)).start.term == 5
 
@@ -238,7 +238,7 @@ def test_a_disk_that_was_declared_lost_stays_so_whichever_slot_is_read(
     log_store.create(HARD, (FIRST,))
     watermark_store.read()
     space = MemoryDiskSpace(disk)
-    last = Position(*position_of(FIRST))
+    last = LogPosition(*entry_position(FIRST))
     log = Log(log_store, watermark_store, space, HARD, SEEN, last, (), (), Counters())
     with pytest.raises(FatalError, match="lost what it had acknowledged"):
         log.handle([DeclareDataLost(1, "lost what it had acknowledged")], Instant(0, 0))

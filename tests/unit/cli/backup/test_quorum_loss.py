@@ -19,11 +19,11 @@ from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
     NO_CERTIFICATE,
     Entry,
-    Kind,
-    follow,
+    EntryKind,
+    create_entry,
     genesis,
     pack_batch,
-    pack_opened,
+    pack_bootstrapped,
     pack_request,
 )
 from dkv.packing import pack
@@ -63,16 +63,30 @@ class Log(NamedTuple):
         for number, term in enumerate(self.terms, 2):
             op = ("put", b"k%d" % number, b"%d" % term) if term else ("delete", b"k2")
             payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, (op,)),))
-            row = (number, term or found[-1].term, Kind.COMMANDS, number, 1_000 + number, payload)
-            found.append(follow(found[-1].checksum, row))
+            row = (
+                number,
+                term or found[-1].term,
+                EntryKind.COMMANDS,
+                number,
+                1_000 + number,
+                payload,
+            )
+            found.append(create_entry(found[-1].checksum, row))
         if self.nonce:
-            row = (len(found) + 1, found[-1].term, Kind.OPENED, 9, 9, pack_opened(3, self.nonce))
-            found.append(follow(found[-1].checksum, row))
+            row = (
+                len(found) + 1,
+                found[-1].term,
+                EntryKind.BOOTSTRAPPED,
+                9,
+                9,
+                pack_bootstrapped(3, self.nonce),
+            )
+            found.append(create_entry(found[-1].checksum, row))
         if self.last:
             request = pack(("admin", 0, 0, 0, 0, self.last, NO_CERTIFICATE[1:]))
             payload = pack_batch("n1", 1, 1, (request,))
-            row = (len(found) + 1, found[-1].term, Kind.COMMANDS, 9, 9, payload)
-            found.append(follow(found[-1].checksum, row))
+            row = (len(found) + 1, found[-1].term, EntryKind.COMMANDS, 9, 9, payload)
+            found.append(create_entry(found[-1].checksum, row))
         return found
 
 

@@ -9,7 +9,7 @@ from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant, Peer
-from dkv.messages.codec import seal
+from dkv.messages.codec import encode_frame
 from dkv.messages.messages import (
     DiskReplaced,
     Envelope,
@@ -36,12 +36,14 @@ def peer_filter_of(desk: RaftHarness) -> PeerFilter:
 
 
 def envelope(sender: Peer, formed: bytes = FORMED, to_boot: int = 101) -> Envelope:
-    return Envelope(CLUSTER, GENESIS, sender.name, sender.disk, sender.boot, 11, to_boot, formed)
+    return Envelope(
+        CLUSTER, GENESIS, sender.name, sender.disk_id, sender.boot_id, 11, to_boot, formed
+    )
 
 
 def admitted(peer_filter: PeerFilter, envelope: Envelope, letters: list[Any]) -> list[Any]:
     """The letters that the filter admits on a connection without security."""
-    return peer_filter.read(b"", seal(envelope, letters))[1]
+    return peer_filter.read(b"", encode_frame(envelope, letters))[1]
 
 
 def configure(desk: RaftHarness, config: Configuration) -> None:
@@ -85,12 +87,12 @@ def test_a_candidate_must_know_our_formation_once_the_cluster_is_open() -> None:
 def test_answers_go_to_the_run_of_a_node_that_was_heard_last() -> None:
     desk = RaftHarness(1)
     peer_filter = peer_filter_of(desk)
-    lives = [envelope(N2._replace(boot=boot)) for boot in (102, 103)]
+    lives = [envelope(N2._replace(boot_id=boot)) for boot in (102, 103)]
     for life, other in ((*lives,), (*reversed(lives),)):
         for _ in range(2):
             assert admitted(peer_filter, life, [LETTER]) == [LETTER]
             assert admitted(peer_filter, other, [LETTER]) == []  # two at a time: one is a copy
-            assert desk.raft.peer("n2").boot == life.boot
+            assert desk.raft.peer("n2").boot_id == life.boot_id
         now = desk.raft.now
         desk.raft.now = Instant(now.us + desk.raft.timing.election_us_min, now.wall_ms)
 

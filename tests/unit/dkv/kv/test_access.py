@@ -15,7 +15,7 @@ from dkv.limits import (
     MAX_REVOCATIONS,
     MAX_USERS,
 )
-from dkv.messages.entries import NO_CERTIFICATE, Caller, Kind, pack_opened
+from dkv.messages.entries import NO_CERTIFICATE, Caller, EntryKind, pack_bootstrapped
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 from tests.unit.actors.state_machine.test_restricted_names import write
@@ -127,7 +127,7 @@ def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
 def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:
     """That version takes it for a certificate's key: it matters only if it is revoked."""
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(FEATURE_LEVEL_3, b"a nonce."))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"a nonce."))
     admin = Caller("root", True)
     user = Caller("pg", False, 5, b"p" * 32, "writer")
     write(replica, admin, ("access_user", "pg", "writer"))

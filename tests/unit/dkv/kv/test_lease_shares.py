@@ -3,7 +3,7 @@
 from dkv.errors import Code
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MAX_LEASES
-from dkv.messages.entries import Kind, pack_opened
+from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.protocol.operations import operation
 from dkv.protocol.txn import Txn, pack_txn
 from dkv.release import FEATURE_LEVEL_3
@@ -14,7 +14,7 @@ HALF = MAX_LEASES // 2
 
 def replica_at(level: int) -> Replica:
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(level, b"nonce"))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"nonce"))
     return replica
 
 
@@ -44,7 +44,7 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     assert granted(replica, "anna") == 1
     replica.tick = 5_000
     while replica.state.leases.by_id:
-        replica.enter(Kind.TICK)
+        replica.enter(EntryKind.EXPIRE)
     assert replica.state.leases.count_of("greedy") == 0
 
 

@@ -12,7 +12,7 @@ from dkv.limits import (
     SESSION_IDLE_MS,
     ClusterLimits,
 )
-from dkv.messages.entries import Caller, Kind, follow, pack_opened
+from dkv.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
 from tests.support.replica import Answer, Replica
 from tests.unit.actors.state_machine.test_restricted_names import write
@@ -133,7 +133,7 @@ def test_a_session_expires_after_its_ttl_without_use(late: int, code: Code) -> N
     put(replica, session, 1, b"1")
     assert replica.state.sessions.next_expiry() == 1_000 + LIMITS.session_ttl_ms
     replica.tick = 1_000 + LIMITS.session_ttl_ms + late
-    replica.enter(Kind.TICK)
+    replica.enter(EntryKind.EXPIRE)
     assert put(replica, session, 2, b"2").code is code
 
 
@@ -143,7 +143,7 @@ def test_a_keep_alive_counts_as_use() -> None:
     replica.tick = LIMITS.session_ttl_ms - 1
     replica.do("keep_alive", session=session)
     replica.tick = LIMITS.session_ttl_ms + 1
-    replica.enter(Kind.TICK)
+    replica.enter(EntryKind.EXPIRE)
     assert put(replica, session, 1, b"1").code is Code.OK
 
 
@@ -161,7 +161,7 @@ def test_an_ended_session_stays_ended_after_a_restart() -> None:
     session = replica.session()
     replica.state.commit()
     replica.tick = LIMITS.session_ttl_ms
-    replica.enter(Kind.TICK)
+    replica.enter(EntryKind.EXPIRE)
     replica.state.commit()
     again = replica.restart()
     assert len(again.state.sessions) == 0
@@ -289,12 +289,14 @@ def test_recorded_answers_are_part_of_the_state_hash() -> None:
 def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     """A leader also writes a NOOP every second while leases exist."""
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     first = replica.session()
-    replica.enter(Kind.NOOP)
+    replica.enter(EntryKind.NOOP)
     assert replica.session() == first + 1
     state = replica.state
-    Applier(state).apply(follow(state.checksum, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
+    Applier(state).apply(
+        create_entry(state.checksum, (state.applied + 1, 2, EntryKind.NOOP, 0, 0, b""))
+    )
     assert replica.session() > first + 2
 
 
@@ -303,7 +305,7 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
 )
 def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) -> None:
     replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
-    replica.enter(Kind.OPENED, pack_opened(level, b"a nonce."))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
     write(replica, Caller("flood"), ("open_session",), ("open_session",))
     assert write(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
     assert write(replica, Caller("root", True), ("open_session",))[0].code is code
@@ -316,7 +318,7 @@ def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
     level: int, restarts: bool
 ) -> None:
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(level, b"a nonce."))
+    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
     other = replica.session("bert")
     oldest, newer, current = (replica.session("anna") for _ in range(3))
     for number in (oldest, newer):

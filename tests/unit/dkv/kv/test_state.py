@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.apply import Applier
 from dkv.limits import ClusterLimits
-from dkv.messages.entries import Entry, Kind, pack_agreed
+from dkv.messages.entries import Entry, EntryKind, pack_state_hash
 from dkv.protocol.frames import Op
 from tests.support.replica import Replica
 
@@ -107,17 +107,17 @@ def test_the_clusters_limits_are_checked_again_when_applying() -> None:
 def test_an_unknown_kind_of_entry_stops_the_node() -> None:
     replica = Replica()
     with pytest.raises(FatalError, match="newer version") as caught:
-        replica.enter(max(Kind) + 1)
+        replica.enter(max(EntryKind) + 1)
     assert caught.value.exit_code is ExitCode.NEWER_NEEDED
     assert replica.state.applied == 0
 
 
 def test_an_entry_out_of_order_is_not_applied() -> None:
     replica = Replica()
-    replica.enter(Kind.NOOP)
+    replica.enter(EntryKind.NOOP)
     replica.state.applied = 7
     with pytest.raises(AssertionError):
-        Applier(replica.state).apply(Entry(1, 1, Kind.NOOP, 0, 0, b"", b""))
+        Applier(replica.state).apply(Entry(1, 1, EntryKind.NOOP, 0, 0, b"", b""))
 
 
 # -- replicas compared ---------------------------------------------------------------------------
@@ -172,10 +172,12 @@ def test_a_replica_that_differs_from_the_majority_stops_for_good() -> None:
     replica.put(b"a", b"2")
     note = replica.state.hash_to_compare()
     assert note == (3, replica.state.state_hash)
-    replica.enter(Kind.AGREED, pack_agreed(*note))
-    replica.enter(Kind.AGREED, pack_agreed(99, 1))  # an index that it does not remember
+    replica.enter(EntryKind.STATE_HASH, pack_state_hash(*note))
+    replica.enter(
+        EntryKind.STATE_HASH, pack_state_hash(99, 1)
+    )  # an index that it does not remember
     with pytest.raises(FatalError) as caught:
-        replica.enter(Kind.AGREED, pack_agreed(3, replica.state.state_hash + 1))
+        replica.enter(EntryKind.STATE_HASH, pack_state_hash(3, replica.state.state_hash + 1))
     assert caught.value.exit_code is ExitCode.DIVERGED
     assert replica.restart().state.meta().diverged
 

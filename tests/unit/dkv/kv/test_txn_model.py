@@ -9,7 +9,13 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
-from dkv.messages.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.messages.entries import (
+    EntryKind,
+    create_entry,
+    pack_batch,
+    pack_bootstrapped,
+    pack_request,
+)
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.model.comparison import Comparison
 from tests.support.model.drawing import Drawing
@@ -42,20 +48,20 @@ class Pair:
         self.drawing = Drawing(self.dice, self.model)
         self.seen: Counter[str] = Counter()
         self._executed: list[tuple[bytes, bytes, Any]] = []  # body, answer, the model's result
-        self._enter(Kind.OPENED, pack_opened(FEATURE_LEVEL_3))
+        self._enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
 
-    def _enter(self, kind: Kind, payload: bytes = b"") -> tuple[bytes, ...]:
+    def _enter(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica
         state = self.replica.state
         replica.tick += self.dice.randint(0, 100)
-        entry = follow(state.checksum, (state.applied + 1, 1, kind, replica.tick, 7, payload))
+        entry = create_entry(state.checksum, (state.applied + 1, 1, kind, replica.tick, 7, payload))
         results = Applier(state).apply(entry)
         self.comparison.follow(entry, replica, results)
         return results.answers
 
     def _request(self, *ops: Any) -> bytes:
         request = pack_request("anna", 0, 0, 0, ops)
-        return self._enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (request,)))[0]
+        return self._enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))[0]
 
     def _read_for(self, body: bytes, answer: bytes, result: Any, *, may_drop: bool) -> None:
         reading = OpenRead(self.replica.state, ((FILL, body, answer),))
@@ -94,7 +100,7 @@ class Pair:
             assert agrees(result, told.result)
 
     def expire(self) -> None:
-        self._enter(Kind.TICK)
+        self._enter(EntryKind.EXPIRE)
         self.seen.update("expired" for _ in self.comparison.expired)
 
     def compact(self) -> None:

@@ -11,10 +11,17 @@ from hypothesis import strategies as st
 
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.limits import INT_MAX
-from dkv.messages.codec import ARRAY_ITEMS_MAX, FRAME_MESSAGES_MAX, TAGS, DecodeError, seal, unseal
+from dkv.messages.codec import (
+    MAX_ARRAY_ITEMS,
+    MAX_MESSAGES_PER_FRAME,
+    TAGS,
+    DecodeError,
+    decode_frame,
+    encode_frame,
+)
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import (
-    CATALOGUE,
+    PEER_MESSAGE_TYPES,
     PEER_PROTOCOL_VERSION,
     AppendEntries,
     Envelope,
@@ -22,7 +29,7 @@ from dkv.messages.messages import (
     VoteResponse,
 )
 
-SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda msg: TAGS[msg])
+SEALED: list[Any] = sorted(PEER_MESSAGE_TYPES.values(), key=lambda msg: TAGS[msg])
 ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(8))
 VOTE = VoteResponse(3, True)
 
@@ -48,7 +55,7 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
 
 
 def test_every_letter_between_nodes_has_its_own_tag() -> None:
-    assert len(TAGS) == len(CATALOGUE)
+    assert len(TAGS) == len(PEER_MESSAGE_TYPES)
 
 
 @pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
@@ -56,7 +63,7 @@ def test_a_letter_is_unchanged_between_nodes(msg: type) -> None:
     @settings(max_examples=25)
     @given(values(msg))
     def check(sent: Any) -> None:
-        envelope, received = unseal(seal(ENVELOPE, [sent, VOTE]))
+        envelope, received = decode_frame(encode_frame(ENVELOPE, [sent, VOTE]))
         assert envelope == ENVELOPE
         assert repr(received) == repr([sent, VOTE])
 
@@ -76,7 +83,7 @@ def test_a_field_of_another_type_is_refused(msg: type) -> None:
         fields = list(sent)
         fields[place] = data.draw(st.sampled_from(wrong))
         with pytest.raises(DecodeError):
-            unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[msg], *fields)])))
+            decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[msg], *fields)])))
 
     check()
 
@@ -84,13 +91,15 @@ def test_a_field_of_another_type_is_refused(msg: type) -> None:
 @pytest.mark.parametrize("tag", [0, 22, 200, 255])
 def test_an_unknown_tag_is_refused(tag: int) -> None:
     with pytest.raises(DecodeError):
-        unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(tag,)])))
+        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(tag,)])))
 
 
 @pytest.mark.parametrize("more", [(), (1,), (1, 2), (1, 2, 3)])
 def test_a_letter_without_a_required_field_is_refused(more: tuple[int, ...]) -> None:
     with pytest.raises(DecodeError):
-        unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[VoteResponse], *more)])))
+        decode_frame(
+            msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[VoteResponse], *more)]))
+        )
 
 
 @pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
@@ -99,7 +108,7 @@ def test_fields_that_a_newer_version_adds_are_ignored(msg: type) -> None:
     @given(values(msg), st.sampled_from([(7,), ("x", None, 0.5), ((1, (b"y",)),)]))
     def check(sent: Any, added: tuple[Any, ...]) -> None:
         body = [(TAGS[msg], *sent, *added), (TAGS[VoteResponse], *VOTE)]
-        _envelope, received = unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
+        _envelope, received = decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
         assert repr(received) == repr([sent, VOTE])
 
     check()
@@ -114,7 +123,7 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any)
     def check(sent: Any) -> None:
         older = sent[: -len(msg._field_defaults)]
         body = [(TAGS[msg], *older)]
-        _envelope, received = unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
+        _envelope, received = decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
         assert repr(received) == repr([msg(*older)])
 
     check()
@@ -123,22 +132,22 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any)
 @pytest.mark.parametrize(
     ("field", "value"),
     [
-        ("cluster", bytes(CLUSTER_ID_BYTES - 1)),
-        ("genesis", bytes(CHECKSUM_BYTES + 1)),
+        ("cluster_id", bytes(CLUSTER_ID_BYTES - 1)),
+        ("genesis_checksum", bytes(CHECKSUM_BYTES + 1)),
         ("name", "../n1"),
         ("name", "n\x1b[2J"),
         ("name", b"n1"),
-        ("disk", 0),
-        ("boot", 0),
-        ("boot", True),
-        ("to_boot", False),
-        ("to_disk", -1),
-        ("formed", b""),
+        ("disk_id", 0),
+        ("boot_id", 0),
+        ("boot_id", True),
+        ("to_boot_id", False),
+        ("to_disk_id", -1),
+        ("bootstrap_checksum", b""),
     ],
 )
 def test_an_envelope_without_a_valid_sender_is_refused(field: str, value: Any) -> None:
     with pytest.raises(DecodeError):
-        unseal(seal(ENVELOPE._replace(**{field: value}), [VOTE]))
+        decode_frame(encode_frame(ENVELOPE._replace(**{field: value}), [VOTE]))
 
 
 def frame_of(*letters: bytes) -> bytes:
@@ -154,8 +163,10 @@ HUGE = b"\xff\xff\xff\xff"
 
 
 def test_a_frame_may_reach_the_limits() -> None:
-    assert len(unseal(frame_of(*[VOTED] * FRAME_MESSAGES_MAX))[1]) == FRAME_MESSAGES_MAX
-    assert unseal(frame_of(PROPOSE + msgpack.packb([b""] * ARRAY_ITEMS_MAX)))
+    assert (
+        len(decode_frame(frame_of(*[VOTED] * MAX_MESSAGES_PER_FRAME))[1]) == MAX_MESSAGES_PER_FRAME
+    )
+    assert decode_frame(frame_of(PROPOSE + msgpack.packb([b""] * MAX_ARRAY_ITEMS)))
 
 
 HOSTILE = {
@@ -163,14 +174,14 @@ HOSTILE = {
     "int for bool": frame_of(msgpack.packb((TAGS[VoteResponse], 1, 1))),
     "str for bytes": frame_of(PROPOSE + msgpack.packb(["AAAA"])),
     "bytes after the end": frame_of(VOTED) + b"\x00",
-    "many letters": frame_of(*[VOTED] * (FRAME_MESSAGES_MAX + 1)),
-    "long array": frame_of(PROPOSE + msgpack.packb([b""] * (ARRAY_ITEMS_MAX + 1))),
+    "many letters": frame_of(*[VOTED] * (MAX_MESSAGES_PER_FRAME + 1)),
+    "long array": frame_of(PROPOSE + msgpack.packb([b""] * (MAX_ARRAY_ITEMS + 1))),
     "claims items": frame_of(PROPOSE + b"\xdd" + HUGE),
     "claims bytes": frame_of(PROPOSE + b"\x91\xc6" + HUGE),
     "claims fields": frame_of(b"\xdd" + HUGE + VOTED[1:]),
     "unknown map": frame_of(VOTED_AND + msgpack.packb({"a": 1})),
     "unknown ext": frame_of(VOTED_AND + msgpack.packb(msgpack.ExtType(1, b"x"))),
-    "unknown long array": frame_of(VOTED_AND + msgpack.packb([0] * (ARRAY_ITEMS_MAX + 1))),
+    "unknown long array": frame_of(VOTED_AND + msgpack.packb([0] * (MAX_ARRAY_ITEMS + 1))),
     "unknown deep array": frame_of(VOTED_AND + b"\x91" * 100_000 + b"\x00"),
 }
 
@@ -180,7 +191,7 @@ def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(DecodeError):
-            unseal(HOSTILE[name])
+            decode_frame(HOSTILE[name])
         assert tracemalloc.get_traced_memory()[1] < 2**20
     finally:
         tracemalloc.stop()
@@ -188,19 +199,19 @@ def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
 
 def test_a_frame_of_another_letter_version_is_refused() -> None:
     with pytest.raises(DecodeError):
-        unseal(msgpack.packb((PEER_PROTOCOL_VERSION + 1, ENVELOPE, [])))
+        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION + 1, ENVELOPE, [])))
 
 
 @given(st.data())
 def test_a_garbled_frame_is_refused_or_is_another_frame(data: st.DataObject) -> None:
     """After any cut, insertion or flip: `DecodeError`, or letters with valid fields."""
     append = AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),), 4, 0, 0)
-    frame = bytearray(seal(ENVELOPE, [append, VOTE]))
+    frame = bytearray(encode_frame(ENVELOPE, [append, VOTE]))
     place = data.draw(st.integers(0, len(frame) - 1))
     frame[place : place + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
     try:
-        _envelope, letters = unseal(bytes(frame))
+        _envelope, letters = decode_frame(bytes(frame))
     except DecodeError:
         return
     for msg in letters:
-        assert unseal(seal(ENVELOPE, [msg]))[1] == [msg]
+        assert decode_frame(encode_frame(ENVELOPE, [msg]))[1] == [msg]

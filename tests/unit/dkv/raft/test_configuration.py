@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from dkv.messages.entries import NO_CHECKSUM, Entry, Kind, follow
+from dkv.messages.entries import NO_CHECKSUM, Entry, EntryKind, create_entry
 from dkv.raft.configuration import (
     Configuration,
     ConfigurationHistory,
@@ -14,8 +14,10 @@ from dkv.raft.configuration import (
 )
 
 DISKS = {"n1": 11, "n2": 12, "n3": 13}
-FORMED = follow(NO_CHECKSUM, (2, 1, Kind.FORMED, 0, 0, pack_members(DISKS.items())))
-OPENED = follow(FORMED.checksum, (3, 1, Kind.OPENED, 0, 0, b""))
+FORMED = create_entry(
+    NO_CHECKSUM, (2, 1, EntryKind.INITIAL_CONFIG, 0, 0, pack_members(DISKS.items()))
+)
+OPENED = create_entry(FORMED.checksum, (3, 1, EntryKind.BOOTSTRAPPED, 0, 0, b""))
 UNFORMED = initial_configuration(("n3", "n1", "n2"))
 RECORDS = tuple(MemberRecord(name, disk) for name, disk in DISKS.items())
 LEARNER = MemberRecord(
@@ -31,7 +33,9 @@ LEARNER = MemberRecord(
 
 
 def members(index: int, *records: MemberRecord, removed: tuple[MemberRecord, ...] = ()) -> Entry:
-    return follow(OPENED.checksum, (index, 1, Kind.MEMBERS, 0, 0, pack_change(records, removed)))
+    return create_entry(
+        OPENED.checksum, (index, 1, EntryKind.CONFIG_CHANGE, 0, 0, pack_change(records, removed))
+    )
 
 
 def opened() -> Configuration:
@@ -105,5 +109,8 @@ def test_a_committed_configuration_is_settled() -> None:
 
 
 def test_other_entries_change_nothing() -> None:
-    for kind in (Kind.NOOP, Kind.COMMANDS, Kind.TICK, Kind.AGREED):
-        assert apply_entry(follow(OPENED.checksum, (4, 1, kind, 0, 0, b"")), opened()) == opened()
+    for kind in (EntryKind.NOOP, EntryKind.COMMANDS, EntryKind.EXPIRE, EntryKind.STATE_HASH):
+        assert (
+            apply_entry(create_entry(OPENED.checksum, (4, 1, kind, 0, 0, b"")), opened())
+            == opened()
+        )

@@ -3,9 +3,9 @@
 import pytest
 
 from dkv.messages import messages
-from dkv.messages.entries import Position
+from dkv.messages.entries import LogPosition
 from dkv.messages.messages import (
-    CATALOGUE,
+    PEER_MESSAGE_TYPES,
     ChunkRead,
     ClusterMismatched,
     DiskReplaced,
@@ -32,7 +32,7 @@ OF_THIS_NODE = {
     ReadIndex,
     Persisted,
     Fetched,
-    Position,
+    LogPosition,
     DiskSpaceChanged,
     StallChanged,
     Durable,
@@ -40,14 +40,14 @@ OF_THIS_NODE = {
     ChunkRead,
     Installed,
 }
-OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACTOR
+OF_OTHERS = frozenset(PEER_MESSAGE_TYPES.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACTOR
 ELSEWHERE = {  # other actors or event loops read them
     "CatchUpTo",
     "AwaitChanges",
     "CloseConnections",
     "FromClient",
     "LeaderChanged",
-    "LeaderHeard",
+    "LeaderAlive",
     "Write",
     "Fetch",
     "AdvanceBase",
@@ -55,7 +55,7 @@ ELSEWHERE = {  # other actors or event loops read them
     "Apply",
     "ReadChunk",
     "Read",
-    "ForgetReads",
+    "CancelReads",
     "ReadResponse",
     "Applied",
     "Probe",

@@ -4,18 +4,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.messages.entries import NO_CHECKSUM, Entry, Position, entry_bytes, follow, position_of
+from dkv.messages.entries import (
+    NO_CHECKSUM,
+    Entry,
+    LogPosition,
+    create_entry,
+    entry_bytes,
+    entry_position,
+)
 from dkv.raft.log_tail import LogTail
 
-ORIGIN = Position(0, 0, NO_CHECKSUM)
+ORIGIN = LogPosition(0, 0, NO_CHECKSUM)
 
 
-def log_of(*terms: int, payload: bytes = b"", base: Position = ORIGIN) -> list[Entry]:
+def log_of(*terms: int, payload: bytes = b"", base: LogPosition = ORIGIN) -> list[Entry]:
     """Chained entries of these terms that follow `base`."""
     entries: list[Entry] = []
     check = base.checksum
     for index, term in enumerate(terms, base.index + 1):
-        entries.append(follow(check, (index, term, 4, 0, 0, payload)))
+        entries.append(create_entry(check, (index, term, 4, 0, 0, payload)))
         check = entries[-1].checksum
     return entries
 
@@ -32,8 +39,8 @@ def test_an_entry_that_does_not_follow_the_last_one_fails_an_assertion() -> None
     with pytest.raises(AssertionError):
         tail.append(log_of(1, 1, 1, 1)[3])
     with pytest.raises(AssertionError):
-        tail.append(follow(tail.last.checksum, (3, 0, 4, 0, 0, b"")))
-    assert tail.last == position_of(log_of(1, 1)[1])
+        tail.append(create_entry(tail.last.checksum, (3, 0, 4, 0, 0, b"")))
+    assert tail.last == entry_position(log_of(1, 1)[1])
 
 
 @given(st.lists(st.integers(1, 6), min_size=1, max_size=30).map(sorted), st.data())
@@ -88,7 +95,7 @@ def test_entries_that_may_still_be_truncated_stay_in_memory() -> None:
 
 def test_a_trimmed_log_begins_after_its_base() -> None:
     tail = tail_of(1, 1, 2, 3)
-    base = position_of(log_of(1, 1, 2, 3)[2])
+    base = entry_position(log_of(1, 1, 2, 3)[2])
     tail.rebase(base)
     assert (tail.term_at(3), tail.checksum_at(3), tail.term_at(4)) == (2, base.checksum, 3)
     assert tail.find(4, 1) == 3  # not below the base, whatever is asked

@@ -23,8 +23,8 @@ def test_acknowledged_indexes_only_grow_and_only_members_have_one() -> None:
 
 def test_a_candidate_whose_disk_has_lost_entries_gets_no_vote_and_is_told() -> None:
     desk = RaftHarness(1)  # its own log is shorter than n2's was
-    desk.raft.acknowledged.learn([(N2.disk, 9)], desk.raft.config)
-    told = ((N2.disk, 9),)
+    desk.raft.acknowledged.learn([(N2.disk_id, 9)], desk.raft.config)
+    told = ((N2.disk_id, 9),)
     assert to(N2, desk.take(N2, PreVote(5, 8, 1))) == [PreVoteResponse(1, 5, False, told)]
     assert to(N3, desk.take(N3, PreVote(5, 8, 1))) == [PreVoteResponse(1, 5, True, told)]
     assert to(N2, desk.take(N2, RequestVote(5, 8, 1))) == [VoteResponse(5, False)]

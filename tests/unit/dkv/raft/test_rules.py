@@ -7,7 +7,7 @@ import pytest
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import MS
 from dkv.messages.address import Instant, Local, Peer
-from dkv.messages.entries import Kind, position_of
+from dkv.messages.entries import EntryKind, entry_position
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
@@ -19,7 +19,7 @@ from dkv.messages.messages import (
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
-    LeaderHeard,
+    LeaderAlive,
     Persisted,
     PreVote,
     PreVoteResponse,
@@ -45,14 +45,14 @@ def test_a_vote_is_sealed_in_the_write_that_saves_it() -> None:
     out = desk.take(N2, RequestVote(5, 2, 1))
     assert to(N2, out) == []
     assert sealed(out) == [(N2, VoteResponse(5, True))]
-    assert [(w.term, w.vote) for w in writes(out)] == [(5, N2.disk)]
+    assert [(w.term, w.voted_for) for w in writes(out)] == [(5, N2.disk_id)]
 
 
 def test_a_new_term_is_saved_even_if_the_vote_is_refused() -> None:
     desk = RaftHarness(1, 2)
     out = desk.take(N2, RequestVote(5, 1, 0))
     assert to(N2, out) == [VoteResponse(5, False)]
-    assert [(w.term, w.vote) for w in writes(out)] == [(5, 0)]
+    assert [(w.term, w.voted_for) for w in writes(out)] == [(5, 0)]
 
 
 def test_a_candidacy_and_its_own_vote_are_sealed() -> None:
@@ -174,7 +174,7 @@ def test_an_old_or_short_append_truncates_nothing() -> None:
     desk = RaftHarness(1, 1, 1)
     out = desk.take(N2, desk.append(1, prev=1, term=1))
     assert desk.raft.tail.last.index == 4
-    assert [(w.cut_from, w.entries) for w in writes(out)] == [(0, ())]
+    assert [(w.truncate_from, w.entries) for w in writes(out)] == [(0, ())]
     assert sealed(out) == [(N2, AppendAccepted(1, 2, log_of(1)[1].checksum))]
 
 
@@ -182,8 +182,8 @@ def test_a_conflicting_entry_replaces_itself_and_what_follows() -> None:
     desk = RaftHarness(1, 1, 1)
     out = desk.take(N2, desk.append(1, 2, prev=1, term=2))
     expected = log_of(1, 2)[2]
-    assert [(w.cut_from, w.entries) for w in writes(out)] == [(3, (expected,))]
-    assert desk.raft.tail.last == position_of(expected)
+    assert [(w.truncate_from, w.entries) for w in writes(out)] == [(3, (expected,))]
+    assert desk.raft.tail.last == entry_position(expected)
 
 
 def test_entries_saved_before_a_truncation_do_not_count_as_saved_after_it() -> None:
@@ -335,7 +335,7 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
     desk = RaftHarness(1)
     old, *others = desk.raft.config.records
     new = old._replace(disk_id=99, is_voter=False, promote=True)
-    change = (1, Kind.MEMBERS, 0, 0, pack_change((new, *others), (old,)))
+    change = (1, EntryKind.CONFIG_CHANGE, 0, 0, pack_change((new, *others), (old,)))
     desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(change,)))
     desk.wait(2_000 * MS)
     for msg in (PreVoteResponse(1, 2, True), VoteResponse(2, True)):
@@ -468,7 +468,7 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     handlers.receive(raft, N1, Fetched(entry.index, (entry,)))
     out = acknowledge_last(desk, N1, N2)
     appends = [x for x in to(N3, out) if isinstance(x, AppendEntries)]
-    assert [x.commit for x in appends] == [entry.index - 1]
+    assert [x.commit_index for x in appends] == [entry.index - 1]
     assert Commit(raft.term, entry.index) in to(N3, out)
 
 
@@ -483,7 +483,7 @@ def test_heartbeats_for_reads_are_answered_without_waking_log_or_gateway() -> No
         desk.wait(MS)
     answers = [x for who, x in outs if who == N2]
     assert [x.round for x in answers] == [*range(1, 201)]
-    assert len([x for x in to(Local.GATEWAY, outs) if isinstance(x, LeaderHeard)]) == 4
+    assert len([x for x in to(Local.GATEWAY, outs) if isinstance(x, LeaderAlive)]) == 4
     assert len(writes(outs)) == 1  # of the commit index, for the watermark
     assert desk.raft.state_machine.dispatched_index == 3
 
