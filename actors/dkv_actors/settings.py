@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv.errors import Misconfigured
 from dkv.ids import Address, check_name
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.limits import ClusterLimits, check_limits
 from dkv.raft.settings import RaftSettings
 from dkv.release import MIN_SUPPORTED_LEVEL
@@ -52,7 +52,7 @@ class Settings(NamedTuple):
     limits: ClusterLimits = ClusterLimits()
     raft: RaftSettings = RaftSettings()
     contacts: tuple[Address, ...] = ()
-    policy: Policy = Policy()
+    policy: RetentionPolicy = RetentionPolicy()
     slow_us: int = 0
     metrics: Address | None = None
 

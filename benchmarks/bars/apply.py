@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier
+from dkv.kv.response import unpack_response
 from dkv.kv.state import State
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
@@ -34,7 +34,7 @@ from dkv.messages.entries import (
 )
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.state_machine.commits import STATE_COMMIT_COMMANDS
+from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import OpenRead
@@ -139,7 +139,7 @@ def lists(state: State, fields: dict[str, Any]) -> None:
     while packed is None:
         packed = reading.step()
         turns += 1
-    _items, count, _token = read_answer(packed).results[0]
+    _items, count, _token = unpack_response(packed).results[0]
     spent = time.thread_time() - began
     print(
         f"a list {fields}: {spent / count * 1e6:.2f} us per key, "

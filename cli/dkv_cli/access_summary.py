@@ -1,13 +1,13 @@
 """What the commands that look into a backup or a data directory say of its grants."""
 
-from dkv.kv.access import read_access
+from dkv.kv.access import unpack_access
 
 
 def access_summary(packed: bytes) -> dict[str, int | bool]:
     """Return the figures of a packed record of grants and revocations."""
-    access = read_access(packed)
+    access = unpack_access(packed)
     return {
-        "grants": sum(len(rights.grants) for rights in access.names.values()),
+        "grants": sum(len(rights.grants) for rights in access.principals.values()),
         "grants_required": access.required,
         "revocations": len(access.revoked),
     }

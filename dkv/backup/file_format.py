@@ -26,13 +26,13 @@ from zlib import crc32
 
 from dkv.errors import Misconfigured
 from dkv.ids import BACKUP_DIGEST_BYTES
-from dkv.kv.access import read_access
+from dkv.kv.access import unpack_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.reads.backup import ACCESS_LIMIT
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import VersionTuple, floor_of, link_of, pack_versions, unpack_versions
+from dkv.kv.version import VersionTuple, last_compacted_id, link_of, pack_versions, unpack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
 from dkv.packing import pack, unpack
 
@@ -107,7 +107,7 @@ def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
     for first, last in origin.gaps:
         if not (type(first) is type(last) is int and 0 < first <= last <= origin.revision):
             raise ValueError("a revision gap is malformed")
-    read_access(origin.access)
+    unpack_access(origin.access)
     return origin
 
 
@@ -307,23 +307,25 @@ def examine(reader: BackupReader) -> Contents:
     gap_finder = _GapFinder(origin)
     try:
         for found in reader.versions():
-            keys.follow(list(map(link_of, found)), floor_of(origin.compacted))
+            keys.load(list(map(link_of, found)), last_compacted_id(origin.compacted))
             versions = versions + len(found)
             tick = found[-1][7]
             for version in found:
                 gap_finder.add(version[0] // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
-    if keys.followed // MAX_SUB_REVISIONS > origin.revision:
+    if keys.last_loaded_id // MAX_SUB_REVISIONS > origin.revision:
         raise BackupError(f"it has versions beyond its revision, {origin.revision}")
     leases = {lease for lease, _ttl_ms, _owner in origin.leases}
-    orphans = tuple(sorted(k for k, lease in keys.leased.lease_of.items() if lease not in leases))
+    orphans = tuple(
+        sorted(k for k, lease in keys.leased.lease_by_key.items() if lease not in leases)
+    )
     if orphans and not reader.knows_leases:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
     live = sum(is_live(latest) for _key, latest in keys.index.items())
     size = reader.offset
     gaps = gap_finder.finish()
-    return Contents(origin, keys.row_sum, versions, live, tick, size, reader.digest, orphans, gaps)
+    return Contents(origin, keys.id_sum, versions, live, tick, size, reader.digest, orphans, gaps)
 
 
 # -- saving --------------------------------------------------------------------------------------

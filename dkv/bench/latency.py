@@ -16,7 +16,7 @@ def bucket_of(us: int) -> int:
     return us if shift <= 0 else (shift << _PARTS_BITS) + (us >> shift)
 
 
-def floor_of(bucket: int) -> int:
+def last_compacted_id(bucket: int) -> int:
     """Return the shortest duration (µs) that falls into a bucket."""
     shift = (bucket >> _PARTS_BITS) - 1
     return bucket if shift <= 0 else (bucket - (shift << _PARTS_BITS)) << shift
@@ -51,14 +51,14 @@ class Latencies:
         for bucket, count in enumerate(self._buckets):
             seen += count
             if seen >= rank:
-                return min(floor_of(bucket + 1) - 1, self.max_us)
+                return min(last_compacted_id(bucket + 1) - 1, self.max_us)
         return 0
 
     def counts(self) -> Iterator[tuple[int, int, int]]:
         """Yield (from, to, count) for each bucket that is not empty; `to` is excluded."""
         for bucket, count in enumerate(self._buckets):
             if count:
-                yield floor_of(bucket), floor_of(bucket + 1), count
+                yield last_compacted_id(bucket), last_compacted_id(bucket + 1), count
 
     def bars(self, most: int) -> list[tuple[int, int, int]]:
         """Return the same as at most `most` wider bars without gaps. Their widths grow by a

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from dkv.cluster.key_rotation import SerialReader, was_replaced
 from dkv.ids import is_valid_address, is_valid_name
-from dkv.kv.access import OPEN, Access
+from dkv.kv.access import UNRESTRICTED, Access
 from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Hello, MemberAddress, PeerList
@@ -62,7 +62,7 @@ class AddressBook:
         self._disk = disk
         self.serial_of = serial_of
         self.own: MemberAddress | None = None  # from this node's settings, as are the certificates
-        self.access: Access = OPEN  # only its revocations are kept up to date
+        self.access: Access = UNRESTRICTED  # only its revocations are kept up to date
         self._certificates: dict[str, bytes] = {}
         self._stated: dict[str, MemberAddress] = {}  # from settings and configurations
         self._moved: dict[str, MemberAddress] = {}  # from members, about themselves

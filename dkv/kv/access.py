@@ -15,8 +15,8 @@ from zlib import crc32
 from dkv.errors import Code
 from dkv.host.text import printable
 from dkv.ids import is_valid_name
-from dkv.kv.answer import OperationRefused
 from dkv.kv.leases import LeaseRecord
+from dkv.kv.response import OperationRejectedError
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
 from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import pack, unpack
@@ -80,7 +80,7 @@ class User(NamedTuple):
         return sha256(pack((self.name, self.serial, self.password))).digest()
 
 
-class Rights:
+class Permissions:
     """The grants of a name. `bounds` has the ranges that it may read, and those that it may
     write."""
 
@@ -123,7 +123,7 @@ def _bounds(grants: Iterable[Grant]) -> list[bytes]:
     return bounds
 
 
-_NO_RIGHTS = Rights(())
+_NO_RIGHTS = Permissions(())
 
 
 class Revoked(NamedTuple):
@@ -197,13 +197,13 @@ class Access:
     def __init__(
         self,
         required: bool,
-        names: dict[str, Rights],
+        names: dict[str, Permissions],
         revoked: tuple[Revocation, ...],
         users: Iterable[User] = (),
         token_keys: Mapping[str, bytes] = _NO_TOKEN_KEYS,
     ) -> None:
         self.required = required
-        self.names = MappingProxyType(names)
+        self.principals = MappingProxyType(names)
         self.revoked = revoked
         self.users = MappingProxyType({each.name: each for each in users})
         self.token_keys = MappingProxyType(dict(token_keys))
@@ -215,24 +215,24 @@ class Access:
     def is_revoked(self, caller: Caller) -> bool:
         """Whether its certificate is revoked, or its user no longer has that role or password."""
         if caller.user_role:
-            if self.role_of(caller.name) != caller.user_role:
+            if self.user_role(caller.name) != caller.user_role:
                 return True
             if caller.key and caller.key != self.users[caller.name].password_id:
                 return True
         return caller.key in self._keys or caller.serial <= self._serials.get(caller.name, -1)
 
-    def role_of(self, user: str) -> str:
+    def user_role(self, user: str) -> str:
         """Return a user's role; empty if there is no such user."""
         return self.users[user].role if user in self.users else ""
 
-    def rights_of(self, caller: Caller) -> Rights | None:
+    def permissions_for(self, caller: Caller) -> Permissions | None:
         """Return the rights to which a caller is restricted; None if only its role limits it."""
         if caller.is_admin:
             return None
-        return self.names.get(caller.name, _NO_RIGHTS if self.required else None)
+        return self.principals.get(caller.name, _NO_RIGHTS if self.required else None)
 
     def is_restricted(self, caller: Caller) -> bool:
-        return self.rights_of(caller) is not None
+        return self.permissions_for(caller) is not None
 
     def check(
         self, caller: Caller, op: tuple[Any, ...], leases: Mapping[int, LeaseRecord] = _NO_LEASES
@@ -251,32 +251,32 @@ class Access:
             return Revoked(caller)
         if caller.is_admin:
             return None
-        rights = self.names.get(caller.name, _NO_RIGHTS if self.required else None)
+        rights = self.principals.get(caller.name, _NO_RIGHTS if self.required else None)
         return _check(caller.name, rights, op, _PLANS[op[0]], leases)
 
-    def objection(self, caller: Caller, op: tuple[Any, ...]) -> str:
+    def denial_reason(self, caller: Caller, op: tuple[Any, ...]) -> str:
         """Return the message of `check`'s denial, or "" if the operation is permitted."""
         denial = self.check(caller, op)
         return denial.message() if denial else ""
 
     # -- changes: each returns the new value, or this one if nothing changes ---------------------
     def grant(self, name: str, grant: Grant) -> "Access":
-        """Raises `OperationRefused`, as the other changes do."""
-        grants = self.names.get(name, _NO_RIGHTS).grants
+        """Raises `OperationRejectedError`, as the other changes do."""
+        grants = self.principals.get(name, _NO_RIGHTS).grants
         if any(each[:2] == grant[:2] for each in grants):
             return self
-        return self._with(name, Rights((*grants, grant)))
+        return self._with(name, Permissions((*grants, grant)))
 
     def remove(self, name: str, prefix: bytes | None, write: bool) -> "Access":
         """Remove one grant, or all if `prefix` is None. The name stays restricted."""
-        grants = self.names.get(name, _NO_RIGHTS).grants
+        grants = self.principals.get(name, _NO_RIGHTS).grants
         kept = [] if prefix is None else [each for each in grants if each[:2] != (prefix, write)]
-        if len(kept) == len(grants) and (prefix is not None or name in self.names):
+        if len(kept) == len(grants) and (prefix is not None or name in self.principals):
             return self
-        return self._with(name, Rights(kept))
+        return self._with(name, Permissions(kept))
 
     def forget(self, name: str) -> "Access":
-        names = self.names.copy()
+        names = self.principals.copy()
         return self if names.pop(name, None) is None else self._but(names=names)
 
     def require(self, on: bool) -> "Access":
@@ -290,7 +290,7 @@ class Access:
         same name. Revocations are not merged, so that the attacker's can be deleted one by one.
         """
         if not is_valid_name(new.name):
-            raise OperationRefused(Code.INVALID)
+            raise OperationRejectedError(Code.INVALID)
         now_s = _earlier_clock_s(new)
         identity = new.identity
         kept = []
@@ -303,7 +303,7 @@ class Access:
         access = self._but(revoked=(*kept, new))
         reserved = [each for each in kept[MAX_REVOCATIONS:] if each.author == new.author]
         if len(reserved) >= MAX_RESERVED_REVOCATIONS and not access.is_revoked(caller):
-            raise OperationRefused(Code.TOO_LARGE)
+            raise OperationRejectedError(Code.TOO_LARGE)
         return access
 
     def unrevoke(self, identity: tuple[str, int, str, bytes], caller: Caller) -> "Access":
@@ -313,13 +313,13 @@ class Access:
         if not found:
             return self
         if caller.serial <= found[0].wall:
-            raise OperationRefused(Code.DENIED)
+            raise OperationRejectedError(Code.DENIED)
         return self._but(revoked=tuple([each for each in self.revoked if each not in found]))
 
     def revoke_at_level_3(self, new: Revocation) -> "Access":
         """As `revoke`, but without a reserve, and merged with one of the same name and key."""
         if not is_valid_name(new.name):
-            raise OperationRefused(Code.INVALID)
+            raise OperationRejectedError(Code.INVALID)
         now_s = _earlier_clock_s(new)
         kept = []
         for old in self.revoked:
@@ -332,20 +332,22 @@ class Access:
             elif old.until >= now_s:
                 kept.append(old)
         if len(kept) >= MAX_REVOCATIONS:
-            raise OperationRefused(Code.TOO_LARGE)
+            raise OperationRejectedError(Code.TOO_LARGE)
         return self._but(revoked=(*kept, new))
 
-    def user(self, name: str, role: str, password: str | None, author: str, wall: int) -> "Access":
+    def set_user(
+        self, name: str, role: str, password: str | None, author: str, wall: int
+    ) -> "Access":
         """Add or change a user, or remove it if `role` is empty. The password None stays as it is.
         A new one is later than all revocations of the name, whatever the clocks say."""
         if not is_valid_name(name) or (role and role not in CLIENT_ROLES):
-            raise OperationRefused(Code.INVALID)
+            raise OperationRejectedError(Code.INVALID)
         users = self.users.copy()
         old = users.pop(name, None)
-        if role == self.role_of(name) and (old is None or password in (None, old.password)):
+        if role == self.user_role(name) and (old is None or password in (None, old.password)):
             return self
         if len(users) >= MAX_USERS and role:
-            raise OperationRefused(Code.TOO_LARGE)
+            raise OperationRejectedError(Code.TOO_LARGE)
         serial = max(wall, self._serials.get(name, 0) + 1)
         if old is not None and password is None:
             password = old.password
@@ -360,31 +362,33 @@ class Access:
         """Store a token key, unless the password from which it was derived has changed since."""
         user = self.users.get(name)
         if user is None or not user.password or user.password_id != password_id:
-            raise OperationRefused(Code.CONDITION_FAILED)
+            raise OperationRejectedError(Code.CONDITION_FAILED)
         if self.token_keys.get(name) == key:
             return self
         return self._but(token_keys=self.token_keys | {name: key})
 
-    def _with(self, name: str, rights: Rights) -> "Access":
+    def _with(self, name: str, rights: Permissions) -> "Access":
         if not is_valid_name(name):
-            raise OperationRefused(Code.INVALID)
-        names = self.names | {name: rights}
+            raise OperationRejectedError(Code.INVALID)
+        names = self.principals | {name: rights}
         if sum([_ROW_BYTES + len(each) + names[each].size for each in names]) > MAX_GRANT_BYTES:
-            raise OperationRefused(Code.TOO_LARGE)
+            raise OperationRejectedError(Code.TOO_LARGE)
         return self._but(names=names)
 
     def _but(self, **changed: Any) -> "Access":
-        kept: dict[str, Any] = {"required": self.required, "names": self.names.copy()}
+        kept: dict[str, Any] = {"required": self.required, "names": self.principals.copy()}
         kept |= {"revoked": self.revoked, "users": self.users.values()}
         kept["token_keys"] = self.token_keys
         return Access(**kept | changed)
 
     # -- as data ---------------------------------------------------------------------------------
-    def facts(self, caller: Caller | None = None) -> dict[str, Any]:
+    def to_dict(self, caller: Caller | None = None) -> dict[str, Any]:
         """Return the result of the operation `access`. Who is no admin sees only its own name,
         and no hash."""
         own = "" if caller is None or caller.is_admin else caller.name
-        names = [(name, self.names[name].grants) for name in self.names if own in ("", name)]
+        names = [
+            (name, self.principals[name].grants) for name in self.principals if own in ("", name)
+        ]
         revoked = [each for each in self.revoked if own in ("", each.name)]
         users = [each for each in self.users.values() if own in ("", each.name)]
         users = sorted([each._replace(password="") for each in users] if own else users)
@@ -407,10 +411,10 @@ class Access:
 
     def pack(self) -> bytes:
         """Return it as a record of the state (`dkv.kv.records`)."""
-        return pack(self.facts())
+        return pack(self.to_dict())
 
 
-OPEN = Access(False, {}, ())  # of a new cluster: everybody has what its role gives
+UNRESTRICTED = Access(False, {}, ())  # of a new cluster: everybody has what its role gives
 
 
 def _earlier_clock_s(revocation: Revocation) -> int:
@@ -419,9 +423,9 @@ def _earlier_clock_s(revocation: Revocation) -> int:
     return min(revocation.serial, revocation.wall) // 1_000
 
 
-def access_of(facts: Mapping[str, Any]) -> Access:
+def access_from_dict(facts: Mapping[str, Any]) -> Access:
     """The reverse of `Access.facts`."""
-    names = {name: Rights(map(Grant._make, grants)) for name, grants in facts["names"]}
+    names = {name: Permissions(map(Grant._make, grants)) for name, grants in facts["names"]}
     revoked = map(Revocation._make, facts["revoked"])
     users = map(User._make, facts["users"])
     return Access(
@@ -429,14 +433,14 @@ def access_of(facts: Mapping[str, Any]) -> Access:
     )
 
 
-def read_access(packed: bytes) -> Access:
+def unpack_access(packed: bytes) -> Access:
     """The reverse of `Access.pack`; `OPEN` for no bytes."""
-    return access_of(unpack(packed)) if packed else OPEN
+    return access_from_dict(unpack(packed)) if packed else UNRESTRICTED
 
 
 def _check(
     name: str,
-    rights: Rights | None,
+    rights: Permissions | None,
     op: tuple[Any, ...],
     plan: tuple[bool, tuple[tuple[int, Touch], ...]],
     leases: Mapping[int, LeaseRecord],

@@ -16,16 +16,16 @@ from zlib import crc32
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation
-from dkv.kv.answer import OperationRefused, refusal
-from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, id_of
+from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, latest_id
 from dkv.kv.leases import LeaseRecord
-from dkv.kv.records import ACCESS, GAPS, NONCE
+from dkv.kv.records import ACCESS_RECORD, GAPS_RECORD, NONCE_RECORD
+from dkv.kv.response import OperationRejectedError, pack_rejection
 from dkv.kv.revision_gaps import FIXED_JUMP, final_gaps
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, finish
+from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv.kv.store import SUM_MASK
-from dkv.kv.txn import Decision, KeyChanges
-from dkv.kv.version import floor_of, version_hash
+from dkv.kv.txn import KeyChanges, TxnEvaluator
+from dkv.kv.version import last_compacted_id, version_hash
 from dkv.kv.version_cache import VersionCache
 from dkv.limits import KIB, MAX_KEYS_PER_REQUEST, MAX_SUB_REVISIONS, MAX_THROTTLED_DELETE_KEYS
 from dkv.messages.entries import (
@@ -54,9 +54,9 @@ class EntryResults(NamedTuple):
     "" if the entry has no requests. `commands` is the number of their operations."""
 
     node: str
-    boot: int
+    boot_id: int
     batch: int
-    answers: tuple[bytes, ...]
+    responses: tuple[bytes, ...]
     commands: int
 
 
@@ -98,17 +98,17 @@ class Applier:
     # -- entries ---------------------------------------------------------------------------------
     def apply(self, entry: Entry) -> EntryResults:
         """Apply the next entry at once."""
-        return finish(self.applying(entry))
+        return run_to_completion(self.apply_in_steps(entry))
 
-    def applying(self, entry: Entry) -> Steps[EntryResults]:
+    def apply_in_steps(self, entry: Entry) -> Steps[EntryResults]:
         """Apply the next entry and return its results. It yields only after a whole turn's work,
         between two operations; the state must not be used before the last step.
 
         Raises `Fault` if this replica must stop: its state differs from the majority's, or the
         entry is of a newer version."""
         state = self._state
-        assert entry.index == state.applied + 1, (entry.index, state.applied)
-        state.tick = entry.cluster_time_ms
+        assert entry.index == state.applied_index + 1, (entry.index, state.applied_index)
+        state.cluster_time_ms = entry.cluster_time_ms
         self._wall = entry.wall_ms
         state.begins_term = entry.term != state.term
         outcome = NO_RESULTS
@@ -124,7 +124,7 @@ class Applier:
             outcome = new(EntryResults, (node, boot, batch, tuple(answers), commands))
         elif entry.kind == EntryKind.EXPIRE:
             self._expire(entry.cluster_time_ms)
-        elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_identified:
+        elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_bootstrapped:
             # Copies of all directories that are put back have the same nonce, but elect a leader.
             state.sessions.skip_ids(entry.checksum[:_SKIP_BYTES])
         elif entry.kind == EntryKind.BOOTSTRAPPED:
@@ -135,20 +135,20 @@ class Applier:
         elif entry.kind == EntryKind.CONFIG_CHANGE:
             self._set_level(read_level(entry.payload))
         elif entry.kind == EntryKind.STATE_HASH:
-            state.compare(*read_state_hash(entry.payload))
+            state.verify_hash(*read_state_hash(entry.payload))
         elif entry.kind > EntryKind.CONFIG_CHANGE:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"entry {entry.index} is of kind {entry.kind}, which this version does not know: "
                 "a newer version of dkv is needed here",
             )
-        state.row_sum &= SUM_MASK
+        state.id_sum &= SUM_MASK
         state.state_hash = (state.state_hash + state.sessions.answers_hash) & SUM_MASK
         state.sessions.answers_hash = 0
-        state.applied = entry.index
+        state.applied_index = entry.index
         state.term = entry.term
         state.checksum = entry.checksum
-        state.hashes.append(state.state_hash)
+        state.recent_hashes.append(state.state_hash)
         return outcome
 
     def _finalize_restore(self, opened: Entry) -> None:
@@ -159,7 +159,7 @@ class Applier:
             gaps = final_gaps(state.incarnation.gaps, state.revision, opened.wall_ms)
             state.revision = gaps.ranges[-1].last + 1
             state.incarnation = state.incarnation._replace(gaps=gaps)
-            state.records.changed[GAPS] = gaps
+            state.records.changed[GAPS_RECORD] = gaps
             state.state_hash += crc32(gaps.pack())
 
     def _keeps_compacted_revision(self, level: int) -> bool:
@@ -168,32 +168,34 @@ class Applier:
         Operators often compact just before they save. A watch must be able to resume from there.
         """
         state = self._state
-        if level < FEATURE_LEVEL_4 or not state.incarnation.gaps.is_lost(state.compacted + 1):
+        if level < FEATURE_LEVEL_4 or not state.incarnation.gaps.is_lost(
+            state.compacted_revision + 1
+        ):
             return False
-        return bool(state.store.scan(state.floor - MAX_SUB_REVISIONS, 1, state.floor))
+        return bool(state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, 1, state.compacted_id))
 
     def _set_level(self, level: int) -> None:
         state = self._state
         gains_watches = state.checker.level < TXN_LEVEL <= level
-        if gains_watches and state.compacted and not self._keeps_compacted_revision(level):
+        if gains_watches and state.compacted_revision and not self._keeps_compacted_revision(level):
             # A restored cluster comes here at OPENED. A watch may begin at the compacted revision,
             # whose tombstones an old backup lacks. So history now begins with the next one.
-            state.revision = max(state.revision, state.compacted + 1)
-            self._compact(state.compacted + 1)
+            state.revision = max(state.revision, state.compacted_revision + 1)
+            self._compact(state.compacted_revision + 1)
         state.checker = Checker(state.limits, level)
 
     def _delete_orphaned_keys(self) -> None:
         """Delete restored keys whose lease is not in the backup, as if it had expired."""
         state = self._state
         self._author = ""
-        for lease in sorted({*state.leased.lease_of.values()} - state.leases.by_id.keys()):
-            self._write(dict.fromkeys(state.leased.keys(lease), (None, lease)))
+        for lease in sorted({*state.leased_keys.lease_by_key.values()} - state.leases.by_id.keys()):
+            self._write(dict.fromkeys(state.leased_keys.keys(lease), (None, lease)))
 
     def _set_nonce(self, nonce: bytes) -> None:
         state = self._state
         if nonce:
             state.incarnation = state.incarnation._replace(nonce=nonce)
-            state.records.changed[NONCE] = state.incarnation
+            state.records.changed[NONCE_RECORD] = state.incarnation
             state.sessions.skip_ids(nonce)
 
     # -- requests --------------------------------------------------------------------------------
@@ -211,12 +213,12 @@ class Applier:
             if not state.access.is_revoked(as_certificate):
                 caller = self._caller = caller._replace(key=b"")
         if state.access.is_revoked(caller):  # before it can use a session
-            return refusal(Code.DENIED, state.revision, count=len(ops))
+            return pack_rejection(Code.DENIED, state.revision, count=len(ops))
         if not session_id:
             return (yield from self._execute(ops))
-        session = state.sessions.use(session_id, author, state.tick)
+        session = state.sessions.use(session_id, author, state.cluster_time_ms)
         if isinstance(session, Code):
-            return refusal(session, state.revision, count=len(ops))
+            return pack_rejection(session, state.revision, count=len(ops))
         answer = session.judge(first, len(ops), lowest, digest)
         if answer is None:
             answer = yield from self._execute(ops)
@@ -224,7 +226,7 @@ class Applier:
             if state.checker.level >= FEATURE_LEVEL_4:
                 state.sessions.limit_memory(author, session_id)
         elif isinstance(answer, Code):
-            return refusal(answer, state.revision, count=len(ops))
+            return pack_rejection(answer, state.revision, count=len(ops))
         return answer
 
     def _execute(self, ops: tuple[Any, ...]) -> Steps[bytes]:
@@ -247,35 +249,35 @@ class Applier:
             state.work_us += OPERATION_US
             try:
                 if check(op).route != "write":  # no gateway lets one into the log
-                    raise OperationRefused(Code.INVALID)
+                    raise OperationRejectedError(Code.INVALID)
                 if op[0] == "txn":
                     op = "txn", self._read_txn(op[1])
                 if state.access.check(caller, op, leases):  # `State.check_access`
-                    raise OperationRefused(Code.DENIED)
+                    raise OperationRejectedError(Code.DENIED)
                 results.append(handlers[op[0]](*op[1:]))
-            except OperationRefused as refused:
+            except OperationRejectedError as refused:
                 errors.append(refused.error(place))
                 results.append(None)
             except InvalidRequestError as malformed:
                 errors.append((place, int(malformed.code), 0))
                 results.append(None)
-        packed: bytes = self._pack((errors or None, state.revision, results))  # as `pack_answer`
+        packed: bytes = self._pack((errors or None, state.revision, results))  # as `pack_response`
         return packed
 
-    # -- operations: each returns its result, or raises OperationRefused --------------------------
+    # -- operations: each returns its result, or raises OperationRejectedError --------------------------
     def _put(self, key: bytes, value: bytes, expected: int | None = None, *options: Any) -> int:
         state = self._state
         if options:
             self._alone("put", key, value, expected, *options)
             return state.revision
         if expected is not None:
-            state.expect(key, expected)
+            state.check_revision(key, expected)
         revision = state.revision = state.revision + 1
         self._add(revision * MAX_SUB_REVISIONS, key, value, 0)
         return revision
 
     def _delete(self, key: bytes, expected: int | None = None) -> int:
-        if not self._state.expect(key, expected):
+        if not self._state.check_revision(key, expected):
             return 0
         self._write({key: (None, 0)})
         return self._state.revision
@@ -283,7 +285,7 @@ class Applier:
     def _delete_range(self, *values: Any) -> tuple[int, bool]:
         start, end, limit = arguments_of(("delete_range", *values)).values()
         if end and end <= start:
-            raise OperationRefused(Code.INVALID)
+            raise OperationRejectedError(Code.INVALID)
         if self._is_over_budget():
             limit = min(limit, MAX_THROTTLED_DELETE_KEYS)
         keys, more = self._state.existing_keys(start, end, limit)
@@ -306,19 +308,19 @@ class Applier:
         entry on; each deletes the old versions when it has time."""
         state = self._state
         if revision is not None and keep is not None:
-            raise OperationRefused(Code.INVALID)
+            raise OperationRejectedError(Code.INVALID)
         end = max(state.revision - (keep or 0), 0) if revision is None else revision
         if end > state.revision:
-            raise OperationRefused(Code.FUTURE_REVISION)
+            raise OperationRejectedError(Code.FUTURE_REVISION)
         if state.checker.level >= FEATURE_LEVEL_4:
             # A lost revision is no error: Kubernetes compacts to one that it noted minutes ago.
             start = state.revision if revision is None else revision
             end = state.incarnation.gaps.count_back(start, keep or 0)
-        if end > state.compacted:
-            state.compacted = end
-            state.floor = floor_of(end)
+        if end > state.compacted_revision:
+            state.compacted_revision = end
+            state.compacted_id = last_compacted_id(end)
             state.state_hash += crc32(b"compacted %d" % end)
-        return (state.compacted,)
+        return (state.compacted_revision,)
 
     def _begin(self) -> None:
         """Let an empty store be at revision 1, as etcd's clients expect it."""
@@ -328,15 +330,15 @@ class Applier:
         state = self._state
         state.work_us += len(state.sessions) // 4  # it may search them for an idle one
         has_priority = self._caller.is_admin and state.checker.level >= FEATURE_LEVEL_4
-        session_id = state.sessions.open(self._author, state.tick, has_priority)
+        session_id = state.sessions.open(self._author, state.cluster_time_ms, has_priority)
         if session_id is None:
-            raise OperationRefused(Code.SESSIONS_FULL)
+            raise OperationRejectedError(Code.SESSIONS_FULL)
         return session_id, state.limits.session_ttl_ms
 
     def _keep_alive(self, session_id: int) -> None:
-        session = self._state.sessions.use(session_id, self._author, self._state.tick)
+        session = self._state.sessions.use(session_id, self._author, self._state.cluster_time_ms)
         if isinstance(session, Code):
-            raise OperationRefused(session)
+            raise OperationRejectedError(session)
 
     def _close_session(self, session_id: int) -> None:
         self._keep_alive(session_id)
@@ -344,7 +346,7 @@ class Applier:
 
     def _change_access(self, *op: Any) -> bool:
         if not self._caller.is_admin:  # an older gateway cannot check operations that it lacks
-            raise OperationRefused(Code.DENIED)
+            raise OperationRejectedError(Code.DENIED)
         state = self._state
         stamp = (self._author, self._wall)
         old: Access = state.access
@@ -358,21 +360,21 @@ class Applier:
         elif op[0] == "access_require":
             access = old.require(*values)
         elif op[0] == "access_user":
-            access = old.user(values[0], values[1], values[2], self._author, self._wall)
+            access = old.set_user(values[0], values[1], values[2], self._author, self._wall)
         elif op[0] == "access_unrevoke":
             access = old.unrevoke((values[0], values[1], values[2], values[3]), self._caller)
         elif state.checker.level < FEATURE_LEVEL_4:
             access = old.revoke_at_level_3(Revocation._make((*values, *stamp)))
         else:
             access = old.revoke(Revocation._make((*values, *stamp)), self._caller)
-        own = access.names.get(values[0])
+        own = access.principals.get(values[0])
         state.work_us += (
-            (len(old.names) + len(old.users)) // 4
+            (len(old.principals) + len(old.users)) // 4
             + len(old.revoked)
             + (own.size // 8 if own else 0)
         )
         if access is not old:
-            state.access = state.records.changed[ACCESS] = access
+            state.access = state.records.changed[ACCESS_RECORD] = access
             state.state_hash += crc32(pack((op, stamp)))
         return access is not old
 
@@ -380,11 +382,11 @@ class Applier:
         # Only a node's own etcd port may do this. Otherwise a stolen admin certificate could plant
         # a key that outlasts its revocation, and that no list of users shows.
         if self._caller.serial != NO_CERTIFICATE.serial:
-            raise OperationRefused(Code.DENIED)
+            raise OperationRejectedError(Code.DENIED)
         state = self._state
         access = state.access.set_token_key(name, password_id, key)
-        state.access = state.records.changed[ACCESS] = access
-        state.work_us += len(access.names) + len(access.users) + len(access.revoked)
+        state.access = state.records.changed[ACCESS_RECORD] = access
+        state.work_us += len(access.principals) + len(access.users) + len(access.revoked)
         state.state_hash += crc32(password_id + key)
 
     # -- transactions and leases -----------------------------------------------------------------
@@ -399,13 +401,13 @@ class Applier:
 
     def _transact(self, txn: Txn) -> tuple[bool, list[Any], int, int]:
         state = self._state
-        decision = Decision(state, self._cached_beginning, self._caller)
-        succeeded, results = decision.decide(txn)
+        decision = TxnEvaluator(state, self._cached_beginning, self._caller)
+        succeeded, results = decision.evaluate(txn)
         is_bulk_delete = (
             bool(decision.revoked) and len(decision.changes) > MAX_THROTTLED_DELETE_KEYS
         )
         if is_bulk_delete and self._is_over_budget():
-            raise OperationRefused(Code.TXN_TOO_LARGE)
+            raise OperationRejectedError(Code.TXN_TOO_LARGE)
         for lease, ttl_ms in decision.granted.items():
             self._start_ttl(lease, ttl_ms, self._author)
         self._write(decision.changes)
@@ -415,13 +417,13 @@ class Applier:
 
     def _cached_beginning(self, key: bytes, size: int) -> tuple[bytes, int]:
         """As `State.beginning`. An entry may ask a thousand times about a large value."""
-        version_id = id_of(self._state.key_index[key])
-        known = self._beginnings.of(key, version_id) or b""
+        version_id = latest_id(self._state.key_index[key])
+        known = self._beginnings.get(key, version_id) or b""
         length = int.from_bytes(known[:_LENGTH_BYTES])
         if len(known) < _LENGTH_BYTES + min(size, length):
-            value, length = self._state.beginning(key, 2 * size)  # sizes may rise bit by bit
+            value, length = self._state.value_prefix(key, 2 * size)  # sizes may rise bit by bit
             known = length.to_bytes(_LENGTH_BYTES) + value
-            self._beginnings.keep(key, version_id, known)
+            self._beginnings.put(key, version_id, known)
         return known[_LENGTH_BYTES : _LENGTH_BYTES + size], length
 
     def _renew(self, lease: int) -> int:
@@ -433,7 +435,7 @@ class Applier:
 
     def _start_ttl(self, lease: int, ttl_ms: int, owner: str) -> None:
         state = self._state
-        deadline = state.tick + ttl_ms
+        deadline = state.cluster_time_ms + ttl_ms
         state.leases.set(lease, LeaseRecord(ttl_ms, deadline, owner))
         state.state_hash += crc32(b"lease %d until %d" % (lease, deadline))
 
@@ -446,8 +448,8 @@ class Applier:
         state = self._state
         state.sessions.expire(tick)
         self._author = ""
-        for lease in list(state.leases.due(tick, state.leased)):
-            self._write(dict.fromkeys(state.leased.keys(lease), (None, lease)))
+        for lease in list(state.leases.expired(tick, state.leased_keys)):
+            self._write(dict.fromkeys(state.leased_keys.keys(lease), (None, lease)))
             self._end_lease(lease)
 
     # -- versions --------------------------------------------------------------------------------
@@ -479,18 +481,18 @@ class Applier:
         else:
             created = state.revision
             count = 1
-            if previous <= state.floor:
+            if previous <= state.compacted_id:
                 previous = 0  # a tombstone, which another replica may have deleted already
             state.keys.create(key, version_id, was_deleted=latest != ABSENT)
-        if lease or state.leased.lease_of:
-            state.leased.attach(key, lease if count else 0)
+        if lease or state.leased_keys.lease_by_key:
+            state.leased_keys.attach(key, lease if count else 0)
         if state.changed is not None:
             state.changed.append((version_id, key))
-        state.row_sum += version_id
+        state.id_sum += version_id
         state.state_hash += version_hash(version_id, key, value, created, count, lease, previous)
         state.key_index[key] = version_id << ID_SHIFT | created << PART_BITS | count
         author = self._author
-        tick = state.tick
+        tick = state.cluster_time_ms
         wall = self._wall
         version = version_id, key, value, created, count, lease, author, tick, wall, previous
         state.store.add(version)

@@ -20,7 +20,7 @@ class Incarnation(NamedTuple):
     members know each other. `nonce` is empty if the cluster has none, or is not open yet.
     `gaps` are the revisions that belong to the clusters which this one was restored to replace."""
 
-    founded: bytes
+    bootstrap_id: bytes
     nonce: bytes = b""
     gaps: RevisionGaps = NO_GAPS
 
@@ -31,4 +31,4 @@ class Incarnation(NamedTuple):
     @property
     def cluster(self) -> bytes:
         """The id that clients see."""
-        return self.founded[: CLUSTER_ID_BYTES - len(self.nonce)] + self.nonce
+        return self.bootstrap_id[: CLUSTER_ID_BYTES - len(self.nonce)] + self.nonce

@@ -62,13 +62,13 @@ class KeyIndex:
         return left < count
 
 
-def read_latest(latest: int) -> tuple[int, int, int]:
+def unpack_latest(latest: int) -> tuple[int, int, int]:
     """Return (id, created, version); all are 0 if the key was never written. `created` and
     `version` are as in `Version`; both are 0 for a deleted key."""
     return latest >> ID_SHIFT, latest >> PART_BITS & PART_MASK, latest & PART_MASK
 
 
-def id_of(latest: int) -> int:
+def latest_id(latest: int) -> int:
     return latest >> ID_SHIFT
 
 
@@ -77,6 +77,6 @@ def is_live(latest: int) -> bool:
     return latest & PART_MASK != 0
 
 
-def revision_of(latest: int) -> int:
+def mod_revision(latest: int) -> int:
     """Return the key's revision, 0 if it does not exist. `expected` is compared with this."""
     return (latest >> ID_SHIFT) // MAX_SUB_REVISIONS if latest & PART_MASK else 0

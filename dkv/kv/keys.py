@@ -56,16 +56,16 @@ class Keys:
         self.deleted = SortedSet(b"")
         self.creations = KeyLog()
         self.deletions = KeyLog()
-        self.followed = self.row_sum = 0  # the last id that `follow` got, and the sum of all
+        self.last_loaded_id = self.id_sum = 0  # the last id that `follow` got, and the sum of all
 
-    def follow(self, links: list[Link], floor: int) -> None:
+    def load(self, links: list[Link], floor: int) -> None:
         """Add the next versions. Raises `VersionChainError` if one is out of order, or does not name its
         key's previous version. Compaction covers the ids up to `floor`. A previous version there
         may have been deleted already, and a tombstone there counts as deleted even if it exists."""
         index = self.index
         leased = self.leased
         for version_id, key, created, version, lease, previous in links:
-            if version_id <= self.followed:
+            if version_id <= self.last_loaded_id:
                 raise VersionChainError(f"version {version_id} is out of order")
             latest = index.get(key)
             if previous != latest >> ID_SHIFT and not _may_be_compacted(previous, latest, floor):
@@ -73,15 +73,15 @@ class Keys:
                     f"version {version_id} does not follow the previous version of its key"
                 )
             index[key] = version_id << ID_SHIFT | created << PART_BITS | version
-            if lease or key in leased.lease_of:
+            if lease or key in leased.lease_by_key:
                 leased.attach(key, lease if version else 0)
-            self.followed = version_id
-            self.row_sum += version_id
+            self.last_loaded_id = version_id
+            self.id_sum += version_id
             if version < 2:
                 log = self.creations if version else self.deletions
                 log.ids.append(version_id)
                 log.keys.append(key)
-        self.row_sum &= SUM_MASK
+        self.id_sum &= SUM_MASK
 
     def sort(self) -> Steps[None]:
         """Put the keys that were followed in order."""
@@ -128,11 +128,11 @@ class Keys:
     def between(self, start: bytes, end: bytes, version_id: int) -> Iterator[bytes]:
         """Return in order the keys from `start` to before `end` that existed at this id, and maybe
         others. If `end` is empty the range has no end. The id must not be compacted."""
-        keys = self.live.since(start)
+        keys = self.live.iter_from(start)
         log = self.deletions
         first = bisect_right(log.ids, version_id)
         if len(log.keys) - first > STEP_US:
-            keys = merge(keys, self.deleted.since(start))
+            keys = merge(keys, self.deleted.iter_from(start))
         elif gone := {key for key in log.keys[first:] if start <= key and (key < end or not end)}:
             keys = map(itemgetter(0), groupby(merge(keys, sorted(gone))))
         return takewhile(end.__gt__, keys) if end else keys

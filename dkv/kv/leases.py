@@ -20,7 +20,7 @@ from dkv.kv.sorted_set import SortedSet
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 
-EXPIRED_KEYS_MAX = MAX_SUB_REVISIONS  # per TICK entry; a lease without keys counts as one
+MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS  # per TICK entry; a lease without keys counts as one
 _ID_BITS = MAX_LEASE_ID.bit_length()
 
 
@@ -40,7 +40,7 @@ class LeasedKeys:
 
     def __init__(self) -> None:
         self._lease_of: dict[bytes, int] = {}
-        self.lease_of = MappingProxyType(self._lease_of)
+        self.lease_by_key = MappingProxyType(self._lease_of)
         # Always in order: a refused revoke may be repeated a thousand times, and must not sort.
         self._keys: dict[int, list[bytes]] = {}
 
@@ -81,7 +81,7 @@ class Leases:
         self.ids.extend(self.by_id)
         self._deadlines.extend(sorted(_ordered(*lease) for lease in self.by_id.items()))
 
-    def count_of(self, owner: str) -> int:
+    def count_owned_by(self, owner: str) -> int:
         return self._counts[owner]
 
     def set(self, lease: int, record: LeaseRecord) -> None:
@@ -105,14 +105,14 @@ class Leases:
 
     def next_expiry(self) -> int:
         """Return the earliest deadline, or 0 if there is no lease."""
-        return next(self._deadlines.since(0), 0) >> _ID_BITS
+        return next(self._deadlines.iter_from(0), 0) >> _ID_BITS
 
-    def due(self, tick: int, leased: LeasedKeys) -> Iterator[int]:
+    def expired(self, tick: int, leased: LeasedKeys) -> Iterator[int]:
         """Yield the leases that expire by a TICK entry at this time, by deadline and id. After
-        EXPIRED_KEYS_MAX keys the rest waits for the next TICK, so that other entries are applied
+        MAX_EXPIRED_KEYS_PER_ENTRY keys the rest waits for the next TICK, so that other entries are applied
         in between."""
-        room = EXPIRED_KEYS_MAX
-        for each in takewhile(lambda each: each >> _ID_BITS <= tick, self._deadlines.since(0)):
+        room = MAX_EXPIRED_KEYS_PER_ENTRY
+        for each in takewhile(lambda each: each >> _ID_BITS <= tick, self._deadlines.iter_from(0)):
             lease = each & MAX_LEASE_ID
             room -= leased.count(lease) or 1
             if room < 0:

@@ -13,10 +13,14 @@ from zlib import crc32
 from dkv.kv.store import SUM_MASK
 from dkv.limits import MAX_LEASE_ID
 
-NONCE = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
+NONCE_RECORD = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
 FIRST_LEASE = MAX_LEASE_ID + 1  # a lease's number is this plus its id; sessions have lower ones
-ACCESS = FIRST_LEASE  # the number of grants and revocations (dkv/kv/access.py); no lease has id 0
-GAPS = FIRST_LEASE - 1  # the number of the revision gaps (dkv/kv/revision_gaps.py); above sessions
+ACCESS_RECORD = (
+    FIRST_LEASE  # the number of grants and revocations (dkv/kv/access.py); no lease has id 0
+)
+GAPS_RECORD = (
+    FIRST_LEASE - 1
+)  # the number of the revision gaps (dkv/kv/revision_gaps.py); above sessions
 
 
 class Packable(Protocol):

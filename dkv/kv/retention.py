@@ -19,7 +19,7 @@ _MARK_MS_MIN = 1_000
 _STEP = 10  # compact when a tenth of `keep_revisions` is due: each compaction costs a log entry
 
 
-class Policy(NamedTuple):
+class RetentionPolicy(NamedTuple):
     """The settings of a node. `quota` is the number of bytes in use in state.db at which puts are
     refused; 0 means no quota."""
 
@@ -32,12 +32,12 @@ class HistoryRetention:
     """Knows how old revisions are. Ages count from the start of this node, so a restart makes
     history younger."""
 
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: RetentionPolicy) -> None:
         self._policy = policy
         self._marks: deque[tuple[int, int]] = deque()  # (cluster time, revision)
         self._old = 0  # the newest revision known to be at least `keep_age_ms` old
 
-    def note(self, revision: int, tick: int) -> None:
+    def observe(self, revision: int, tick: int) -> None:
         """Note that the store is at this revision at this cluster time (ms)."""
         age = self._policy.keep_age_ms
         if not self._marks or tick - self._marks[-1][0] >= max(age // _MARKS, _MARK_MS_MIN):
@@ -45,7 +45,7 @@ class HistoryRetention:
         while self._marks and self._marks[0][0] + age <= tick:
             self._old = self._marks.popleft()[1]
 
-    def due(
+    def compaction_target(
         self, revision: int, compacted: int, is_full: bool, gaps: RevisionGaps = NO_GAPS
     ) -> int | None:
         """Return the revision to compact to, or None if nothing is due. Gaps do not count."""

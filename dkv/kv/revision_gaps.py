@@ -29,7 +29,7 @@ _EPOCH_MS = 1_577_836_800_000  # 2020-01-01 UTC; counted from 1970, revisions wo
 _REVISIONS_PER_MS = 1_000
 _CLOCK_REVISION_MAX = MAX_REVISION - 2**48  # in 2082; the rest is left for writes
 
-RESTORABLE_REVISION_MAX = MAX_REVISION - 4 * _JUMP_SPREAD
+MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _JUMP_SPREAD
 _GAPS_MAX = 64  # bounds the size of the genesis entry
 
 
@@ -94,7 +94,7 @@ class RevisionGaps(NamedTuple):
 NO_GAPS = RevisionGaps()
 
 
-def read_gaps(packed: bytes) -> RevisionGaps:
+def unpack_gaps(packed: bytes) -> RevisionGaps:
     """Read the output of `RevisionGaps.pack`. Empty bytes mean no gaps."""
     return gaps_from_pairs(unpack(packed)) if packed else NO_GAPS
 
@@ -106,7 +106,7 @@ def gaps_from_pairs(pairs: Iterable[Iterable[int]]) -> RevisionGaps:
 
 def genesis_gaps(seed: ClusterSeed) -> RevisionGaps:
     """Return the gaps that `dkv restore` has put into a cluster's genesis entry."""
-    return read_gaps(seed.backup[BACKUP_DIGEST_BYTES:])
+    return unpack_gaps(seed.backup[BACKUP_DIGEST_BYTES:])
 
 
 def merge_gaps(gaps: Iterable[Gap]) -> tuple[Gap, ...]:

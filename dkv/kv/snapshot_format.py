@@ -16,13 +16,15 @@ Sessions = tuple[tuple[int, bytes], ...]
 
 def pack_meta(state: State, configuration: bytes) -> bytes:
     """Pack the state's metadata as it is now, without the disk id, which the receiver sets."""
-    meta = state.meta()._replace(disk=0, installed=state.applied, configuration=configuration)
+    meta = state.meta()._replace(
+        disk_id=0, snapshot_index=state.applied_index, configuration=configuration
+    )
     return pack(meta)
 
 
 def read_meta(packed: bytes, disk: int) -> Meta:
     """Read what `pack_meta` has packed, and set the disk id. Raises `ValueError` or `TypeError`."""
-    return Meta(*unpack(packed, use_list=False))._replace(disk=disk)
+    return Meta(*unpack(packed, use_list=False))._replace(disk_id=disk)
 
 
 def running_checksum(

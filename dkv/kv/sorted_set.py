@@ -66,7 +66,7 @@ class SortedSet(Generic[T]):
             del self._blocks[place], self._begins[place]
         return block[at]
 
-    def since(self, value: T) -> Iterator[T]:
+    def iter_from(self, value: T) -> Iterator[T]:
         """Yield the values >= `value`. The set must not be changed meanwhile."""
         place = bisect_right(self._begins, value) - 1
         block = self._blocks[place]
@@ -91,7 +91,7 @@ class SortedSet(Generic[T]):
         del self._blocks[first:], self._begins[first:]
         return first > 1
 
-    def last_until(self, value: T) -> T | None:
+    def floor(self, value: T) -> T | None:
         """Return the highest value <= `value`, or None."""
         for place in range(bisect_right(self._begins, value) - 1, -1, -1):
             block = self._blocks[place]

@@ -31,7 +31,7 @@ class StepSizes(NamedTuple):
 STEP_SIZES = StepSizes()
 
 
-def finish(steps: Steps[T]) -> T:
+def run_to_completion(steps: Steps[T]) -> T:
     """Do all steps at once, and return the result."""
     try:
         while True:

@@ -35,20 +35,20 @@ class Meta(NamedTuple):
     versions are grouped into chunks.
     """
 
-    disk: int
-    applied: int = 0  # the last applied entry: its index, term and checksum
+    disk_id: int
+    applied_index: int = 0  # the last applied entry: its index, term and checksum
     term: int = 0
     checksum: bytes = bytes(8)
     revision: int = 0
-    compacted: int = 0  # the first revision that can still be read
-    row_sum: int = 0
+    compacted_revision: int = 0  # the first revision that can still be read
+    id_sum: int = 0
     state_hash: int = 0
-    sessions: int = 0  # the highest session id used so far
+    last_session_id: int = 0  # the highest session id used so far
     diverged: bool = False  # the state differs from the majority's, and must not be used
     record_sum: int = 0
-    swept: int = 0  # the id through which compaction has deleted superseded versions
-    tick: int = 0  # cluster time of the applied entry, ms
-    installed: int = 0  # the entry of the snapshot that this state was installed from; 0: none
+    purged_id: int = 0  # the id through which compaction has deleted superseded versions
+    cluster_time_ms: int = 0  # cluster time of the applied entry, ms
+    snapshot_index: int = 0  # the entry of the snapshot that this state was installed from; 0: none
     configuration: bytes = b""  # the members at that entry, packed
     feature_level: int = BOOTSTRAP_LEVEL  # the cluster's feature level at the applied entry
 
@@ -64,7 +64,7 @@ class Store(Protocol):
     def meta(self) -> Meta:
         """Return the metadata of the last commit, also while it goes on."""
 
-    def sessions(self) -> Iterable[tuple[int, bytes]]:
+    def records(self) -> Iterable[tuple[int, bytes]]:
         """Return the id and packed state of every session, as last committed. Waits for a commit
         that goes on."""
 
@@ -98,7 +98,7 @@ class Store(Protocol):
         ids of the deleted ones. Durable after the next commit."""
 
     @property
-    def is_thinned(self) -> bool:
+    def needs_merge(self) -> bool:
         """Whether `merge` has work left."""
 
     def merge(self) -> None:
@@ -112,7 +112,7 @@ class Store(Protocol):
         """Begin to make everything added durable, with `meta` and the sessions that changed or
         ended. Waits for the commit before, if that goes on."""
 
-    def settle(self, *, wait: bool = False) -> bool:
+    def poll_commit(self, *, wait: bool = False) -> bool:
         """Return whether no commit goes on, so that everything given to `commit` is durable. With
         `wait`, wait until then. Raises what a commit, or later work on the file, has raised."""
 
@@ -152,5 +152,5 @@ class Stores(Protocol):
     def discard(self) -> None:
         """Delete the store of an unfinished snapshot."""
 
-    def has_room(self, size: int) -> bool:
+    def has_space_for(self, size: int) -> bool:
         """Whether a snapshot of `size` bytes would leave enough free disk space."""

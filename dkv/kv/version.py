@@ -37,9 +37,9 @@ class Version(NamedTuple):
     version: int
     lease: int
     author: str
-    tick: int
-    wall: int
-    previous: int = 0
+    cluster_time_ms: int
+    wall_ms: int
+    previous_id: int = 0
 
     @property
     def revision(self) -> int:
@@ -56,15 +56,15 @@ def id_at(revision: int, sub: int) -> int:
     return revision * MAX_SUB_REVISIONS + sub
 
 
-def last_id_of(revision: int) -> int:
+def last_id_in(revision: int) -> int:
     """Return the highest id that a revision can have."""
     return id_at(revision, MAX_SUB_REVISIONS - 1)
 
 
-def floor_of(compacted: int) -> int:
+def last_compacted_id(compacted: int) -> int:
     """Return the last id of the compacted revision, 0 for revision 0. Up to this id,
     compaction deletes superseded versions."""
-    return last_id_of(compacted) if compacted else 0
+    return last_id_in(compacted) if compacted else 0
 
 
 def version_bytes(version: VersionTuple) -> int:

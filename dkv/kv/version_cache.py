@@ -8,8 +8,8 @@ When the cache is full it is emptied.
 
 from dkv.limits import KIB, MIB
 
-CACHED_GET_BYTES_MAX = 16 * KIB  # a larger result of a get is not cached
-GET_CACHE_BYTES_MAX = 16 * MIB  # of the cache of get results
+MAX_CACHED_ITEM_BYTES = 16 * KIB  # a larger result of a get is not cached
+MAX_CACHE_BYTES = 16 * MIB  # of the cache of get results
 _OVERHEAD_BYTES = 200  # of the dict entry, tuple and bytes object for one key
 
 
@@ -18,19 +18,19 @@ class VersionCache:
         self._known: dict[bytes, tuple[int, bytes]] = {}
         self._bytes = 0
 
-    def of(self, key: bytes, version_id: int) -> bytes | None:
+    def get(self, key: bytes, version_id: int) -> bytes | None:
         """Return the packed result for this key, if it was made from version `version_id`."""
         found = self._known.get(key)
         return found[1] if found is not None and found[0] == version_id else None
 
-    def keep(self, key: bytes, version_id: int, packed: bytes) -> None:
+    def put(self, key: bytes, version_id: int, packed: bytes) -> None:
         """Remember the packed result of this key's version `version_id`, unless it is too large."""
-        if len(packed) > CACHED_GET_BYTES_MAX:
+        if len(packed) > MAX_CACHED_ITEM_BYTES:
             return
         before = self._known.get(key)
         size = len(key) + len(packed) + _OVERHEAD_BYTES
         self._bytes += len(packed) - len(before[1]) if before else size
-        if self._bytes > GET_CACHE_BYTES_MAX:
+        if self._bytes > MAX_CACHE_BYTES:
             self._known.clear()
             self._bytes = size
         self._known[key] = (version_id, packed)

@@ -114,7 +114,7 @@ _TABLE: dict[type, tuple[type, Handler, Handler]] = {
     AppendRejected: (Leader, replication.go_back, ignored),
     HeartbeatResponse: (Leader, replication.count_heartbeat, ignored),
     Propose: (Leader, leader.propose, forwarding.forward_proposal),
-    ReadIndex: (Leader, reads.answer_read, forwarding.forward_read),
+    ReadIndex: (Leader, reads.execute_read, forwarding.forward_read),
     ReadIndexResponse: (Role, forwarding.return_read_index, ignored),
     Refused: (Role, forwarding.return_refusal, ignored),
     InstallSnapshot: (Follower, snapshots.answer_offer, obey),

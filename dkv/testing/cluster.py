@@ -143,7 +143,7 @@ class MemoryCluster:
         """Delete all history before the present revision."""
         with self._mutex:
             self._node.write(("compact",))
-            while self._node.state.swept < self._node.state.floor:
+            while self._node.state.purged_id < self._node.state.compacted_id:
                 self._node.run()
 
     def close(self) -> None:

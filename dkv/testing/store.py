@@ -12,17 +12,17 @@ class DictStore:
     """It has what a state machine needs that receives no snapshot and has no disk that can fail."""
 
     errors = ()
-    is_thinned = False
+    needs_merge = False
 
     def __init__(self) -> None:
-        self._meta = Meta(disk=1)
+        self._meta = Meta(disk_id=1)
         self._versions: dict[int, VersionTuple] = {}
         self._ids = SortedSet(0)
 
     def meta(self) -> Meta:
         return self._meta
 
-    def sessions(self) -> Iterable[tuple[int, bytes]]:
+    def records(self) -> Iterable[tuple[int, bytes]]:
         return ()
 
     def staged(self) -> None:
@@ -39,7 +39,7 @@ class DictStore:
         self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
     ) -> list[VersionTuple]:
         found = []
-        for version_id in self._ids.since(after + 1):
+        for version_id in self._ids.iter_from(after + 1):
             if version_id > through or size <= 0:
                 break
             found.append(self._versions[version_id])
@@ -58,7 +58,7 @@ class DictStore:
     def commit(self, meta: Meta, _changed: object, _ended: object) -> None:
         self._meta = meta
 
-    def settle(self, *, wait: bool = False) -> bool:
+    def poll_commit(self, *, wait: bool = False) -> bool:
         return True
 
     def sizes(self) -> dict[str, int]:

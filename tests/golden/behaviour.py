@@ -20,13 +20,13 @@ from typing import Any, get_type_hints
 import msgpack
 import msgspec
 
-from dkv.kv.answer import OperationRefused
 from dkv.kv.apply import Applier
-from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.dispatch import execute_read
 from dkv.kv.reads.get import get
-from dkv.kv.reads.poll import WatchPoll
+from dkv.kv.reads.watch_poll import WatchPoll
+from dkv.kv.response import OperationRejectedError
 from dkv.kv.state import State
-from dkv.kv.steps import finish
+from dkv.kv.steps import run_to_completion
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.entries import Caller, Entry, read_genesis
@@ -76,7 +76,7 @@ def replay_log(records: list[Record]) -> Iterator[Any]:
     for record in records:
         if "entry" in record:
             results = Applier(state).apply(Entry(*unpack_input(record["entry"])))
-            responses = [response.hex() for response in results.answers]
+            responses = [response.hex() for response in results.responses]
             yield {"hash": f"{state.state_hash:016x}", "responses": responses}
         elif "poll" in record:
             yield _poll(state, unpack_input(record["poll"])).hex()
@@ -89,19 +89,19 @@ def _read(state: State, op: Any, caller: Caller) -> bytes:
     if op[0] == "get" and not arguments_of(op)["revision"]:
         response, _remaining = get(state, (op,), caller, INT_MAX)
         return response
-    return finish(answer_read(state, op, caller))
+    return run_to_completion(execute_read(state, op, caller))
 
 
 def _poll(state: State, op: Any) -> bytes:
     """Return the response to a watch that catches up from history."""
     try:
         poll = WatchPoll(state, arguments_of(op))
-    except OperationRefused as error:
-        return error.answer(state.revision)
+    except OperationRejectedError as error:
+        return error.pack_response(state.revision)
     version_ids = poll.ids_by_keys(state)
     assert version_ids is not None
     events, _size = poll.read(state, version_ids, state.last_id)
-    return poll.answer(state, events)
+    return poll.pack_response(state, events)
 
 
 def validate_operations(records: list[Record]) -> Iterator[Any]:

@@ -5,9 +5,9 @@ from typing import Any, NamedTuple
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
-from dkv.kv.access import OPEN
-from dkv.kv.answer import pack_answer, refusal
+from dkv.kv.access import UNRESTRICTED
 from dkv.kv.reads.tail import AppliedEntries
+from dkv.kv.response import pack_rejection, pack_response
 from dkv.limits import MS, ClusterLimits
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.messages import (
@@ -31,7 +31,7 @@ from tests.support.outcome import Outcome, outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
 TTL_US = 5_000 * MS
-DONE = pack_answer(5, (5,))  # the answer to one operation
+DONE = pack_response(5, (5,))  # the answer to one operation
 
 
 def verify(text: bytes, user: str, wall_s: int) -> Principal:
@@ -94,7 +94,7 @@ class GatewayHarness:
         self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
         self._sent = 0
         self.lead("n1")
-        self.handle(AccessChanged(OPEN))
+        self.handle(AccessChanged(UNRESTRICTED))
 
     def handle(self, *letters: Any) -> None:
         for to, msg in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
@@ -165,5 +165,5 @@ class GatewayHarness:
 
     def apply(self, batch: int, code: Code = Code.OK) -> None:
         """Have the state machine answer the only request of a batch, which has one operation."""
-        answer = DONE if code is Code.OK else refusal(code, 5)
+        answer = DONE if code is Code.OK else pack_rejection(code, 5)
         self.handle(Applied(batch, (answer,)))

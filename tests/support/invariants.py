@@ -117,7 +117,9 @@ class Invariants:
         if part == "log":
             self._never_back((name, node.actors.disk, "durable term"), node.disk.term)
         elif not node.disk.state.going:  # else the next commit has begun, and may still fail
-            self._never_back((name, node.actors.disk, "durable applied"), node.disk.meta.applied)
+            self._never_back(
+                (name, node.actors.disk, "durable applied"), node.disk.meta.applied_index
+            )
 
     def leads(self, node: Any) -> None:
         name = node.name
@@ -146,10 +148,10 @@ class Invariants:
         if node.hosted[_MACHINE].actor._entries.applying is not None:  # in the midst of an entry
             return
         state = node.state
-        now = state.checksum, state.revision, state.state_hash, state.sessions.given
-        known = self._states.setdefault(state.applied, now)
-        self._hold(known == now, node.name, "differs at", state.applied, known, now)
-        self._never_back((node.name, node.life, "applied"), state.applied)
+        now = state.checksum, state.revision, state.state_hash, state.sessions.last_id
+        known = self._states.setdefault(state.applied_index, now)
+        self._hold(known == now, node.name, "differs at", state.applied_index, known, now)
+        self._never_back((node.name, node.life, "applied"), state.applied_index)
 
     # -- letters inside a node -------------------------------------------------------------------
     def applies(self, node: Any, entries: Iterable[Entry]) -> None:

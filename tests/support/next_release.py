@@ -43,10 +43,10 @@ class Applier(Applier):
         self._handlers |= {"delete": self._delete_before, "put_new": self._put_new}
 
     def _put_new(self, key, value):
-        return 0 if self._state.expect(key, None) else self._put(key, value)
+        return 0 if self._state.check_revision(key, None) else self._put(key, value)
 
     def _delete_before(self, key, expected=None, before=None):
-        at = self._state.expect(key, None)
+        at = self._state.check_revision(key, None)
         return 0 if before is not None and at >= before else self._delete(key, expected)
 """,
 }

@@ -3,13 +3,13 @@
 from typing import Any, NamedTuple
 
 from dkv.errors import Code
-from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.compaction import compact
-from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.dispatch import execute_read
 from dkv.kv.reads.get import get
+from dkv.kv.response import unpack_response
 from dkv.kv.state import State
-from dkv.kv.steps import Steps, finish
+from dkv.kv.steps import Steps, run_to_completion
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.entries import (
     NO_CERTIFICATE,
@@ -37,8 +37,8 @@ class Answer(NamedTuple):
 
 def answers_of(packed: bytes) -> list[Answer]:
     """Return the answer to each operation of a request."""
-    errors, revision, results = read_answer(packed)
-    refused = {error.place: error for error in errors}
+    errors, revision, results = unpack_response(packed)
+    refused = {error.index: error for error in errors}
     answers = []
     for place, result in enumerate(results):
         error = refused.get(place) or refused.get(None)
@@ -53,7 +53,7 @@ def answers_of(packed: bytes) -> list[Answer]:
 def _answer(state: State, ops: tuple[Op, ...]) -> Steps[bytes]:
     if ops[0][0] == "get" and not any(ops[0][3:]):
         return get(state, ops, NO_CERTIFICATE, INT_MAX)[0]
-    return (yield from answer_read(state, ops[0], NO_CERTIFICATE))
+    return (yield from execute_read(state, ops[0], NO_CERTIFICATE))
 
 
 class OpenRead:
@@ -80,7 +80,7 @@ class Replica:
     def enter(self, kind: int, payload: bytes = b"") -> EntryResults:
         """Apply the next entry."""
         state = self.state
-        row = (state.applied + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
+        row = (state.applied_index + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
         return Applier(state).apply(create_entry(state.checksum or NO_CHECKSUM, row))
 
     def request(
@@ -94,7 +94,7 @@ class Replica:
         """Apply a request, packed as the gateway packs it."""
         packed = pack_request(author, session, first, lowest, ops)
         outcome = self.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
-        (answer,) = outcome.answers
+        (answer,) = outcome.responses
         return answers_of(answer)
 
     def do(self, op: str, place: dict[str, Any] | None = None, **values: Any) -> Answer:
@@ -135,5 +135,5 @@ class Replica:
 
     def scan(self) -> None:
         """Run the startup check, which comes before the first entry and read."""
-        finish(check_store(self.state.store, self.state.keys))
-        self.state.is_checked = True
+        run_to_completion(check_store(self.state.store, self.state.keys))
+        self.state.is_loaded = True

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import OPEN, Access
+from dkv.kv.access import UNRESTRICTED, Access
 from dkv.limits import (
     INT_MAX,
     MAX_CONNECTIONS,
@@ -76,7 +76,7 @@ class Admission:
         self._limits = limits
         self.checker = Checker(limits, BOOTSTRAP_LEVEL)
         self.is_level_stale = True  # see `LeaderChanged`
-        self.access = OPEN  # see `AccessChanged`
+        self.access = UNRESTRICTED  # see `AccessChanged`
         self.is_access_current = verify is None
         self._newest = Checker(limits, INT_MAX)
         self._verify = verify
@@ -94,7 +94,7 @@ class Admission:
 
     def revocation_of(self, principal: Principal) -> str:
         """The sentence that says that this certificate is revoked; empty if it is not."""
-        return self.access.objection(principal.caller, _OPEN)
+        return self.access.denial_reason(principal.caller, _OPEN)
 
     def set_access_current(self, is_current: bool) -> None:
         """Note whether `access` is current. Without security, there is nothing to wait for."""
@@ -311,7 +311,7 @@ class Admission:
             raise InvalidRequestError(
                 Code.DENIED, "only a secured node's own etcd port acts for users"
             )
-        role = self.access.role_of(message.user)
+        role = self.access.user_role(message.user)
         if not role:
             raise InvalidRequestError(
                 Code.DENIED, f"there is no user {message.user[:MAX_NAME_BYTES]!r}"

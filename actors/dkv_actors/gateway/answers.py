@@ -5,7 +5,7 @@ from typing import Any
 from dkv.counters import Counters
 from dkv.errors import Applied as Known
 from dkv.errors import Code
-from dkv.kv.answer import NIL, OperationError, read_answer
+from dkv.kv.response import NIL, OperationFailure, unpack_response
 from dkv.limits import MAX_DETAILED_ERRORS, MS
 from dkv.messages.entries import Caller
 from dkv.protocol.frames import Op
@@ -97,9 +97,9 @@ class Answers:
         turn.replies[reply_to.client].append(reply)
 
     def _with_errors(self, pending: PendingRequest, packed: bytes) -> bytes:
-        errors, revision, results = read_answer(packed)
+        errors, revision, results = unpack_response(packed)
         first = errors[0]
-        if first.place is None:
+        if first.index is None:
             code = Code(first.code)
             self.stats.answered(pending, self._turn, code)
             applied = self._applied(pending, code)
@@ -115,7 +115,7 @@ class Answers:
             count = len(pending.names)
             more = _details(first)
             return self._refusal(reply_to, count, code, first.message, applied, revision, **more)
-        codes = {error.place: Code(error.code) for error in errors}
+        codes = {error.index: Code(error.code) for error in errors}
         self.stats.answered(pending, self._turn, Code.OK, codes)
         ops = pending.writes()  # the errors of gets have their sentences
         found = [self._error_at(pending, error, ops) for error in errors[:MAX_DETAILED_ERRORS]]
@@ -123,16 +123,16 @@ class Answers:
         return replies.refused(pending.reply_to, found, revision, results)
 
     def _error_at(
-        self, pending: PendingRequest, refused: OperationError, ops: tuple[Op, ...]
+        self, pending: PendingRequest, refused: OperationFailure, ops: tuple[Op, ...]
     ) -> dict[str, Any]:
         """The error of one operation among others, explained if these are given in `ops`."""
-        assert refused.place is not None
+        assert refused.index is not None
         code = Code(refused.code)
-        more = {"place": pending.reply_to.place + refused.place, **_details(refused)}
+        more = {"place": pending.reply_to.place + refused.index, **_details(refused)}
         message = refused.message
         if ops:
-            message = self._explain(pending.principal.caller, ops[refused.place], code)
-        self._note(pending, ops[refused.place] if ops else (), refused.place, code, message)
+            message = self._explain(pending.principal.caller, ops[refused.index], code)
+        self._note(pending, ops[refused.index] if ops else (), refused.index, code, message)
         return self._error(code, message, "no", **more)
 
     def _note(self, pending: PendingRequest, op: Any, place: int, code: Code, message: str) -> None:
@@ -157,7 +157,7 @@ class Answers:
                 return "only a certificate that was issued after a revocation can delete it"
             foreign = "a session" if op[0] in ("keep_alive", "close_session") else "a lease"
             otherwise = f"{op[0]} of {name} would use {foreign} that belongs to another name"
-            return self._admission.access.objection(caller, op) or otherwise
+            return self._admission.access.denial_reason(caller, op) or otherwise
         if (code, op[0]) == (Code.CONDITION_FAILED, "put") and any(op[5:7]):
             return "the key is absent, so it has no lease or value to keep, or is not at `expected`"
         return _REASONS.get((code, op[0])) or _REASONS.get((code, ""), "")
@@ -246,9 +246,9 @@ class Answers:
         return replies.error(code, message, applied, self._turn.led.leader, **more)
 
 
-def _details(refused: OperationError) -> dict[str, int]:
+def _details(refused: OperationFailure) -> dict[str, int]:
     """The fields that only some errors have."""
-    details = {} if refused.at is None else {"at": refused.at}
+    details = {} if refused.txn_index is None else {"at": refused.txn_index}
     if refused.code == Code.CONDITION_FAILED:
         details["key_revision"] = refused.key_revision
     elif refused.code == Code.COMPACTED and refused.key_revision:

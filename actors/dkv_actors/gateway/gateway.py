@@ -391,7 +391,7 @@ class Gateway:
             "in_flight": self._pending_requests.count,
             "in_flight_bytes": self._pending_requests.bytes,
             "waits": (self._serving.obstacle or (Code.OK, ""))[1],
-            "grants": sum([len(each.grants) for each in access.names.values()]),
+            "grants": sum([len(each.grants) for each in access.principals.values()]),
             "revocations": len(access.revoked),
             "took": self.stats.took(),
             "counters": self.counters.as_dict(),

@@ -10,7 +10,7 @@ from typing import Any
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, Misconfigured
 from dkv.ids import parse_address
-from dkv.kv.answer import pack_answer
+from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, AdminResponse
@@ -103,7 +103,7 @@ class LeaderRequests:
         (pending,) = batch.members
         try:
             answer = unpack(msg.result)
-            packed = pack_answer(0, (answer,))
+            packed = pack_response(0, (answer,))
         except ValueError:  # no msgpack, or nested too deeply to be packed again
             answer = None
             packed = b""

@@ -21,7 +21,7 @@ _REPLIES_MAX = 1_000  # in one frame
 
 
 def answered(reply_to: ReplyAddress, answer: bytes) -> bytes:
-    """The reply with an answer that was packed by `dkv.kv.answer.pack_answer`."""
+    """The reply with an answer that was packed by `dkv.kv.response.pack_response`."""
     return b"\x95%b%b" % (_pack((reply_to.id, reply_to.place))[1:], answer[1:])
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
-from dkv.kv.answer import pack_answer
 from dkv.kv.reads.tail import AppliedEntries, TailQuery
+from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
 from dkv.messages.messages import Identified, PeerList
 from dkv.protocol.operations import arguments_of
@@ -70,7 +70,7 @@ class LocalRequests:
                 owner = pending.principal
                 role = owner.role.name.lower()
                 facts = {"name": owner.name, "role": role, "not_after": owner.not_after}
-                self._answers.reply(pending, pack_answer(0, (facts,)))
+                self._answers.reply(pending, pack_response(0, (facts,)))
             case "introduce" if (
                 not self._turn.led.is_bootstrapped
             ):  # the client then asks another node
@@ -82,7 +82,7 @@ class LocalRequests:
             case name:
                 if name not in self._shared:
                     result = self._members() if name == "members" else self._introduction()
-                    self._shared[name] = pack_answer(0, (result,))
+                    self._shared[name] = pack_response(0, (result,))
                 self._answers.reply(pending, self._shared[name])
 
     def end_turn(self) -> None:
@@ -90,8 +90,8 @@ class LocalRequests:
         self._shared.clear()
         if self._statuses:
             status = self._status()
-            whole = pack_answer(0, (status,))
-            part = pack_answer(0, (status | {"machine": status["machine"] | _OF_ALL_KEYS},))
+            whole = pack_response(0, (status,))
+            part = pack_response(0, (status | {"machine": status["machine"] | _OF_ALL_KEYS},))
             for pending in self._statuses:
                 is_restricted = self._admission.access.is_restricted(pending.principal.caller)
                 may_see_all = self._admission.is_access_current and not is_restricted
@@ -152,7 +152,7 @@ class LocalRequests:
         }
         for fact in ("role", "leader", "term", "last", "saved", "commit"):
             page[fact] = status["consensus"][fact]
-        self._answers.answer(pending, pack_answer(status["machine"]["revision"], (page,)))
+        self._answers.answer(pending, pack_response(status["machine"]["revision"], (page,)))
 
     def end_tails(self, code: Code, message: str) -> None:
         """Refuse those that wait for news: they would only delay the node's stop."""

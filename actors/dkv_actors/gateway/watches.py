@@ -11,7 +11,7 @@ poll that is denied is confirmed and tried again, and only the second denial is 
 from collections.abc import Callable
 
 from dkv.errors import Code
-from dkv.kv.answer import NIL, pack_answer, read_answer
+from dkv.kv.response import NIL, pack_response, unpack_response
 from dkv.limits import (
     KIB,
     MAX_WATCHES,
@@ -100,7 +100,7 @@ class ClientWatches:
         if msg.batch in self.polls:
             pending = self._remove(msg.batch)
             answer = msg.responses[0]
-            is_denied = answer[1] != NIL and read_answer(answer)[0][0].code == Code.DENIED
+            is_denied = answer[1] != NIL and unpack_response(answer)[0][0].code == Code.DENIED
             if self._unsent.is_full(pending.client):
                 self._answers.refuse(pending, Code.BUSY, UNREAD)
             elif is_denied and not pending.was_denied:
@@ -114,7 +114,7 @@ class ClientWatches:
         batch = self._batches.get((pending.client, pending.op[1]))
         if batch is not None:
             self._end(batch, None)
-        self._answers.reply(pending, pack_answer(0, (batch is not None,)))
+        self._answers.reply(pending, pack_response(0, (batch is not None,)))
 
     def drop(self, clients: set[bytes]) -> None:
         """Begin to forget the polls of connections that have ended."""

@@ -18,7 +18,7 @@ queue, before the other writes of their user. The answer of a transaction with r
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.answer import NIL, is_refusal
+from dkv.kv.response import NIL, is_rejection
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
@@ -219,7 +219,7 @@ class ClientWrites:
             if not member.done:
                 member.ready_us = msg.received_us
                 self._answer(member, answer)
-            if member.place in places and not is_refusal(answer):
+            if member.place in places and not is_rejection(answer):
                 for same in list(places[member.place]):
                     self._answer(same, answer)
 

@@ -12,7 +12,7 @@ from dkv.messages.address import GATEWAY, Local, Outbox
 from dkv.messages.entries import Entry, EntryKind
 from dkv.messages.messages import Applied, EntryTimes, StateHashed
 from dkv.packing import new
-from dkv_actors.state_machine.commits import COMMAND_BYTES, Commits
+from dkv_actors.state_machine.commit_scheduler import COMMAND_BYTES, CommitScheduler
 from dkv_actors.state_machine.next_tick import ExpiryReports
 
 _COMMANDS = int(EntryKind.COMMANDS)
@@ -23,11 +23,11 @@ class EntryQueue:
     nobody else may use the state. `node` and `boot` are this node's."""
 
     def __init__(
-        self, state: State, commits: Commits, counters: Counters, node: str, boot: int
+        self, state: State, commits: CommitScheduler, counters: Counters, node: str, boot: int
     ) -> None:
         self.waiting: deque[tuple[int, Entry, EntryTimes]] = deque()  # with their arrival in us
         self.applying: Steps[EntryResults] | None = None
-        self.applied = AppliedEntries(state.limits, state.applied)
+        self.applied = AppliedEntries(state.limits, state.applied_index)
         self.expiry = ExpiryReports()
         self._state = state
         self._applier = Applier(state)
@@ -41,7 +41,7 @@ class EntryQueue:
         self._state = state
         self._applier = Applier(state)
         self.expiry = ExpiryReports()
-        self.applied.begin(state.applied)
+        self.applied.begin(state.applied_index)
 
     def apply(self, now_us: int, out: Outbox) -> int:
         """Apply entries. If this node proposed one, its results go to the gateway. Returns when the
@@ -53,13 +53,13 @@ class EntryQueue:
         counts = self._counters.counts
         end_us = state.work_us + TURN_WORK_US
         deadline = NEVER_US
-        while waiting and state.work_us < end_us and commits.has_room and state.is_checked:
+        while waiting and state.work_us < end_us and commits.has_room and state.is_loaded:
             taken_us, entry, times = waiting[0]
-            if entry.index <= state.applied:
+            if entry.index <= state.applied_index:
                 waiting.popleft()  # a snapshot contained it
                 continue
             if self.applying is None:
-                self.applying = applier.applying(entry)
+                self.applying = applier.apply_in_steps(entry)
             else:
                 end_us = 0  # reads and jobs have waited, so no further entry begins
             try:
@@ -76,8 +76,8 @@ class EntryQueue:
             counts["entries"] += 1
             counts["commands"] += outcome.commands
             self.applied.add(entry, outcome, times, taken_us, now_us)
-            if outcome.node == self._node and outcome.boot == self._boot:
-                out.append((GATEWAY, new(Applied, (outcome.batch, outcome.answers, taken_us))))
+            if outcome.node == self._node and outcome.boot_id == self._boot:
+                out.append((GATEWAY, new(Applied, (outcome.batch, outcome.responses, taken_us))))
             elif outcome is not NO_RESULTS:
                 counts["entries_of_other_origins"] += 1
             elif entry.kind == EntryKind.EXPIRE:

@@ -18,4 +18,4 @@ class ExpiryReports:
         if ticks == self._reported:
             return None
         self._reported = ticks
-        return NextExpiry(min(ticks) or max(ticks), state.applied, bool(state.leases.by_id))
+        return NextExpiry(min(ticks) or max(ticks), state.applied_index, bool(state.leases.by_id))

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import chain, zip_longest
 from typing import Any
 
-from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.dispatch import execute_read
 from dkv.kv.reads.get import ANSWER_BYTES_PER_US, get
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
@@ -27,7 +27,7 @@ from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Read, ReadResponse
 from dkv.packing import new, unpack_fast
-from dkv_actors.state_machine.runner import Job, Runner
+from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.unsent import Unsent
 
 _SWEEP_US = 20 * MS  # how often to search for passed deadlines, and for clients that have read on
@@ -44,7 +44,7 @@ _Waiting = tuple[int, int, int, int, tuple[Any, ...], Caller]
 class ReadQueue:
     """`queues` is empty if no read waits. `keep_history` is called while a backup is being read."""
 
-    def __init__(self, runner: Runner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
+    def __init__(self, runner: JobRunner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
         self._runner = runner
         self._unsent = unsent
         self._keep_history = keep_history
@@ -150,19 +150,19 @@ class ReadQueue:
         """Answer the reads of a queue, one after the other, until one has to wait."""
         runner = self._runner
         reads = self.queues[queue]
-        while reads[0][0] <= state.applied and not self._unsent.is_full(queue[0]):
+        while reads[0][0] <= state.applied_index and not self._unsent.is_full(queue[0]):
             _index, _deadline_us, batch, place, ops, caller = reads[0]
             if queue[1] == "snapshot":
                 self._keep_history()
-            applied = state.applied
-            steps = answer_read(state, ops[0], caller)
+            applied = state.applied_index
+            steps = execute_read(state, ops[0], caller)
             try:
                 next(steps)
             except StopIteration as end:
                 answer: bytes = end.value
             else:
                 if not self._may_be_long(queue):
-                    steps = answer_read(state, ops[0], caller)  # this frees what was found
+                    steps = execute_read(state, ops[0], caller)  # this frees what was found
                     while not self._may_be_long(queue):
                         yield runner.now_us + len(runner) * STEP_US // 4
                     continue

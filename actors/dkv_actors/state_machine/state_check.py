@@ -11,17 +11,17 @@ from dkv.errors import ExitCode, FatalError
 from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.steps import Steps
 from dkv.kv.store import Store
-from dkv.kv.version import floor_of
+from dkv.kv.version import last_compacted_id
 
 
 def check_store(store: Store, keys: Keys) -> Steps[None]:
     """Check `store`, and fill `keys`, which must be empty. Raises `Fault` on damage."""
     meta = store.meta()
     try:
-        yield from load_keys(store, keys, floor_of(meta.compacted))
+        yield from load_keys(store, keys, last_compacted_id(meta.compacted_revision))
     except VersionChainError as unfollowed:
         raise _damaged(str(unfollowed)) from unfollowed
-    if keys.row_sum != meta.row_sum:
+    if keys.id_sum != meta.id_sum:
         raise _damaged(
             "its versions are not those that were committed, so some are missing or come from an "
             "earlier moment"
@@ -31,8 +31,8 @@ def check_store(store: Store, keys: Keys) -> Steps[None]:
 
 def load_keys(store: Store, keys: Keys, floor: int) -> Steps[None]:
     """Let `keys` follow all versions of a store that was just opened."""
-    while links := store.load(keys.followed or -1):
-        keys.follow(links, floor)
+    while links := store.load(keys.last_loaded_id or -1):
+        keys.load(links, floor)
         yield
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from dkv.counters import Counters
 from dkv.kv.access import Access
 from dkv.kv.compaction import is_compaction_due
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, TURN_WORK_US, StepSizes
 from dkv.kv.store import Meta, Stores
@@ -38,14 +38,14 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv_actors.state_machine.commits import Commits
-from dkv_actors.state_machine.compaction_pace import Compactor
+from dkv_actors.state_machine.commit_scheduler import CommitScheduler
+from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.entry_queue import EntryQueue
+from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.quota import Quota
 from dkv_actors.state_machine.read_queue import ReadQueue
-from dkv_actors.state_machine.runner import Job, Runner
-from dkv_actors.state_machine.snapshot_receive import RECEIVING, SnapshotReceiver
-from dkv_actors.state_machine.snapshot_send import SnapshotSender
+from dkv_actors.state_machine.snapshot_receiver import RECEIVING, SnapshotReceiver
+from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.state_machine.watches import Watches
 from dkv_actors.unsent import Unsent
@@ -61,16 +61,16 @@ class StateMachine:
         node: str,
         boot: int,
         counters: Counters,
-        policy: Policy | None = None,
+        policy: RetentionPolicy | None = None,
         sizes: StepSizes = STEP_SIZES,
     ) -> None:
-        policy = policy or Policy(0, 0)
+        policy = policy or RetentionPolicy(0, 0)
         self.counters = counters
         self.deadline = 0  # of the chores
         self.unsent = Unsent()  # the client port keeps it up to date
-        self._runner = runner = Runner(state)
+        self._runner = runner = JobRunner(state)
         runner.start("check", self._check)
-        self._commits = commits = Commits()
+        self._commits = commits = CommitScheduler()
         self._entries = EntryQueue(state, commits, counters, node, boot)
         self.applied_entries = self._entries.applied
         self._quota = Quota(policy.quota)
@@ -116,13 +116,13 @@ class StateMachine:
                 self.deadline = min(self.deadline, entries.apply(now.us, out))
                 if state.changed:
                     self._watches.wake()
-            is_current = state.applied >= self._catch_up_index
+            is_current = state.applied_index >= self._catch_up_index
             if state.access is not self._access or is_current != self._is_current:
                 self._spread_access(state)
             if entries.applying is not None:
                 return out
             if self._reads.queues:
-                applied = state.applied if state.is_checked else -1
+                applied = state.applied_index if state.is_loaded else -1
                 self.deadline = min(self.deadline, self._reads.serve(applied))
             if is_due:
                 self._do_chores(state, now.us, out)
@@ -140,7 +140,7 @@ class StateMachine:
             self._commits.hurry()  # after a crash, `state.db` decides until the log is replayed
             self.deadline = 0
         self._access = state.access
-        self._is_current = state.applied >= self._catch_up_index
+        self._is_current = state.applied_index >= self._catch_up_index
         # The message goes first, so an earlier one of this turn would arrive later and undo it.
         out = self._runner.out
         others = [item for item in out if type(item[1]) is not AccessChanged]
@@ -149,17 +149,17 @@ class StateMachine:
 
     def _do_chores(self, state: State, now_us: int, out: Outbox) -> None:
         """Do what only time or a rare letter brings, and lower `deadline` to the next such time."""
-        if state.is_checked:
+        if state.is_loaded:
             self._compactor.start_if_due()
             if expiry := self._entries.expiry.news(state):
                 out.append((Local.CONSENSUS, expiry))
-        if state.is_identified and not self._has_reported_id:
+        if state.is_bootstrapped and not self._has_reported_id:
             self._has_reported_id = True
             out.append((GATEWAY, Identified(state.incarnation.cluster)))
         if now_us >= self._commits.deadline:
             self._commits.begin(state)
             self._receiver.discard_if_overtaken()
-        may_apply = self._entries.waiting and self._commits.has_room and state.is_checked
+        may_apply = self._entries.waiting and self._commits.has_room and state.is_loaded
         self.deadline = min(self.deadline, 0 if may_apply else self._commits.deadline)
 
     def _settle(self, state: State, out: Outbox, *, wait: bool = False) -> None:
@@ -181,9 +181,9 @@ class StateMachine:
         return [*out, (Local.NODE, Stopped(self.name.value))]
 
     def _check(self, state: State) -> Job:
-        if not state.is_checked:
+        if not state.is_loaded:
             yield from self._runner.counted(check_store(state.store, state.keys))
-            state.is_checked = True
+            state.is_loaded = True
             self.deadline = 0
             self._quota.measure(state, self._runner.out)
             if self._quota.is_reached:
@@ -194,7 +194,7 @@ class StateMachine:
             case ReadChunk():
                 self._runner.start(("chunk", msg.member), partial(self._send_chunk, msg))
             case InstallSnapshot():
-                if msg.base_index > state.applied and not self._entries.waiting:
+                if msg.base_index > state.applied_index and not self._entries.waiting:
                     self._receiver.accept_offer(msg.base_index)
             case Chunk():
                 if meta := self._receiver.receive(msg):
@@ -211,18 +211,18 @@ class StateMachine:
     def _send_chunk(self, asked: ReadChunk, state: State) -> Job:
         """Send the next chunk of this state to a member, once the startup check has ended."""
         runner = self._runner
-        while not state.is_checked:
+        while not state.is_loaded:
             yield runner.now_us + TURN_WORK_US
         self._compactor.pause()
         state.work_us += TURN_WORK_US
-        if chunk := self._sender.answer(state, asked, runner.now_us):
+        if chunk := self._sender.read_chunk(state, asked, runner.now_us):
             runner.out.append((Local.CONSENSUS, chunk))
 
     def _install(self, meta: Meta, old: State) -> Job:
         """Replace the state by the snapshot. Uncommitted changes of the old state are dropped."""
         runner = self._runner
         yield from runner.counted(self._receiver.keys.sort())
-        if meta.applied <= old.applied:
+        if meta.applied_index <= old.applied_index:
             self._receiver.discard()
             return
         self._commits.suspend()
@@ -235,25 +235,27 @@ class StateMachine:
         runner.replace(state)
         self._spread_access(state)
         runner.start("freeing", lambda _state: runner.counted(old.keys.free()))
-        installed = Installed(meta.applied, meta.term, meta.checksum, meta.tick, meta.configuration)
+        installed = Installed(
+            meta.applied_index, meta.term, meta.checksum, meta.cluster_time_ms, meta.configuration
+        )
         runner.out += [(Local.CONSENSUS, installed), (GATEWAY, installed)]
 
     def facts(self) -> dict[str, Any]:
         state = self._runner.state
         return {
-            "applied": state.applied,
+            "applied": state.applied_index,
             "revision": state.revision,
-            "state_hash": f"{state.hashes[-1]:016x}",  # of `applied`, also within an entry
+            "state_hash": f"{state.recent_hashes[-1]:016x}",  # of `applied`, also within an entry
             "sessions": len(state.sessions),
             "keys": len(state.key_index),
             "leases": len(state.leases.by_id),
             "watches": len(self._watches),
-            "compacted": state.compacted,
+            "compacted": state.compacted_revision,
             "revision_gaps": state.incarnation.gaps.ranges,
             "sweeping": is_compaction_due(state),
             "quota": self._quota.size,
             "quota_reached": self._quota.is_reached,
-            "checking": not state.is_checked,
+            "checking": not state.is_loaded,
             "receiving": self._receiver.store is not None,
             "waiting_for_space": self._receiver.waits_for_space,
             "waiting_reads": len(self._reads),

@@ -11,9 +11,9 @@ from collections import OrderedDict, deque
 from functools import partial
 
 from dkv.errors import Code
-from dkv.kv.answer import OperationRefused, refusal
-from dkv.kv.reads.poll import FEW, WatchPoll
-from dkv.kv.reads.watch_matching import ALL_KEYS, KeyRange, RangeIndex, contains_any
+from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
+from dkv.kv.reads.watch_poll import FEW, WatchPoll
+from dkv.kv.response import OperationRejectedError, pack_rejection
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US
@@ -22,7 +22,7 @@ from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, ReadResponse
 from dkv.packing import unpack_fast
 from dkv.protocol.operations import InvalidRequestError, arguments_of
-from dkv_actors.state_machine.runner import Job, Runner
+from dkv_actors.state_machine.job_runner import Job, JobRunner
 
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
 # than the gateway can send, or the next polls pile up before the requests of writers.
@@ -62,7 +62,7 @@ class _Group:
 class Watches:
     """Call `wake` when `State.changed` has changes. The answers go to the runner's outbox."""
 
-    def __init__(self, runner: Runner) -> None:
+    def __init__(self, runner: JobRunner) -> None:
         self._runner = runner
         self._polls: dict[int, _Poll] = {}  # by batch
         self._groups: dict[KeyRange, dict[str, _Group]] = {}  # by awaited keys and name
@@ -80,14 +80,16 @@ class Watches:
 
     def add(self, msg: AwaitChanges) -> None:
         state = self._runner.state
-        if not (state.is_checked and state.is_identified):
-            return self._answer(msg.batch, refusal(Code.NOT_READY, 0))
+        if not (state.is_loaded and state.is_bootstrapped):
+            return self._answer(msg.batch, pack_rejection(Code.NOT_READY, 0))
         try:
             poll = self._polls[msg.batch] = _Poll(state, msg, self._runner.now_us)
         except InvalidRequestError as error:
-            return self._answer(msg.batch, refusal(error.code, state.revision, error.message))
-        except OperationRefused as refused:
-            return self._answer(msg.batch, refused.answer(state.revision))
+            return self._answer(
+                msg.batch, pack_rejection(error.code, state.revision, error.message)
+            )
+        except OperationRejectedError as refused:
+            return self._answer(msg.batch, refused.pack_response(state.revision))
         if state.changed is None:
             self._begin_recording(state)
         self._was_used = True
@@ -133,7 +135,7 @@ class Watches:
             state.work_us += OPERATION_US
             is_allowed = poll.batch in self._polls and self._is_allowed(state, poll)
             if is_allowed and poll.has_other_access(state):
-                self._answer(poll.batch, poll.answer(state, []))
+                self._answer(poll.batch, poll.pack_response(state, []))
             if state.work_us >= end_us:
                 yield None
                 end_us = state.work_us + STEP_US
@@ -141,7 +143,7 @@ class Watches:
     def _is_allowed(self, state: State, poll: _Poll) -> bool:
         """Whether a poll may be told anything now. If not, it is refused."""
         if denial := state.check_access(poll.caller, poll.op):
-            self._answer(poll.batch, refusal(Code.DENIED, state.revision, denial.message()))
+            self._answer(poll.batch, pack_rejection(Code.DENIED, state.revision, denial.message()))
         return denial is None
 
     def replace_state(self, state: State) -> None:
@@ -203,7 +205,7 @@ class Watches:
 
     def _end_waits(self, state: State) -> Job:
         """Answer the waiting polls whose time is over. The others see to that themselves."""
-        while timer := next(self._timers.since(0), 0):
+        while timer := next(self._timers.iter_from(0), 0):
             self._timer_us, batch = divmod(timer, 1 << _BATCH_BITS)
             if self._timer_us <= self._runner.now_us:
                 self.wake()
@@ -213,7 +215,7 @@ class Watches:
                 is_waiting = batch in self._groups[poll.awaited][poll.name].waiting
                 if is_waiting and self._is_allowed(state, poll):
                     poll.after = max(poll.after, state.last_id)
-                    self._answer(batch, poll.answer(state, []))
+                    self._answer(batch, poll.pack_response(state, []))
             yield self._timer_us if self._timer_us > self._runner.now_us else None
         self._timer_us = NEVER_US
 
@@ -241,8 +243,8 @@ class Watches:
             try:
                 if self._is_allowed(state, poll):
                     self._step(state, poll, group)
-            except OperationRefused as refused:
-                self._answer(poll.batch, refused.answer(state.revision))
+            except OperationRejectedError as refused:
+                self._answer(poll.batch, refused.pack_response(state.revision))
             yield None
         del self._behind[name]
 
@@ -250,21 +252,21 @@ class Watches:
         now_us = self._runner.now_us
         ids, through = self._find(state, poll)
         if ids and now_us > poll.deadline_us:  # or all time would go to unwanted answers
-            self._answer(poll.batch, refusal(Code.BUSY, state.revision, _LATE))
+            self._answer(poll.batch, pack_rejection(Code.BUSY, state.revision, _LATE))
             return
         events, size = poll.read(state, ids, through)
         state.work_us += size // _BYTES_PER_US
         has_seen_all = poll.after >= state.last_id
         extra_us = 0 if has_seen_all else WATCH_MARGIN_MS * MS // 2  # or it would never catch up
         if events or now_us >= poll.until_us + extra_us:
-            self._answer(poll.batch, poll.answer(state, events))
+            self._answer(poll.batch, poll.pack_response(state, events))
         elif has_seen_all:
             self._unschedule(poll, group)
             self._wait(poll, group)
 
     def _find(self, state: State, poll: _Poll) -> tuple[list[int], int]:
         """Return the next changes of a poll, and the id up to which there are no others. Raises
-        `OperationRefused` if they are compacted."""
+        `OperationRejectedError` if they are compacted."""
         recent = self._recent
         is_recent = poll.after >= self._recent_after
         first = bisect_left(recent, (poll.after + 1,))
@@ -283,7 +285,7 @@ class Watches:
         start, end = poll.range
         ids = [version_id for version_id, key in changes if start <= key and (not end or key < end)]
         # A recent change is told even after a compaction, if this replica has not deleted it yet.
-        if ids and ids[0] <= state.deleting and poll.is_before_history(state, ids[0]):
+        if ids and ids[0] <= state.purging_id and poll.is_before_history(state, ids[0]):
             raise poll.compacted(state)
         return ids, through
 

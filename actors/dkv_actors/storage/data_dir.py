@@ -64,12 +64,12 @@ def open_state(
             if fault.exit_code is not ExitCode.STORAGE_FAULT:
                 raise
             damaged[path] = fault
-    whole = [t for t in stores if t.meta().installed or t.path.name == "state.db"]
+    whole = [t for t in stores if t.meta().snapshot_index or t.path.name == "state.db"]
     if not whole and damaged:
         raise next(iter(damaged.values()))
     if not whole:
         whole = [SqliteStateStore(directory / "state.db", disk, guard, wake)]
-    state = max(whole, key=lambda store: store.meta().applied)
+    state = max(whole, key=lambda store: store.meta().applied_index)
     return state, [store for store in stores if store is not state], damaged
 
 
@@ -153,7 +153,7 @@ class DataDirectory:
     def _prepared(self) -> int:
         return self.log.preallocated_bytes if self.log else 0
 
-    def has_room(self, size: int) -> bool:
+    def has_space_for(self, size: int) -> bool:
         return has_free_space(self.path, size + self._unsettled())
 
     # -- the state, and a snapshot that is being received ------------------------------------------
@@ -164,7 +164,7 @@ class DataDirectory:
         self._state, others, damaged = open_state(self.path, disk, self.guard, self._wake)
         for path, fault in damaged.items():
             self._set_aside(path, fault)
-        unfinished = [t for t in others if not t.meta().applied and t.path.name != "state.db"]
+        unfinished = [t for t in others if not t.meta().applied_index and t.path.name != "state.db"]
         self._staged = unfinished.pop() if unfinished else None
         self._stores += [t for t in (self._state, self._staged) if t is not None]
         for store in others:

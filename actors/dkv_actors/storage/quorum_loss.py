@@ -18,10 +18,10 @@ from dkv.backup.file_format import origin_of, save_backup
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
-from dkv.kv.reads.backup import facts_of
+from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.revision_gaps import Gap, genesis_gaps
 from dkv.kv.state import State
-from dkv.kv.steps import finish
+from dkv.kv.steps import run_to_completion
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.kv.version import VersionTuple
 from dkv.messages.entries import LogPosition, entry_bytes
@@ -105,18 +105,18 @@ def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]
     store, others, _damaged = open_state(directory, hard.disk_id)
     for each in (store, *others):
         opened.callback(each.close, orderly=False)
-    applied = store.meta().applied
+    applied = store.meta().applied_index
     found = start_checks.verify(log_store, watermark_store, store.meta())
     state = State(store, found.limits, found.seed.cluster_id(), gaps=genesis_gaps(found.seed))
-    if not state.is_checked:
-        finish(check_store(store, state.keys))
+    if not state.is_loaded:
+        run_to_completion(check_store(store, state.keys))
     base = found.hard_state.base
     checksums = {base.index: base.checksum}
     checksums |= {e.index: e.checksum for e in log_store.entries(base.index + 1, found.last.index)}
     revisions = _apply(state, log_store, found.last.index)
     survivor = Survivor(
         found.hard_state,
-        state.incarnation.cluster if state.is_identified else b"",
+        state.incarnation.cluster if state.is_bootstrapped else b"",
         found.last,
         found.watermark.index,
         found.start.commit_index,
@@ -131,8 +131,8 @@ def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]
 
 def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]:
     size = 0
-    revisions = {state.applied: state.revision}
-    for entry in log_store.entries(state.applied + 1, last):
+    revisions = {state.applied_index: state.revision}
+    for entry in log_store.entries(state.applied_index + 1, last):
         Applier(state).apply(entry)
         revisions[entry.index] = state.revision
         size += entry_bytes(entry)
@@ -140,7 +140,7 @@ def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]
             size = 0
             state.commit()
     state.commit()
-    state.store.settle(wait=True)
+    state.store.poll_commit(wait=True)
     return revisions
 
 
@@ -185,12 +185,12 @@ def _both_hold(index: int, one: Survivor, other: Survivor) -> bool:
 def save(state: State, file: IO[bytes], wall: int, unconfirmed: Gap | None = None) -> None:
     """Write the whole store as a backup; `wall` as in `Origin`, `unconfirmed` as in `Survivor`.
     Raises `Misconfigured` if the node had never received anything."""
-    if not state.applied:
+    if not state.applied_index:
         raise Misconfigured(
             "this node had joined and not received any data yet, so there is nothing to save. Use "
             "another directory"
         )
-    origin = origin_of(facts_of(state), wall)
+    origin = origin_of(backup_metadata(state), wall)
     if unconfirmed is not None:
         origin = origin._replace(gaps=(*origin.gaps, unconfirmed))
     save_backup(file, origin, _all_versions(state))

@@ -30,10 +30,10 @@ from dkv.backup.file_format import Contents
 from dkv.errors import FatalError, Misconfigured
 from dkv.host.files import sync_directory
 from dkv.ids import ClusterSeed, generate_id
-from dkv.kv.access import read_access
+from dkv.kv.access import unpack_access
 from dkv.kv.leases import LeaseRecord, Leases
-from dkv.kv.records import ACCESS, Records
-from dkv.kv.revision_gaps import RESTORABLE_REVISION_MAX, Gap, RevisionGaps, fallback_revision
+from dkv.kv.records import ACCESS_RECORD, Records
+from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, Gap, RevisionGaps, fallback_revision
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import VersionTuple, version_bytes
 from dkv.messages.entries import Entry, LogPosition, genesis
@@ -65,7 +65,7 @@ def restore(
     """Create the data directory `directory` of member `name`. Returns False if the same restore has
     created it before. Raises `Misconfigured` if it may contain a node's data, `Fault` if it cannot
     be written. After a failure the folder is as it was."""
-    if not 0 <= contents.origin.revision <= RESTORABLE_REVISION_MAX:
+    if not 0 <= contents.origin.revision <= MAX_RESTORABLE_REVISION:
         raise Misconfigured(
             f"the backup is at revision {contents.origin.revision}, which leaves no room for new "
             "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
@@ -201,25 +201,25 @@ def write_state(
     for lease, ttl_ms, owner in contents.origin.leases:
         leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
     if contents.origin.access:
-        records.changed[ACCESS] = read_access(contents.origin.access)
-    meta = _meta(blank.disk, seed, contents)._replace(record_sum=records.checksum())
+        records.changed[ACCESS_RECORD] = unpack_access(contents.origin.access)
+    meta = _meta(blank.disk_id, seed, contents)._replace(record_sum=records.checksum())
     store.commit(meta, *records.take_changes())
-    store.settle(wait=True)
+    store.poll_commit(wait=True)
 
 
 def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
     origin = contents.origin
     base = base_position(seed, contents)
     return Meta(
-        disk=disk,
-        applied=base.index,
+        disk_id=disk,
+        applied_index=base.index,
         term=base.term,
         checksum=base.checksum,
         revision=_provisional_revision(seed, contents),
-        compacted=origin.compacted,
-        row_sum=contents.row_sum,
+        compacted_revision=origin.compacted,
+        id_sum=contents.row_sum,
         state_hash=origin.state_hash,
-        sessions=first_session(seed),
+        last_session_id=first_session(seed),
     )
 
 

@@ -108,7 +108,7 @@ def read_seed(hard: HardState) -> tuple[ClusterSeed, ClusterLimits]:
 
 
 def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta) -> "_LogReader":
-    reader = _LogReader(hard, watermark, meta.applied)
+    reader = _LogReader(hard, watermark, meta.applied_index)
     for entry in log_store.entries(hard.base.index + 1, 2**62):
         reader.read(entry)
     if reader.last.index < watermark.index:
@@ -133,16 +133,20 @@ def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:
     """Whether state.db was installed from a snapshot, and the node ended before the log was emptied
     for it. (The watermark's entry is committed. If that entry were newer than the state, the log
     would hold the state's entry too.)"""
-    if not meta.installed or meta.installed != meta.applied or meta.disk != reader.hard.disk_id:
+    if (
+        not meta.snapshot_index
+        or meta.snapshot_index != meta.applied_index
+        or meta.disk_id != reader.hard.disk_id
+    ):
         return False
-    held = reader.at_applied == (meta.applied, meta.term, meta.checksum)
-    newer = meta.applied > max(reader.hard.base.index, reader.watermark.index)
+    held = reader.at_applied == (meta.applied_index, meta.term, meta.checksum)
+    newer = meta.applied_index > max(reader.hard.base.index, reader.watermark.index)
     return newer and not held
 
 
 def _begin_after_state(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
-    base = LogPosition(meta.applied, meta.term, meta.checksum)
-    hard = rebase_hard_state(hard, base, meta.tick, meta.configuration)
+    base = LogPosition(meta.applied_index, meta.term, meta.checksum)
+    hard = rebase_hard_state(hard, base, meta.cluster_time_ms, meta.configuration)
     log_store.replace(1, ())
     log_store.set_hard_state(hard)
     log_store.commit()
@@ -210,8 +214,8 @@ class _LogReader:
             term_runs=tuple(self.runs),
             entries=tuple(self.entries),
             config_history=tuple(self.config_history),
-            commit_index=max(self.watermark.index, meta.applied),
-            applied_index=meta.applied,
+            commit_index=max(self.watermark.index, meta.applied_index),
+            applied_index=meta.applied_index,
             cluster_time_ms=self.tick,
             segments=tuple(self.log_size.segments),
             acknowledged=self.watermark.acknowledged,
@@ -221,7 +225,7 @@ class _LogReader:
 def _check_state(hard: HardState, meta: Meta, held: LogPosition | None) -> None:
     """Compare state.db with the log. `held` is the log's entry at the index that state.db applied
     last."""
-    if meta.disk != hard.disk_id:
+    if meta.disk_id != hard.disk_id:
         raise _fault("state.db and log.db come from different data directories")
     if meta.diverged:
         raise FatalError(
@@ -229,14 +233,14 @@ def _check_state(hard: HardState, meta: Meta, held: LogPosition | None) -> None:
             "this node's state differs from that of the majority, so it must not be used any more. "
             "Keep its data directory for inspection",
         )
-    if meta.applied < hard.base.index:
+    if meta.applied_index < hard.base.index:
         raise _fault(
-            f"state.db ends at entry {meta.applied}, but the log begins after entry "
+            f"state.db ends at entry {meta.applied_index}, but the log begins after entry "
             f"{hard.base.index}: the entries in between are missing"
         )
-    if meta.applied and held != (meta.applied, meta.term, meta.checksum):
+    if meta.applied_index and held != (meta.applied_index, meta.term, meta.checksum):
         raise _fault(
-            f"state.db has applied entry {meta.applied} of term {meta.term}, but the log does not "
+            f"state.db has applied entry {meta.applied_index} of term {meta.term}, but the log does not "
             "have it: one of the two files was replaced by a copy from another time"
         )
 

@@ -96,8 +96,8 @@ class SqliteStateStore:
             )
         return Meta(*fields)
 
-    def sessions(self) -> Iterable[tuple[int, bytes]]:
-        self.settle(wait=True)
+    def records(self) -> Iterable[tuple[int, bytes]]:
+        self.poll_commit(wait=True)
         found = self._read("SELECT id, state, chk FROM sessions ORDER BY id").fetchall()
         for number, state, checksum in found:
             is_valid = isinstance(number, int) and isinstance(state, bytes)
@@ -148,15 +148,15 @@ class SqliteStateStore:
 
     def _chunk_of(self, version_id: int) -> int:
         """The only chunk that can hold this version; 0 if there is none."""
-        return self._chunks.last_until(version_id << _CHECKSUM_BITS | _CHECKSUM_MAX) or 0
+        return self._chunks.floor(version_id << _CHECKSUM_BITS | _CHECKSUM_MAX) or 0
 
     def _chunk_before(self, chunk: int) -> int:
         """The chunk before this one; 0 if there is none."""
-        return self._chunks.last_until(chunk - 1) or 0
+        return self._chunks.floor(chunk - 1) or 0
 
     def _chunk_after(self, chunk: int) -> int:
         """The next chunk; 0 if there is none."""
-        return next(self._chunks.since(chunk + 1), 0)
+        return next(self._chunks.iter_from(chunk + 1), 0)
 
     def _content(self, chunk: int) -> list[VersionTuple]:
         """The versions of a chunk. Some may have been deleted since it was written."""
@@ -191,7 +191,7 @@ class SqliteStateStore:
 
     def _contents(self, after: int, through: int) -> Iterable[Iterable[VersionTuple]]:
         """The versions between two ids, and some more: first chunks, then those in memory."""
-        for chunk in self._chunks.since(self._chunk_of(after)):
+        for chunk in self._chunks.iter_from(self._chunk_of(after)):
             if chunk >> _CHECKSUM_BITS > through:
                 return
             yield self._content(chunk)
@@ -201,7 +201,7 @@ class SqliteStateStore:
     def drop(self, ids: list[int]) -> tuple[int, int]:
         """See `Store`. What is left of a chunk keeps its id, even if the first version is deleted,
         because searches rely on it."""
-        if ids[0] in self._given.versions and not self.settle():
+        if ids[0] in self._given.versions and not self.poll_commit():
             return 0, 0  # until it is in a chunk
         new = self._new.versions
         if ids[0] in new:  # then the others are not written yet either
@@ -231,7 +231,7 @@ class SqliteStateStore:
 
     # -- thin chunks -----------------------------------------------------------------------------
     @property
-    def is_thinned(self) -> bool:
+    def needs_merge(self) -> bool:
         return bool(self._thinned)
 
     def merge(self) -> None:
@@ -284,7 +284,7 @@ class SqliteStateStore:
     def commit(
         self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
     ) -> None:
-        self.settle(wait=True)
+        self.poll_commit(wait=True)
         self._given = self._new
         self._new = Changes({}, {})
         self._given_bytes = self._new_bytes
@@ -293,7 +293,7 @@ class SqliteStateStore:
         self._is_committing = True
         self._writer.begin(Transaction(self._given, meta, changed, ended))
 
-    def settle(self, *, wait: bool = False) -> bool:
+    def poll_commit(self, *, wait: bool = False) -> bool:
         while (wait and self._is_committing) or not self._writer.ended.empty():
             ended = self._writer.ended.get()
             if isinstance(ended, BaseException):
@@ -317,11 +317,11 @@ class SqliteStateStore:
         self._is_committing = False
 
     def mark_diverged(self, meta: Meta) -> None:
-        self.settle(wait=True)
+        self.poll_commit(wait=True)
         self._new = Changes({}, {})
         self._new_bytes = 0
         self.commit(meta, (), ())
-        self.settle(wait=True)
+        self.poll_commit(wait=True)
 
     # -- the file --------------------------------------------------------------------------------
     def _damaged(self, what: str) -> FatalError:

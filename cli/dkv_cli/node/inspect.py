@@ -18,7 +18,7 @@ import click
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.incarnation import Incarnation
-from dkv.kv.records import ACCESS, NONCE, Records
+from dkv.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
 from dkv.kv.store import Store
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
@@ -133,11 +133,11 @@ def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) ->
     store = open_state(directory, hard.disk_id)[0]
     meta = store.meta()
     report |= {
-        "applied": meta.applied,
+        "applied": meta.applied_index,
         "revision": meta.revision,
-        "compacted": meta.compacted,
+        "compacted": meta.compacted_revision,
         "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
-        **access_summary(dict(store.sessions()).get(ACCESS, b"")),
+        **access_summary(dict(store.records()).get(ACCESS_RECORD, b"")),
     }
     report |= _cluster_of(start_checks.verify(log_store, watermark_store, meta), store)
     if meta.diverged:
@@ -147,7 +147,9 @@ def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) ->
 
 def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
     """The log's last entry, and the cluster that the directory belongs to."""
-    incarnation = Incarnation(found.seed.cluster_id(), Records(dict(store.sessions())).get(NONCE))
+    incarnation = Incarnation(
+        found.seed.cluster_id(), Records(dict(store.records())).get(NONCE_RECORD)
+    )
     return {
         "last_entry": {
             "index": found.last.index,

@@ -26,7 +26,7 @@ from dkv.ids import (
     parse_members,
     split_addresses,
 )
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.raft.settings import RaftSettings
 from dkv.redaction import redact
@@ -67,7 +67,7 @@ _FILES = {  # in the order of `CertificateFiles`, with their names in --certs
 }
 _LIMITS = ClusterLimits()
 _TIMING = Timing()
-_POLICY = Policy()
+_POLICY = RetentionPolicy()
 
 
 _LIMIT_HELP = {
@@ -464,7 +464,7 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
             max_feature_level=given["feature_level_max"],
             bootstraps_alone=not places["joining"] and set(places["members"]) <= {name},
         ),
-        policy=Policy(
+        policy=RetentionPolicy(
             given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]
         ),
         slow_us=given["slow_request_ms"] * MS,

@@ -28,7 +28,7 @@ from dkv.etcd.errors import (
 from dkv.etcd.log import say
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.scheduler import create_shared_task
-from dkv.kv.access import OPEN, User, access_of
+from dkv.kv.access import UNRESTRICTED, User, access_from_dict
 from dkv.limits import MAX_NAME_BYTES
 from dkv.messages.entries import Caller
 from dkv.release import FEATURE_LEVEL_4
@@ -65,7 +65,7 @@ class Users:
         self._node = node
         self._clock = clock
         self._is_secured = node.settings.keys is not None
-        self._access = OPEN
+        self._access = UNRESTRICTED
         self._level = 0  # the feature level at which `_access` was read
         self._version = 0  # until the node has answered
         self._reading = asyncio.Lock()
@@ -149,7 +149,7 @@ class Users:
         if credential is None:
             yield "", self._node.kv
             return
-        is_admin = self._access.role_of(credential.name) == "admin"
+        is_admin = self._access.user_role(credential.name) == "admin"
         with self._clients.lend(
             credential.name, credential.serial, credential.password_id, is_admin
         ) as kv:
@@ -214,7 +214,7 @@ class Users:
         return found if found and self._holds(found) else None
 
     def _holds(self, credential: _Credential) -> bool:
-        role = self._access.role_of(credential.name)
+        role = self._access.user_role(credential.name)
         caller = Caller(credential.name, False, credential.serial, credential.password_id, role)
         return (
             bool(role)
@@ -290,7 +290,7 @@ class Users:
 
     async def _read(self) -> None:
         facts = await self._node.kv.ask("access", serializable=True)
-        self._access = access_of(facts)
+        self._access = access_from_dict(facts)
         self._version = facts["version"]
         self._level = facts["level"]
         self._end_invalid_streams()

@@ -8,7 +8,7 @@ from dkv.etcd.auth.authenticator import Users
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
-from dkv.kv.access import Access, access_of
+from dkv.kv.access import Access, access_from_dict
 from dkv.protocol.operations import end_of_prefix
 
 _READ = 0
@@ -68,7 +68,9 @@ async def role_get(call: Call, request: Message) -> Message:
     if role not in _roles(access):
         raise EtcdError(FAILED_PRECONDITION, "etcdserver: role name not found")
     ceiling, _colon, name = role.partition(":")
-    grants = [each[:2] for each in access.names[name].grants] if name in access.names else []
+    grants = (
+        [each[:2] for each in access.principals[name].grants] if name in access.principals else []
+    )
     permissions = [
         {
             "permType": _READ_WRITE if write and ceiling != "reader" else _READ,
@@ -87,19 +89,19 @@ async def _header(call: Call) -> Message:
 async def _read(call: Call) -> tuple[Message, Access]:
     """The node tells a user who is no admin only of itself."""
     facts, revision = await call.ask("access")
-    return call.header(revision), access_of(facts)
+    return call.header(revision), access_from_dict(facts)
 
 
 def _check_admin(call: Call, access: Access) -> None:
-    if call.user and access.role_of(call.user) != "admin":
+    if call.user and access.user_role(call.user) != "admin":
         raise permission_denied()
 
 
 def _role(access: Access, name: str) -> str:
-    role = access.role_of(name)
+    role = access.user_role(name)
     if role == "admin":
         return "root"
-    return f"{role}:{name}" if access.required or name in access.names else role
+    return f"{role}:{name}" if access.required or name in access.principals else role
 
 
 def _roles(access: Access) -> list[str]:

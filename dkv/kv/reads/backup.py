@@ -11,12 +11,12 @@ added to them.
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer
-from dkv.kv.records import ACCESS
+from dkv.kv.records import ACCESS_RECORD
+from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import floor_of, last_id_of
+from dkv.kv.version import last_compacted_id, last_id_in
 from dkv.limits import MAX_GRANT_BYTES
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol.operations import InvalidRequestError
@@ -34,31 +34,31 @@ def backup_part(state: State, fields: dict[str, Any]) -> bytes:
     facts = None
     if fields["cluster"] not in (b"", state.incarnation.cluster):
         raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
-    if fields["index"] > state.applied or revision > state.revision:
-        message = f"this node has applied {state.applied}, at revision {state.revision}"
+    if fields["index"] > state.applied_index or revision > state.revision:
+        message = f"this node has applied {state.applied_index}, at revision {state.revision}"
         raise InvalidRequestError(Code.FUTURE_REVISION, message)
     if not revision:
         revision = state.revision
         after = 0
-        facts = facts_of(state)
-    elif state.deleting > max(floor_of(fields["compacted"]), after):
+        facts = backup_metadata(state)
+    elif state.purging_id > max(last_compacted_id(fields["compacted"]), after):
         message = "versions that the backup still needs were compacted: start it again"
         raise InvalidRequestError(Code.COMPACTED, message)
-    versions = state.store.scan(after, CHUNK_BYTES, last_id_of(revision))
+    versions = state.store.scan(after, CHUNK_BYTES, last_id_in(revision))
     state.work_us += len(versions) + (TURN_WORK_US if facts else 0)
-    return pack_answer(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))
+    return pack_response(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))
 
 
-def facts_of(state: State) -> dict[str, Any]:
+def backup_metadata(state: State) -> dict[str, Any]:
     """Return the fields of a backup's `Origin`, except `wall`, for the state as it is now."""
-    access = state.records.get(ACCESS)
+    access = state.records.get(ACCESS_RECORD)
     return {
         "cluster": state.incarnation.cluster,
-        "index": state.applied,
+        "index": state.applied_index,
         "term": state.term,
         "revision": state.revision,
-        "compacted": state.compacted,
-        "row_sum": state.row_sum & SUM_MASK,
+        "compacted": state.compacted_revision,
+        "row_sum": state.id_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),
         "limits": state.limits._asdict() | ({ACCESS_LIMIT: MAX_GRANT_BYTES} if access else {}),
@@ -67,6 +67,6 @@ def facts_of(state: State) -> dict[str, Any]:
         "leases": [
             (lease, record.ttl_ms, record.owner)
             for lease, record in sorted(state.leases.by_id.items())
-            if state.leased.count(lease)
+            if state.leased_keys.count(lease)
         ],
     }

@@ -3,7 +3,7 @@
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.key_index import ABSENT, id_of, is_live
+from dkv.kv.key_index import ABSENT, is_live, latest_id
 from dkv.kv.state import State
 from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
@@ -31,17 +31,17 @@ def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tupl
             errors.append((len(parts), int(Code.DENIED), 0, why))
             state.work_us += _DENIAL_US + len(why) // 4
             latest = ABSENT
-        packed = cache.of(key, latest)
+        packed = cache.get(key, latest)
         if packed is None:
             packed = _NIL
             if is_live(latest):
-                packed = _pack(state.version(id_of(latest)).item()[1:])
-                cache.keep(key, latest, packed)
+                packed = _pack(state.version(latest_id(latest)).item()[1:])
+                cache.put(key, latest, packed)
         parts.append(packed)
         state.work_us += 1 + len(packed) // ANSWER_BYTES_PER_US
         if state.work_us >= end_us:
             break
-    # As `pack_answer`, from packed results.
+    # As `pack_response`, from packed results.
     start = (
         b"\x93"
         + (_pack(errors) if errors else _NIL)

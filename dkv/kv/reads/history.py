@@ -9,8 +9,8 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES
-from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import id_of, is_live
+from dkv.kv.key_index import is_live, latest_id
+from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
@@ -37,7 +37,7 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
         if state.work_us >= end_us:
             yield
             end_us = state.work_us + STEP_US
-    return pack_answer(state.revision, ((items, token),))
+    return pack_response(state.revision, ((items, token),))
 
 
 def _last_shown(state: State, key: bytes, token: bytes) -> Version:
@@ -45,9 +45,9 @@ def _last_shown(state: State, key: bytes, token: bytes) -> Version:
     version_id = int.from_bytes(token[:VERSION_ID_BYTES])
     if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
         state.check_nonce(token[VERSION_ID_BYTES:])
-        if version_id <= state.floor:
+        if version_id <= state.compacted_id:
             raise InvalidRequestError(
-                Code.COMPACTED, f"history begins at revision {state.compacted}"
+                Code.COMPACTED, f"history begins at revision {state.compacted_revision}"
             )
         if version_id > state.last_id:
             raise InvalidRequestError(
@@ -63,11 +63,11 @@ def _next_id(state: State, key: bytes, last: Version | None) -> int:
     """Return the id of the next version to show, or 0."""
     if last is None:
         latest = state.key_index.get(key)
-        version_id = id_of(latest)
+        version_id = latest_id(latest)
         is_put = is_live(latest)
-    elif last.id > state.floor:
-        version_id = last.previous
+    elif last.id > state.compacted_id:
+        version_id = last.previous_id
         is_put = last.version != 1
     else:
         return 0
-    return version_id if is_put or version_id > state.floor else 0
+    return version_id if is_put or version_id > state.compacted_id else 0

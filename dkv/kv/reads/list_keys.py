@@ -10,11 +10,11 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import read_latest
+from dkv.kv.key_index import unpack_latest
+from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
-from dkv.kv.version import id_at, last_id_of
+from dkv.kv.version import id_at, last_id_in
 from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 from dkv.protocol.operations import InvalidRequestError, check_range
@@ -31,7 +31,7 @@ class PageRead(NamedTuple):
 def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `list`. Raises `InvalidRequestError`."""
     page = yield from read_page(state, fields, state.last_id, MAX_LIST_BYTES)
-    return pack_answer(page.revision, (page.result,))
+    return pack_response(page.revision, (page.result,))
 
 
 def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[PageRead]:
@@ -43,7 +43,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
     if fields["revision"]:
         if state.incarnation.gaps.is_lost(fields["revision"]):
             raise _lost_revision_error(state, fields["revision"])
-        through = last_id_of(fields["revision"])
+        through = last_id_in(fields["revision"])
     if fields["token"]:
         through, start, nonce = _read_token(fields["token"], start, end)
         state.check_nonce(nonce)
@@ -58,11 +58,11 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         if len(items) >= fields["limit"] or room <= 0:
             token = _pack_token(through, key, state.incarnation.nonce)
             break
-        version_id, created, count = read_latest(state.key_index.get(key))
-        is_leased = key in state.leased.lease_of
+        version_id, created, count = unpack_latest(state.key_index.get(key))
+        is_leased = key in state.leased_keys.lease_by_key
         while version_id > through:  # versions do not change, so writes do not disturb the walk
             newer = state.version(version_id)
-            version_id = newer.previous
+            version_id = newer.previous_id
             if version_id <= through and newer.version == 1:
                 count = 0  # at most a tombstone precedes version 1, and that may be gone already
             elif version_id <= through:
@@ -91,7 +91,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
 
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
-    if not state.is_identified:  # the gap is provisional, and the revision may turn out valid
+    if not state.is_bootstrapped:  # the gap is provisional, and the revision may turn out valid
         return InvalidRequestError(
             Code.FUTURE_REVISION, "this node has not caught up with the restore yet"
         )
@@ -101,8 +101,10 @@ def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
 
 def _begin_step(state: State, through: int) -> int:
     """Return the `work_us` at which a step ends. Raises `InvalidRequestError` if the id is compacted."""
-    if through < state.floor:
-        raise InvalidRequestError(Code.COMPACTED, f"history begins at revision {state.compacted}")
+    if through < state.compacted_id:
+        raise InvalidRequestError(
+            Code.COMPACTED, f"history begins at revision {state.compacted_revision}"
+        )
     return state.work_us + STEP_US
 
 

@@ -7,7 +7,7 @@ restricted name has only its own leases.
 from bisect import bisect_left
 from typing import Any
 
-from dkv.kv.answer import pack_answer
+from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_LIST_BYTES, take_within_size
@@ -29,7 +29,7 @@ def list_leases(state: State, fields: dict[str, Any], caller: Caller) -> bytes:
         items, token = _one(state, caller, lease, token)
     else:
         items, token = _all(state, caller, int.from_bytes(token))
-    return pack_answer(state.revision, ((items, token and token + nonce),))
+    return pack_response(state.revision, ((items, token and token + nonce),))
 
 
 def _one(state: State, caller: Caller, lease: int, start: bytes) -> tuple[list[Any], bytes]:
@@ -46,7 +46,7 @@ def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
     size = 0
     end_us = state.work_us + MAX_KEYS_PER_LEASE
     is_restricted = state.access.is_restricted(caller)
-    for lease in state.leases.ids.since(start):
+    for lease in state.leases.ids.iter_from(start):
         if is_restricted and state.leases.by_id[lease].owner != caller.name:
             state.work_us += 1
             continue  # before the page may end, because the token is a lease's id
@@ -62,14 +62,21 @@ def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]
     is_foreign = state.leases.by_id[lease].owner != caller.name and not caller.is_admin
     if is_foreign:
         return ()
-    keys = state.leased.keys(lease)
-    rights = state.access.rights_of(caller)
+    keys = state.leased_keys.keys(lease)
+    rights = state.access.permissions_for(caller)
     return (
         tuple([key for key in keys if rights.covers(key, key + b"\0", False)]) if rights else keys
     )
 
 
 def _item(state: State, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:
-    state.work_us += OPERATION_US + state.leased.count(lease)
+    state.work_us += OPERATION_US + state.leased_keys.count(lease)
     ttl_ms, deadline, owner = state.leases.by_id[lease]
-    return lease, ttl_ms, max(deadline - state.tick, 0), owner, state.leased.count(lease), keys
+    return (
+        lease,
+        ttl_ms,
+        max(deadline - state.cluster_time_ms, 0),
+        owner,
+        state.leased_keys.count(lease),
+        keys,
+    )

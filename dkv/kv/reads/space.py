@@ -11,12 +11,12 @@ Keys that are written meanwhile may be counted partly or not at all: the answer 
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import id_of
+from dkv.kv.key_index import latest_id
+from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
-from dkv.kv.version import floor_of
+from dkv.kv.version import last_compacted_id
 from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_NAMES
 from dkv.packing import pack, unpack
 from dkv.protocol.operations import InvalidRequestError
@@ -28,7 +28,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `space`. Raises `InvalidRequestError`."""
     prefix = fields["prefix"]
     after = -1
-    through = floor_of(state.revision)
+    through = last_compacted_id(state.revision)
     if fields["token"]:
         after, through, nonce = _read_token(fields["token"])
         state.check_nonce(nonce)
@@ -41,7 +41,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
             if key.startswith(prefix):
                 levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
                 counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
-                is_latest = id_of(state.key_index.get(key)) == version_id
+                is_latest = latest_id(state.key_index.get(key)) == version_id
                 is_live = is_latest and value is not None
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
@@ -52,7 +52,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
             break
         yield
     groups = [(name, *counts) for name, counts in sorted(found.items())]
-    return pack_answer(state.revision, ((groups, token),))
+    return pack_response(state.revision, ((groups, token),))
 
 
 def _pack_token(after: int, through: int, nonce: bytes) -> bytes:

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dkv.errors import Code
-from dkv.kv.answer import read_answer
 from dkv.kv.apply import EntryResults
+from dkv.kv.response import unpack_response
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import KIND_LABELS, Entry, read_batch
@@ -55,7 +55,7 @@ class AppliedEntries:
         self, entry: Entry, results: EntryResults, times: EntryTimes, taken_us: int, now_us: int
     ) -> None:
         """Keep the entry that was applied at `now_us`. It was handed over at `taken_us`."""
-        size = len(entry.payload) + sum(map(len, results.answers))
+        size = len(entry.payload) + sum(map(len, results.responses))
         size += (6 + results.commands) * _OBJECT_BYTES
         self._kept[entry.index] = size, entry, results, times, taken_us, now_us
         self.last = entry.index
@@ -105,7 +105,7 @@ class AppliedEntries:
         """(op, key, author, revision, bytes of values, session, code) of each matching command"""
         requests = read_batch(entry.payload).requests if results.commands else ()
         for (author, session, _first, _lowest, _digest, ops, *_caller), answer in zip(
-            requests, results.answers, strict=False
+            requests, results.responses, strict=False
         ):
             if query.author not in ("", author):
                 continue
@@ -168,8 +168,8 @@ def _value_bytes(op: Any) -> int:
 def _outcomes(ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, str]]:
     """The revision and code of each command of a request. A change has its own revision, the others
     that of the whole answer."""
-    errors, revision, results = read_answer(answer)
-    codes = {error.place: Code(error.code).name.lower() for error in errors}
+    errors, revision, results = unpack_response(answer)
+    codes = {error.index: Code(error.code).name.lower() for error in errors}
     for place, (op, result) in enumerate(zip(ops, results, strict=False)):
         code = codes.get(place) or codes.get(None, "ok")
         match result:

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer
 from dkv.kv.reads.list_keys import PageRead, read_page
+from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
-from dkv.kv.txn import Decision
-from dkv.kv.version import id_at, last_id_of
+from dkv.kv.txn import TxnEvaluator
+from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
 from dkv.messages.entries import NO_CERTIFICATE
 from dkv.packing import unpack_fast
@@ -31,7 +31,7 @@ _ONE_KEY = arguments_of(("list",)) | {"full": True}
 def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to a get as of a revision. Raises `InvalidRequestError`."""
     page = yield from read_page(state, _as_list(fields), state.last_id, MAX_TXN_READ_BYTES)
-    return pack_answer(page.revision, (_item_of(page),))
+    return pack_response(page.revision, (_item_of(page),))
 
 
 def _as_list(get: dict[str, Any]) -> dict[str, Any]:
@@ -59,12 +59,12 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
         if state.work_us >= end_us:
             yield
             end_us = state.work_us + STEP_US
-        version_id = id_at(revision, before) - 1 if before < changes else last_id_of(revision)
+        version_id = id_at(revision, before) - 1 if before < changes else last_id_in(revision)
         page = yield from read_page(state, _as_list(fields) if is_get else fields, version_id, room)
         results[place] = _item_of(page) if is_get else page.result
         room = page.room
         state.work_us += OPERATION_US
-    return pack_answer(revision, (outcome,))
+    return pack_response(revision, (outcome,))
 
 
 def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
@@ -110,9 +110,13 @@ def of_executed(state: State, txn: Txn, answer: bytes, objection: str) -> Steps[
 
 def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the answer to a transaction without writes. Raises `InvalidRequestError` or
-    `OperationRefused`."""
+    `OperationRejectedError`."""
     txn = fields["body"]
     if traits_of(txn).writes:
         raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
-    outcome = [*Decision(state, state.beginning, NO_CERTIFICATE).decide(txn), state.revision, 0]
+    outcome = [
+        *TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn),
+        state.revision,
+        0,
+    ]
     return (yield from _fill(state, list(_reads(txn, outcome)), outcome))

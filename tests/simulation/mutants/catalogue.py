@@ -23,8 +23,8 @@ from dkv.raft import reads as read_index
 from dkv_actors.gateway import admission, pending
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.log import log
-from dkv_actors.state_machine import snapshot_receive, snapshot_send, state_machine
-from dkv_actors.state_machine.commits import Commits
+from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_machine
+from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
 from tests.simulation.mutants import Edit, Mutant
@@ -196,7 +196,7 @@ CATALOGUE = (
         "The state machine reports a commit as durable while it goes on: the log deletes entries "
         "that state.db then lacks after a crash.",
         to.KEPT_SHORT,
-        (Edit(Commits, "settle", "not state.store.settle(wait=wait)", "False"),),
+        (Edit(CommitScheduler, "settle", "not state.store.poll_commit(wait=wait)", "False"),),
     ),
     Mutant(
         "applying_over_a_rollback",
@@ -390,7 +390,10 @@ CATALOGUE = (
         test_reads.read_at_a_new_leader,
         (
             Edit(
-                read_index, "answer_read", "max(raft.commit_index, lead.first)", "raft.commit_index"
+                read_index,
+                "execute_read",
+                "max(raft.commit_index, lead.first)",
+                "raft.commit_index",
             ),
         ),
     ),
@@ -398,31 +401,31 @@ CATALOGUE = (
         "read_without_a_round",
         "A leader answers reads at once, without checking that it still leads.",
         to.READS,
-        (Edit(read_index, "answer_read", "witnesses >= lead.others_needed", "True"),),
+        (Edit(read_index, "execute_read", "witnesses >= lead.others_needed", "True"),),
     ),
     Mutant(
         "read_joins_the_round_under_way",
         "A read is confirmed by a round of heartbeats that began before the read.",
         to.SLUMBER,
-        (Edit(read_index, "answer_read", "lead.round + 1", "lead.round"),),
+        (Edit(read_index, "execute_read", "lead.round + 1", "lead.round"),),
     ),
     Mutant(
         "learner_confirms_its_read",
         "A learner that relays a read makes a majority with the leader.",
         test_reads.read_relayed_by_a_learner,
-        (Edit(read_index, "answer_read", "raft.config.is_voter(", "raft.config.is_member("),),
+        (Edit(read_index, "execute_read", "raft.config.is_voter(", "raft.config.is_member("),),
     ),
     Mutant(
         "read_of_another_term_confirms",
         "A relayed read confirms the leader although its sender is in another term.",
         test_reads.read_of_a_later_term,
-        (Edit(read_index, "answer_read", "msg.term == raft.term", "msg.term"),),
+        (Edit(read_index, "execute_read", "msg.term == raft.term", "msg.term"),),
     ),
     Mutant(
         "relayed_read_before_own_commit",
         "A new leader answers a relayed read before an entry of its own term is committed.",
         test_reads.read_relayed_to_a_new_leader,
-        (Edit(read_index, "answer_read", " and index <= raft.commit_index", ""),),
+        (Edit(read_index, "execute_read", " and index <= raft.commit_index", ""),),
     ),
     Mutant(
         "two_of_five_confirm_a_read",
@@ -430,7 +433,7 @@ CATALOGUE = (
         test_reads.read_relayed_by_one_of_five,
         (
             Edit(
-                read_index, "answer_read", ">= lead.others_needed", ">= min(lead.others_needed, 1)"
+                read_index, "execute_read", ">= lead.others_needed", ">= min(lead.others_needed, 1)"
             ),
         ),
     ),
@@ -651,7 +654,7 @@ CATALOGUE = (
             Edit(
                 EntryQueue,
                 "apply",
-                "outcome.node == self._node and outcome.boot == self._boot",
+                "outcome.node == self._node and outcome.boot_id == self._boot",
                 "outcome.node == self._node",
             ),
         ),
@@ -828,13 +831,13 @@ CATALOGUE = (
         to.BEHIND,
         (
             Edit(
-                snapshot_send.SnapshotSender,
-                "answer",
+                snapshot_sender.SnapshotSender,
+                "read_chunk",
                 "sessions = state.records.packed()",
                 "sessions = []",
             ),
             Edit(
-                snapshot_receive.SnapshotReceiver,
+                snapshot_receiver.SnapshotReceiver,
                 "_whole",
                 "    records = Records",
                 "    meta = meta._replace(record_sum=0)\n    records = Records",
@@ -870,7 +873,7 @@ CATALOGUE = (
                 listing,
                 "read_page",
                 "    end_us = _begin_step(state, through)\n    items",
-                "    end_us, end = 0, end if through >= state.floor else start + bytes(1)\n"
+                "    end_us, end = 0, end if through >= state.compacted_id else start + bytes(1)\n"
                 "    _begin_step = lambda state, _row: state.work_us + STEP_US\n    items",
             ),
         ),
@@ -880,7 +883,7 @@ CATALOGUE = (
         "A put to a deleted key refers to that deletion if it still exists, and to nothing if it "
         "is already removed: replicas differ.",
         to.HISTORY,
-        (Edit(Applier, "_add", "previous <= state.floor", "False"),),
+        (Edit(Applier, "_add", "previous <= state.compacted_id", "False"),),
     ),
     Mutant(
         "compacted_before_it_is_done",
@@ -892,7 +895,7 @@ CATALOGUE = (
                 compaction,
                 "_round",
                 "    dead.sort(",
-                "    state.swept = scanned\n    dead.sort(",
+                "    state.purged_id = scanned\n    dead.sort(",
             ),
         ),
     ),

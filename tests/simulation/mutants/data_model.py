@@ -7,8 +7,8 @@ from dkv.kv import compaction
 from dkv.kv.apply import Applier
 from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
-from dkv.kv.reads.poll import WatchPoll
-from dkv.kv.txn import Decision
+from dkv.kv.reads.watch_poll import WatchPoll
+from dkv.kv.txn import TxnEvaluator
 from dkv.raft import election, lease_timer
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
@@ -31,7 +31,7 @@ DATA_MODEL = (
         to.TRANSACTIONS,
         (
             Edit(
-                Decision,
+                TxnEvaluator,
                 "_holds",
                 '    if target == "count":',
                 '    keys = [key for key in keys if self.changes.get(key, (b"",))[0] is not None]\n'
@@ -47,9 +47,9 @@ DATA_MODEL = (
             Edit(
                 Applier,
                 "_transact",
-                "    succeeded, results = decision.decide(txn)\n",
-                "    try:\n        succeeded, results = decision.decide(txn)\n"
-                "    except OperationRefused:\n        self._write(decision.changes)\n"
+                "    succeeded, results = decision.evaluate(txn)\n",
+                "    try:\n        succeeded, results = decision.evaluate(txn)\n"
+                "    except OperationRejectedError:\n        self._write(decision.changes)\n"
                 "        raise\n",
             ),
         ),
@@ -109,7 +109,14 @@ DATA_MODEL = (
         "plain_put_keeps_the_lease",
         "A put without a lease leaves its key attached, so the key is deleted with the old lease.",
         to.LEASES,
-        (Edit(Applier, "_add", "if lease or state.leased.lease_of:", "if lease or not count:"),),
+        (
+            Edit(
+                Applier,
+                "_add",
+                "if lease or state.leased_keys.lease_by_key:",
+                "if lease or not count:",
+            ),
+        ),
     ),
     Mutant(
         "left_counted_from_the_answer",
@@ -126,8 +133,8 @@ DATA_MODEL = (
                 lease_list,
                 "_one",
                 "    count = ",
-                "    for key in {*state.leased.keys(lease)} - {*keys}:\n"
-                "        state.leased.attach(key, 0)\n    count = ",
+                "    for key in {*state.leased_keys.keys(lease)} - {*keys}:\n"
+                "        state.leased_keys.attach(key, 0)\n    count = ",
             ),
         ),
     ),
@@ -151,7 +158,7 @@ DATA_MODEL = (
         (
             Edit(
                 WatchPoll,
-                "answer",
+                "pack_response",
                 "    cursor = ",
                 "    self.after += MAX_SUB_REVISIONS * (self.after == state.last_id)\n    cursor = ",
             ),
@@ -166,7 +173,7 @@ DATA_MODEL = (
                 WatchPoll,
                 "read",
                 "through = version_id - 1",
-                "through = last_id_of((version_id - 1) // MAX_SUB_REVISIONS)",
+                "through = last_id_in((version_id - 1) // MAX_SUB_REVISIONS)",
             ),
         ),
     ),

@@ -1,7 +1,7 @@
 """The mutants with which a client continues from a revision that a restore has lost."""
 
 from dkv.kv.apply import Applier
-from dkv.kv.reads.poll import WatchPoll
+from dkv.kv.reads.watch_poll import WatchPoll
 from dkv_actors.storage import restore
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.lost_revisions import check_lost_revisions

@@ -23,7 +23,7 @@ MADE_ANEW = (
     _mutant(
         "cluster_id_without_nonce",
         "The cluster's id follows from its settings alone, so an old cursor is accepted.",
-        Edit(Incarnation, "cluster", "return ", "return self.founded or "),
+        Edit(Incarnation, "cluster", "return ", "return self.bootstrap_id or "),
     ),
     _mutant(
         "page_token_of_any_cluster",
@@ -33,7 +33,7 @@ MADE_ANEW = (
     _mutant(
         "cursor_before_the_nonce",
         "A node judges cursors before it has applied OPENED, by the id of its settings.",
-        Edit(Watches, "add", " and state.is_identified", ""),
+        Edit(Watches, "add", " and state.is_bootstrapped", ""),
     ),
     _mutant(
         "nonce_not_random",

@@ -22,7 +22,7 @@ RIGHTS = (
         "range_without_an_end_allowed",
         "A range from a permitted key to the end of all keys is taken as permitted.",
         play,
-        (Edit(access.Rights, "covers", 'b"" < end <=', "end <="),),
+        (Edit(access.Permissions, "covers", 'b"" < end <=', "end <="),),
     ),
     Mutant(
         "move_only_reads_its_source",
@@ -64,7 +64,7 @@ RIGHTS = (
         "grants_not_loaded",
         "A node forgets grants and revocations at a restart and with a snapshot.",
         play,
-        (Edit(State, "__init__", "self.records.get(ACCESS)", 'b""'),),
+        (Edit(State, "__init__", "self.records.get(ACCESS_RECORD)", 'b""'),),
     ),
     Mutant(
         "lease_shows_hidden_keys",

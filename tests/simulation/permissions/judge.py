@@ -56,7 +56,7 @@ class Judge:
         self._persons[who.name, who.role == "admin", who.serial, who.key] = who
         header = {"session": session, "first": first, "lowest": min(first, 1), "ttl_ms": 1_500}
         number = world.send_as(who, node, *ops, **header)
-        known = self._moments[-1], world.nodes[node].state.applied
+        known = self._moments[-1], world.nodes[node].state.applied_index
         world.then(number, len(ops), partial(self._answered, message, *known, then))
 
     def finish(self) -> None:

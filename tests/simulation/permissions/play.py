@@ -59,7 +59,9 @@ class Play:
     def _is_settled(self) -> bool:
         world = self._world
         last = max(self._world.invariants.applied)
-        return all(node.actors and node.state.applied == last for node in world.nodes.values())
+        return all(
+            node.actors and node.state.applied_index == last for node in world.nodes.values()
+        )
 
     def _certify(self, name: str, key_name: str = "") -> Person:
         self._serial += 1

@@ -322,7 +322,7 @@ class Faults:
 
 
 def _applied(disk: SimDisk) -> int:
-    return disk.meta.applied if disk.meta else 0
+    return disk.meta.applied_index if disk.meta else 0
 
 
 ROTS = tuple(DAMAGES)

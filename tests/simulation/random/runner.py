@@ -213,7 +213,7 @@ class SeedRun:
 
     def _applied(self, names: list[str]) -> int:
         nodes = [self.world.nodes[name] for name in names]
-        return min(int(n.state.applied) if n.actors else 0 for n in nodes)
+        return min(int(n.state.applied_index) if n.actors else 0 for n in nodes)
 
     def _heal_all(self) -> None:
         world = self.world
@@ -278,7 +278,7 @@ class SeedRun:
         leader = self.world.leader()
         last = self.world.nodes[leader].raft.tail.last.index if leader else 0
         states = [self.world.nodes[name].state for name in self.sound]
-        swept = all(state.swept == state.floor for state in states)
+        swept = all(state.purged_id == state.compacted_id for state in states)
         return leader is not None and self._applied(self.sound) >= last and swept
 
     def _compare_replicas(self) -> None:
@@ -290,11 +290,11 @@ class SeedRun:
             if (
                 known
                 and node.actors is not None
-                and not (name in self.faults.lost and node.state.applied < 2)
+                and not (name in self.faults.lost and node.state.applied_index < 2)
             ):
                 state = node.state
                 states[name] = (
-                    state.applied,
+                    state.applied_index,
                     state.checksum,
                     state.state_hash,
                     sum(check for _version, check in node.disk.versions.values()),

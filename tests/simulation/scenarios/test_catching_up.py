@@ -82,7 +82,7 @@ def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> N
         replace(world, world.first, name)
     else:
         world.join(name, world.first)
-    world.run_until(lambda: world.nodes[name].state.applied == index)
+    world.run_until(lambda: world.nodes[name].state.applied_index == index)
     world.wait(SECOND)
     assert_not_served(world, name)
 

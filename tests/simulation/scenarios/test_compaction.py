@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND
 from tests.support.plans import changed
 from tests.support.seeds import seeds
@@ -15,7 +15,7 @@ from tests.support.world import World
 KEYS = [b"k%02d" % n for n in range(12)]
 
 
-def under(policy: Policy, seed: int) -> World:
+def under(policy: RetentionPolicy, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
         node.plan = changed(node.plan, policy=policy)
@@ -38,7 +38,7 @@ def kept(world: World, name: str) -> int:
 def is_swept(world: World) -> bool:
     """Return whether all nodes have deleted what compaction allows, and committed that."""
     return all(
-        node.disk.meta.swept == node.state.floor  # type: ignore[union-attr]
+        node.disk.meta.purged_id == node.state.compacted_id  # type: ignore[union-attr]
         for node in world.nodes.values()
         if node.actors is not None
     )
@@ -60,7 +60,7 @@ def test_all_nodes_delete_the_same_versions_each_at_its_own_pace(seed: int) -> N
     world.run_until(lambda: is_swept(world))
     assert {kept(world, name) for name in world.names} == {len(KEYS) - 3 + 1}  # the last tombstone
     assert [i[0] for i in world.call(away, "list").result[0]] == [i[0] for i in before]
-    index = world.nodes[away].state.applied
+    index = world.nodes[away].state.applied_index
     answers = [world.call(name, "hash", index=index).result for name in world.names]
     assert answers == [answers[0]] * 3
 
@@ -107,34 +107,34 @@ def test_a_crash_during_deletion_revives_no_key(seed: int) -> None:
 
 
 def test_the_leader_compacts_by_itself_as_its_policy_says() -> None:
-    world = under(Policy(50, 0), seed=3)
+    world = under(RetentionPolicy(50, 0), seed=3)
     leader = world.serve()
     churn(world, leader, 30)
-    world.run_until(lambda: world.nodes[leader].state.compacted > 0)
+    world.run_until(lambda: world.nodes[leader].state.compacted_revision > 0)
     world.run(3 * SECOND)
     state = world.nodes[leader].state
-    assert 50 <= state.revision - state.compacted <= 55 + len(KEYS)
-    assert len({world.nodes[n].state.compacted for n in world.names}) == 1
+    assert 50 <= state.revision - state.compacted_revision <= 55 + len(KEYS)
+    assert len({world.nodes[n].state.compacted_revision for n in world.names}) == 1
     world.run_until(lambda: is_swept(world))
     assert kept(world, leader) < 50 + 2 * len(KEYS)
 
 
 def test_history_younger_than_the_policys_age_stays() -> None:
-    world = under(Policy(10, 60_000), seed=4)
+    world = under(RetentionPolicy(10, 60_000), seed=4)
     leader = world.serve()
     assert world.call(leader, "open_session").ok  # with a session, cluster time passes when idle
     churn(world, leader, 20)
     world.run(30 * SECOND)
     churn(world, leader, 1)
-    assert world.nodes[leader].state.compacted == 0
+    assert world.nodes[leader].state.compacted_revision == 0
     young = world.nodes[leader].state.revision
     world.run(60 * SECOND)
     for _ in range(6):
         world.run(5 * SECOND)
         churn(world, leader, 1)
     world.run(3 * SECOND)
-    assert world.nodes[leader].state.compacted > 0
-    assert world.nodes[leader].state.compacted >= young - len(KEYS) - 3
+    assert world.nodes[leader].state.compacted_revision > 0
+    assert world.nodes[leader].state.compacted_revision >= young - len(KEYS) - 3
 
 
 def big(world: World, node: str, number: int) -> Any:
@@ -145,7 +145,7 @@ def big(world: World, node: str, number: int) -> Any:
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_puts_at_the_quota_are_refused_until_there_is_room(through: str, seed: int) -> None:
     """The quota counts what the leader's state.db has saved, however long it takes for that."""
-    world = under(Policy(100_000, 600_000, quota=15_000), seed)
+    world = under(RetentionPolicy(100_000, 600_000, quota=15_000), seed)
     leader = world.serve()
     node = leader if through == "leader" else next(n for n in world.names if n != leader)
     raft = world.nodes[leader].raft

@@ -50,7 +50,7 @@ def check(world: World, old: str) -> None:
     leader = world.leader() or ""
     assert world.put(leader, b"after", b"").ok
     commit = world.nodes[leader].raft.commit_index
-    world.run_until(lambda: all(n.state.applied >= commit for n in world.nodes.values()))
+    world.run_until(lambda: all(n.state.applied_index >= commit for n in world.nodes.values()))
     keys = b"after", b"junk/1", b"junk/2", b"kept", b"shared"
     found = [key for key in keys if world.get(old, key, serializable=True).found]
     assert found == [b"after", b"kept", b"shared"]

@@ -145,7 +145,7 @@ def test_one_full_disk_of_three_does_not_stop_the_others() -> None:
     fill(world, 0)
     world.run(3 * SECOND)
     commit = world.nodes[leader].raft.commit_index
-    world.run_until(lambda: world.nodes[follower].state.applied >= commit)
+    world.run_until(lambda: world.nodes[follower].state.applied_index >= commit)
 
 
 @pytest.mark.parametrize("seed", seeds(3))

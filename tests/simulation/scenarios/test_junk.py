@@ -41,7 +41,7 @@ def settle(world: World, old: str) -> None:
     assert leader is not None
     world.put(leader, b"last", b"")
     commit = world.nodes[leader].raft.commit_index
-    world.run_until(lambda: all(n.state.applied >= commit for n in world.nodes.values()))
+    world.run_until(lambda: all(n.state.applied_index >= commit for n in world.nodes.values()))
     for key in JUNK:
         assert not world.get(old, key, serializable=True).found
     for key in GOOD:
@@ -56,7 +56,7 @@ def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None
     node = world.nodes[old]
     assert world.nodes[world.leader() or ""].raft.commit_index > shared + len(JUNK)
     assert node.raft.role.leader.name == world.leader()
-    assert (node.raft.commit_index, node.state.applied) == (shared, shared)
+    assert (node.raft.commit_index, node.state.applied_index) == (shared, shared)
     world.release()
     settle(world, old)
 
@@ -103,7 +103,7 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
     assert (
         node.raft.persisted_index,
         node.raft.state_machine.dispatched_index,
-        node.state.applied,
+        node.state.applied_index,
     ) == (
         shared,
         shared,

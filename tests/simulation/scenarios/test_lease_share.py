@@ -36,7 +36,7 @@ def grant_near_the_share(seed: int) -> None:
         replica.enter(EntryKind.EXPIRE)
         if step == 150:
             replica.state.commit()
-            replica.state.store.settle(wait=True)
+            replica.state.store.poll_commit(wait=True)
             replica = replica.restart()
     assert seen == {("greedy", Code.OK), ("greedy", Code.LEASES_FULL), ("anna", Code.OK)}
 

@@ -155,7 +155,7 @@ def test_a_snapshot_brings_the_leases_and_their_keys() -> None:
     write(world, leader, 30)
     world.run(3 * SECOND)
     world.heal()
-    world.run_until(lambda: world.nodes[lagging].state.meta().installed)
+    world.run_until(lambda: world.nodes[lagging].state.meta().snapshot_index)
     seconds_until_it_ends(world)
     becomes_equal(world)
     assert world.get(lagging, b"k").found is None

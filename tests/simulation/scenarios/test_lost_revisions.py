@@ -5,7 +5,7 @@ import io
 import pytest
 
 from dkv.backup.file_format import BackupReader, pack_backup
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.kv.revision_gaps import Gap
 from dkv.limits import SECOND, LogRetention
 from dkv.release import FEATURE_LEVEL_3
@@ -105,7 +105,7 @@ def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
     write(world, 20)
     world.run(3 * SECOND)
     world.start("n3")
-    world.run_until(lambda: world.nodes["n3"].state.meta().installed and world.is_serving())
+    world.run_until(lambda: world.nodes["n3"].state.meta().snapshot_index and world.is_serving())
     assert world.call("n3", "list", revision=start - 1).code == "compacted"
     assert world.call("n3", "list", revision=start).ok
 
@@ -128,11 +128,11 @@ def test_compaction_does_not_count_lost_revisions(world: World) -> None:
 def test_retention_does_not_count_lost_revisions(world: World) -> None:
     data = backup_of(world)
     node = world.nodes["n1"]
-    node.plan = changed(node.plan, policy=Policy(keep_revisions=4, keep_age_ms=0))
+    node.plan = changed(node.plan, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
     restore_cluster(world, data)
     write(world, 1)
     world.run(5 * SECOND)
-    assert node.state.compacted == 3
+    assert node.state.compacted_revision == 3
 
 
 def test_a_lock_of_an_earlier_restore_is_lost_and_has_a_lower_token(world: World) -> None:

@@ -3,7 +3,7 @@ the leader cannot write now, it writes later. Nothing else would cause that entr
 
 import pytest
 
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND, ClusterLimits
 from tests.support.plans import changed
 from tests.support.seeds import seeds
@@ -38,7 +38,7 @@ def test_a_full_quota_leads_to_compaction_after_a_leader_could_not_write(
     """Puts are refused because of the quota, so no entry makes the policy look again."""
     world = World(seed)
     for node in world.nodes.values():
-        node.plan = changed(node.plan, policy=Policy(100_000, 600_000, quota=50_000))
+        node.plan = changed(node.plan, policy=RetentionPolicy(100_000, 600_000, quota=50_000))
     leader = world.serve()
     world.run(2 * SECOND)
     for number in range(40):

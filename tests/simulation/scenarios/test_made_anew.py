@@ -61,7 +61,7 @@ def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
     kept = what_clients_keep(world)
     world.run(3 * SECOND)
     world.join("n2", "n1")
-    world.run_until(lambda: world.nodes["n2"].state.meta().installed and world.is_serving())
+    world.run_until(lambda: world.nodes["n2"].state.meta().snapshot_index and world.is_serving())
     world.run(SECOND)
     check_accepted(world, "n2", kept)
     assert len({world.call(name, "members").result["cluster"] for name in world.names}) == 1

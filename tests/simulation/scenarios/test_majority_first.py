@@ -83,7 +83,9 @@ def test_every_member_applies_a_write_soon_after_its_answer(seed: int) -> None:
         timed(world, leader, "put")
         world.run(world.timing.append_delay_us + 2 * MS)
         index = world.nodes[leader].raft.commit_index
-        assert world.nodes[one].state.applied == world.nodes[other].state.applied == index
+        assert (
+            world.nodes[one].state.applied_index == world.nodes[other].state.applied_index == index
+        )
 
 
 @pytest.mark.parametrize("op", ["put", "get"])

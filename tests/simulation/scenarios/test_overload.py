@@ -38,7 +38,7 @@ def log_bytes(node: Node) -> int:
 def have_applied_all(world: World) -> bool:
     nodes = [world.nodes[name] for name in world.running()]
     last = max(node.raft.tail.last.index for node in nodes)
-    return all(node.state.applied == last for node in nodes)
+    return all(node.state.applied_index == last for node in nodes)
 
 
 def log_obeys_its_limit(seed: int) -> None:

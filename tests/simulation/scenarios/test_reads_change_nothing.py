@@ -113,7 +113,10 @@ class Reading(RandomOperations):
         """Wait until the replicas have applied and deleted the same, and compare all they hold."""
         states = [node.state for node in self.world.nodes.values()]
         self.world.run_until(
-            lambda: all((s.applied, s.swept) == (states[0].applied, s.floor) for s in states),
+            lambda: all(
+                (s.applied_index, s.purged_id) == (states[0].applied_index, s.compacted_id)
+                for s in states
+            ),
             60 * SECOND,
         )
         held = []

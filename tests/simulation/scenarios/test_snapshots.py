@@ -50,12 +50,11 @@ def becomes_equal(world: World) -> None:
     assert world.put(leader, b"after", b"").ok
     commit = world.nodes[leader].raft.commit_index
     nodes = world.nodes.values()
-    world.run_until(lambda: all(n.actors and n.state.applied >= commit for n in nodes))
+    world.run_until(lambda: all(n.actors and n.state.applied_index >= commit for n in nodes))
     world.run(SECOND)
     states = [n.state for n in nodes]
     assert (
-        len({(s.state_hash, s.row_sum, s.records.checksum(), len(s.key_index)) for s in states})
-        == 1
+        len({(s.state_hash, s.id_sum, s.records.checksum(), len(s.key_index)) for s in states}) == 1
     )
 
 
@@ -174,10 +173,10 @@ def test_a_late_snapshot_does_not_replace_newer_state() -> None:
     becomes_equal(world)
     world.held = late
     world.release()
-    applied = world.nodes[lagging].state.applied
+    applied = world.nodes[lagging].state.applied_index
     world.run(SECOND)
     assert installs(world, lagging) == 1
-    assert world.nodes[lagging].state.applied >= applied
+    assert world.nodes[lagging].state.applied_index >= applied
     becomes_equal(world)
     assert world.leader() == leader
 
@@ -286,7 +285,7 @@ def test_a_power_cut_at_any_step_leaves_a_node_that_can_start(
 def test_a_member_logs_that_a_snapshot_fails_its_checks() -> None:
     world = World(1, retention=SHORT, sizes=SMALL)
     leader, lagging = left_behind(world)
-    world.nodes[leader].state.row_sum += 1
+    world.nodes[leader].state.id_sum += 1
     world.heal()
     world.run_until(lambda: "snapshot_damaged" in [x.reason for x in world.nodes[lagging].said])
 
@@ -313,11 +312,11 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     world.run_until(lambda: world.leader() == keeper)
     assert world.put(keeper, b"newer", b"").ok
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).found)
-    applied = world.nodes[lagging].state.applied
+    applied = world.nodes[lagging].state.applied_index
     assert machine._receiver.last_id == chunk.version_id
     world.deliver(lagging, Local.MACHINE, chunk)
     world.run(SECOND)
-    assert world.nodes[lagging].state.applied >= applied
+    assert world.nodes[lagging].state.applied_index >= applied
     assert installs(world, lagging) == 0
     world.peer_filter = everything
     world.start(leader)

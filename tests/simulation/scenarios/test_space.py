@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dkv.counters import Counters
-from dkv.kv.retention import Policy
+from dkv.kv.retention import RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import pack_versions, unpack_versions, version_bytes
@@ -52,19 +52,19 @@ class Solo:
         self.logged: list[str] = []  # the levels of the lines about the quota
         self.store = SqliteStateStore(directory / "state.db", 7)
         self.state = State(self.store, ClusterLimits())
-        policy = Policy(quota=quota)
+        policy = RetentionPolicy(quota=quota)
         self._machine = StateMachine(
             self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy
         )
-        self.now_us = self.state.tick * MS
+        self.now_us = self.state.cluster_time_ms * MS
         self.is_full = False
         self._turn()
-        if not self.state.applied:
+        if not self.state.applied_index:
             self.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
 
     def _turn(self, *letters: Any) -> None:
         out = self._machine.handle(list(letters), Instant(self.now_us, 0))
-        self.store.settle(wait=True)
+        self.store.poll_commit(wait=True)
         for _to, msg in out:
             match msg:
                 case Durable(is_full=is_full):
@@ -80,7 +80,7 @@ class Solo:
             self._turn()
 
     def enter(self, kind: EntryKind, payload: bytes = b"") -> None:
-        row = (self.state.applied + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
+        row = (self.state.applied_index + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
         self._turn(Apply((create_entry(self.state.checksum, row),)))
 
     def do(self, *ops: Op, session: int = 0, first: int = 0) -> None:
@@ -206,7 +206,7 @@ def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> 
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
         for first, body in file.execute("SELECT id, body FROM chunks").fetchall():
             kept, *gone = unpack_versions(body)
-            meta = meta._replace(row_sum=meta.row_sum - sum(version[0] for version in gone))
+            meta = meta._replace(id_sum=meta.id_sum - sum(version[0] for version in gone))
             for version in gone:
                 del values[version[1]]
             thin = pack_versions([kept])
@@ -223,7 +223,7 @@ def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> 
 
 
 def commit_meta(directory: Path, meta: Meta) -> None:
-    store = SqliteStateStore(directory / "state.db", meta.disk)
+    store = SqliteStateStore(directory / "state.db", meta.disk_id)
     store.commit(meta, (), ())
     store.close()
 

@@ -189,7 +189,7 @@ def test_a_node_that_got_a_snapshot_reports_the_entries_that_it_lacks() -> None:
     assert reader.read()["leader"] == ""  # a node answers even if it is cut off
     world.heal()
     commit = world.nodes[leader].raft.commit_index
-    world.run_until(lambda: world.nodes[behind].state.applied >= commit)
+    world.run_until(lambda: world.nodes[behind].state.applied_index >= commit)
     assert world.put(leader, b"after", b"").ok
     world.run(200 * MS)
     page = reader.read()

@@ -163,11 +163,11 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
         assert world.outcomes(leader, ("put_new", b"%d" % number, b"v"))[0].ok
     world.run(2 * SECOND)
     disk = world.nodes[back].disk
-    applied = disk.meta.applied
+    applied = disk.meta.applied_index
     last = max(disk.entries)
     world.reinstall(back, CURRENT_RELEASE)
     world.run_until(lambda: world.nodes[back].ended is not None)
     assert world.endings == [(back, ExitCode.NEWER_NEEDED.name.lower())]
-    assert (disk.meta.applied, max(disk.entries)) == (applied, last)
+    assert (disk.meta.applied_index, max(disk.entries)) == (applied, last)
     world.reinstall(back)
     becomes_new(world)

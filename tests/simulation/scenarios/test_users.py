@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.kv.access import access_of
+from dkv.kv.access import access_from_dict
 from dkv.limits import INT_MAX
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
@@ -44,7 +44,7 @@ class WithPort(Secured):
     def set_password(self, hashed: str) -> bytes:
         """Give pg a password, and return its id."""
         self.change("access_user", name="pg", role="writer", password=hashed)
-        return access_of(self.do(ROOT, self.first, "access").result).users["pg"].password_id
+        return access_from_dict(self.do(ROOT, self.first, "access").result).users["pg"].password_id
 
     def do_for(self, user: str, op: Op, **more: Any) -> Outcome:
         return self.reply(self.send_for(user, op, **more))

@@ -3,7 +3,7 @@ numbers."""
 
 from cProfile import Profile
 
-from dkv.kv.answer import pack_answer
+from dkv.kv.response import pack_response
 from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
 from dkv.messages.messages import LeaderAlive, ReadResponse
 from dkv.protocol.operations import end_of_prefix, operation
@@ -27,7 +27,7 @@ def alone(seed: int) -> World:
 def serve(world: World) -> str:
     """Start the nodes, and return the leader once all of them take polls."""
     leader = world.serve()
-    world.run_until(lambda: all(node.state.is_identified for node in world.nodes.values()))
+    world.run_until(lambda: all(node.state.is_bootstrapped for node in world.nodes.values()))
     return leader
 
 
@@ -83,7 +83,7 @@ def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
     world.run(2 * SECOND)
     world.heal()
     assert keys_of(world.reply(asked)) == [b"007", b"007"]
-    assert world.nodes[lagging].state.meta().installed
+    assert world.nodes[lagging].state.meta().snapshot_index
 
 
 def test_attack_15_a_node_that_lags_repeats_nothing() -> None:
@@ -230,7 +230,7 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
     front.handle(LeaderAlive(1))
     front.send(operation("watch", revision=1))
     Pipe(front.gateway.unsent, b"c1").post(9 * MIB)
-    front.handle(ReadResponse(front.inside[0].batch, (0,), (pack_answer(1, (bytes(MIB),)),)))
+    front.handle(ReadResponse(front.inside[0].batch, (0,), (pack_response(1, (bytes(MIB),)),)))
     assert front.codes() == ["busy"]
 
 

@@ -87,7 +87,7 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
         "installs": raft.counters.get("snapshots_installed"),
         "commit": raft.commit_index,
         "saved": raft.persisted_index,
-        "applied": node.state.applied,
+        "applied": node.state.applied_index,
         "disk": max(node.disk.entries, default=0) if not node.disk.undo else "syncing",
         "disk-term": hard.term if hard else 0,
         "match": {n: p.match_index for n, p in role.progress.items()} if node.leads else {},
@@ -203,7 +203,7 @@ def _equal(cluster: ScriptCluster, names: list[str]) -> str | None:
             return f"{name} is down"
         state = node.state
         raft = node.raft
-        found[name] = (raft.tail.last, state.applied, state.checksum, state.state_hash)
+        found[name] = (raft.tail.last, state.applied_index, state.checksum, state.state_hash)
     if len(set(found.values())) == 1:
         return None
     return "; ".join(f"{n} ends at {f[0].index}/{f[0].term}, {f[1]}" for n, f in found.items())

@@ -71,7 +71,12 @@ def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
     for name in names:
         node = cluster.world.nodes[name]
         versions = tuple(sorted(check for _version, check in node.disk.versions.values()))
-        found[name] = (node.state.applied, node.state.checksum, node.state.state_hash, versions)
+        found[name] = (
+            node.state.applied_index,
+            node.state.checksum,
+            node.state.state_hash,
+            versions,
+        )
     for name in names[1:]:
         if found[name] != found[names[0]]:
             yield f"{name} and {names[0]} differ: {found[name][:3]}, {found[names[0]][:3]}"

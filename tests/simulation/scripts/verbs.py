@@ -372,7 +372,8 @@ class Interpreter:
         assert world.reply(asked, LIVE_WITHIN_US).ok, world.describe()
         commit = world.nodes[world.leader()].raft.commit_index
         world.run_until(
-            lambda: all(world.nodes[n].state.applied >= commit for n in well()), LIVE_WITHIN_US
+            lambda: all(world.nodes[n].state.applied_index >= commit for n in well()),
+            LIVE_WITHIN_US,
         )
         world.run(3 * SECOND)
 

@@ -94,8 +94,8 @@ class StatePair:
 
     def _observe(self) -> None:
         self.both("meta", lambda table: table.meta())
-        if self.real.settle():  # otherwise later steps see a commit that goes on
-            self.both("sessions", lambda table: list(table.sessions()))
+        if self.real.poll_commit():  # otherwise later steps see a commit that goes on
+            self.both("sessions", lambda table: list(table.records()))
         self.both("scan", lambda table: _scanned(table.scan))
 
     # -- steps -------------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ class StatePair:
 
     def _settle(self, _dice: Random) -> None:
         """Wait for the commit, if one goes on. Otherwise it ends in the middle of later steps."""
-        self.both("settle", lambda table: table.settle(wait=True))
+        self.both("settle", lambda table: table.poll_commit(wait=True))
 
     def _commit(self, dice: Random) -> None:
         numbers = [dice.randint(1, 6) for _ in range(dice.randint(0, 3))]

@@ -93,12 +93,12 @@ def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
         ends: list[Callable[[], None]] = []
         table = MemoryStateStore(disk, 7, later=ends.append)
         table.add(VERSION)
-        table.commit(Meta(7, applied=5), [(3, b"session")], [])
-        assert not table.settle()
+        table.commit(Meta(7, applied_index=5), [(3, b"session")], [])
+        assert not table.poll_commit()
         table.add(VERSION._replace(id=id_at(2, 0)))
         disk.lose_unsynced(Random(seed))
         table = MemoryStateStore(disk, 7)
-        seen.add((table.meta().applied, len(disk.versions), len(list(table.sessions()))))
+        seen.add((table.meta().applied_index, len(disk.versions), len(list(table.records()))))
     assert seen == {(0, 0, 0), (5, 1, 1)}
 
 
@@ -108,13 +108,13 @@ def test_a_commit_of_the_state_is_durable_when_it_has_ended() -> None:
     table = MemoryStateStore(disk, 7, later=ends.append)
     for revision in (1, 2):
         table.add(VERSION._replace(id=id_at(revision, 0)))
-        table.commit(Meta(7, applied=revision), (), ())  # waits for the one before
+        table.commit(Meta(7, applied_index=revision), (), ())  # waits for the one before
     ends[0]()  # it has ended already
-    assert not table.settle()
+    assert not table.poll_commit()
     ends[1]()
-    assert table.settle()
+    assert table.poll_commit()
     disk.lose_unsynced(Random(1))
-    assert (MemoryStateStore(disk, 7).meta().applied, len(disk.versions)) == (2, 2)
+    assert (MemoryStateStore(disk, 7).meta().applied_index, len(disk.versions)) == (2, 2)
 
 
 def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> None:

@@ -119,7 +119,7 @@ class Node:
     # -- what it serves ----------------------------------------------------------------------------
     def serve(self, origin: Origin) -> None:
         """Apply all committed entries of the log, and read everything."""
-        applied = self.actors.machine._runner.state.applied
+        applied = self.actors.machine._runner.state.applied_index
         entries = [e for e in self._rows() if applied < e.index <= origin.handed]
         reached = entries[-1].index if entries else applied
         asked: list[Any] = [Apply(tuple(entries))] if entries else []
@@ -159,7 +159,7 @@ class Node:
     def compare_state(self, origin: Origin) -> None:
         state = self.actors.machine._runner.state
         model = origin.history.model
-        if state.meta()._replace(disk=1) != model.meta():
+        if state.meta()._replace(disk_id=1) != model.meta():
             raise Wrong(f"the state says {state.meta()}, and should say {model.meta()}")
         found = _sessions(state)
         expected = _sessions(model)
@@ -170,7 +170,9 @@ class Node:
             raise Wrong("a key's newest version is another than was written")
         if alive(state) != alive(model):
             raise Wrong("the leases or their keys are others than were written")
-        if sorted([*state.keys.live.since(b""), *state.keys.deleted.since(b"")]) != sorted(index):
+        if sorted([*state.keys.live.iter_from(b""), *state.keys.deleted.iter_from(b"")]) != sorted(
+            index
+        ):
             raise Wrong("the keys are not in order, or not all there")
         self.compare_versions(origin)
 

@@ -43,7 +43,7 @@ class Running:
         self._node.sweep(origin)
         self._state = self._node.actors.machine._runner.state
         self._state.commit()
-        self._state.store.settle(wait=True)
+        self._state.store.poll_commit(wait=True)
         self.sound: Files = {name: (place / name).read_bytes() for name in NAMES}
 
     def read_all(self) -> None:
@@ -52,7 +52,7 @@ class Running:
         self._node.table._last_read = []
         self._node.compare_versions(self.origin)
         self._node.read(
-            self.origin, self._state.applied, reads=(*READS, pack((operation("space"),)))
+            self.origin, self._state.applied_index, reads=(*READS, pack((operation("space"),)))
         )
 
     def put(self, files: Files) -> None:

@@ -14,7 +14,12 @@ from tests.support.stores import MemoryStateStore, SimDisk
 def alive(state: State) -> tuple[object, ...]:
     """Return the keys and leases that exist, the lease of each key, and the next deadline."""
     keys = {key: head for key, head in state.key_index.items() if is_live(head)}
-    return keys, dict(state.leases.by_id), dict(state.leased.lease_of), state.leases.next_expiry()
+    return (
+        keys,
+        dict(state.leases.by_id),
+        dict(state.leased_keys.lease_by_key),
+        state.leases.next_expiry(),
+    )
 
 
 class History:
@@ -47,9 +52,11 @@ class History:
                 self.faulted = mark.message
 
     def _apply(self, entry: Entry) -> None:
-        if entry.index > self.model.applied + 1:  # the first entry belongs to the directory itself
-            raise AssertionError(f"{entry.index} is applied after {self.model.applied}")
-        if entry.index == self.model.applied + 1:
+        if (
+            entry.index > self.model.applied_index + 1
+        ):  # the first entry belongs to the directory itself
+            raise AssertionError(f"{entry.index} is applied after {self.model.applied_index}")
+        if entry.index == self.model.applied_index + 1:
             Applier(self.model).apply(entry)
             self.metas[entry.index] = self.model.meta()
             self.alive[entry.index] = alive(self.model)

@@ -100,15 +100,19 @@ class _Found:
 
     def _compare(self, history: History) -> str:
         meta = self.table.meta()
-        if meta.applied < history.kept:
-            return f"state.db ends at {meta.applied}, and {history.kept} was reported durable"
-        expected = history.metas.get(meta.applied)
-        if not meta.applied or expected is None:
-            return "" if not meta.applied else f"state.db says {meta}, which was never applied"
+        if meta.applied_index < history.kept:
+            return f"state.db ends at {meta.applied_index}, and {history.kept} was reported durable"
+        expected = history.metas.get(meta.applied_index)
+        if not meta.applied_index or expected is None:
+            return (
+                "" if not meta.applied_index else f"state.db says {meta}, which was never applied"
+            )
         # Nobody promises how many old versions have been deleted. The startup check has compared
         # `held` with what is there, and no deleted key may have returned.
-        if expected != meta._replace(disk=1, row_sum=expected.row_sum, swept=expected.swept):
+        if expected != meta._replace(
+            disk_id=1, id_sum=expected.id_sum, purged_id=expected.purged_id
+        ):
             return f"state.db says {meta}, and at this entry it should say {expected}"
-        if alive(self.actors.machine._runner.state) != history.alive[meta.applied]:
-            return f"at {meta.applied} other keys or leases exist than should"
+        if alive(self.actors.machine._runner.state) != history.alive[meta.applied_index]:
+            return f"at {meta.applied_index} other keys or leases exist than should"
         return ""

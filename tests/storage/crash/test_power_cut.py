@@ -149,7 +149,9 @@ def test_a_commit_is_reported_although_the_store_has_noticed_its_end_first(place
     life.begin()
     while (index := life.machine._commits.under_way) is None:
         life.turn()
-    life.table.settle(wait=True)  # as compaction does, before it deletes a version of that commit
+    life.table.poll_commit(
+        wait=True
+    )  # as compaction does, before it deletes a version of that commit
     life.machine_turn(StateCommitted())
     assert life.durable == index
     life.live()

@@ -134,9 +134,9 @@ class Life:
         self.term = hard.term
         self.vote = hard.voted_for
         self.tail: list[Entry] = list(self.log_store.entries(self.base.index + 1, 2**62))
-        self.commit = max(watermark.index, meta.applied, handed(self._directory / "marks"))
-        self.handed = meta.applied
-        self.durable = meta.applied
+        self.commit = max(watermark.index, meta.applied_index, handed(self._directory / "marks"))
+        self.handed = meta.applied_index
+        self.durable = meta.applied_index
         self.number = 0
 
     # -- marks -----------------------------------------------------------------------------------

@@ -185,8 +185,13 @@ def read(directory: Path) -> dict[str, Any]:
         "members": [list(member) for member in now.members],
         "voters": list(now.voters),
         "formed": [now.formed_index, now.formed_checksum.hex(), now.opened_index],
-        "applied": [meta.applied, meta.revision, meta.compacted, f"{meta.state_hash:016x}"],
-        "sessions": meta.sessions,
+        "applied": [
+            meta.applied_index,
+            meta.revision,
+            meta.compacted_revision,
+            f"{meta.state_hash:016x}",
+        ],
+        "sessions": meta.last_session_id,
     }
 
 

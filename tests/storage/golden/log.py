@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from dkv.ids import ClusterSeed
-from dkv.kv.answer import OperationError, read_answer
 from dkv.kv.apply import Applier, EntryResults
+from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.messages.entries import (
@@ -82,13 +82,13 @@ def replay(log: list[dict[str, Any]], *, restarts: bool = False) -> Iterator[Out
 
 
 def _told(state: State, results: EntryResults) -> Outcome:
-    answers = [read_answer(answer) for answer in results.answers]
+    answers = [unpack_response(answer) for answer in results.responses]
     told = [[[*map(_error, a.errors)], a.revision, _listed(a.results)] for a in answers]
     return f"{state.state_hash:016x}", told
 
 
-def _error(error: OperationError) -> list[Any]:
-    return [*error[:3]] if error.at is None else [*error[:3], error.at]
+def _error(error: OperationFailure) -> list[Any]:
+    return [*error[:3]] if error.txn_index is None else [*error[:3], error.txn_index]
 
 
 def _listed(value: Any) -> Any:
@@ -107,7 +107,7 @@ class _Log:
         state = self.replica.state
         results = self.replica.enter(kind, payload)
         tick = self.replica.tick
-        entry = (state.applied, state.term, kind, tick, 1_000 + tick, payload, state.checksum)
+        entry = (state.applied_index, state.term, kind, tick, 1_000 + tick, payload, state.checksum)
         state_hash, answers = _told(state, results)
         record = {"about": about, "entry": pack(entry).hex(), "hash": state_hash}
         self.records.append(record | {"answers": answers})

@@ -8,8 +8,8 @@ from itertools import starmap
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.answer import is_refusal, read_answer
 from dkv.kv.apply import EntryResults
+from dkv.kv.response import is_rejection, unpack_response
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
 from tests.support.model.interpreter import Refused, agrees
@@ -36,8 +36,8 @@ class Comparison:
         self.expired = []
         if entry.kind == EntryKind.COMMANDS:
             requests = starmap(Request, read_batch(entry.payload).requests)
-            for request, answer in zip(requests, results.answers, strict=True):
-                if not is_refusal(answer) and not self._is_retry(request, answer):
+            for request, answer in zip(requests, results.responses, strict=True):
+                if not is_rejection(answer) and not self._is_retry(request, answer):
                     self._execute(request, answer, entry)
         elif entry.kind == EntryKind.EXPIRE:
             self.expired = model.expire(entry)
@@ -55,8 +55,10 @@ class Comparison:
         return False
 
     def _execute(self, request: Request, answer: bytes, entry: Entry) -> None:
-        errors, _revision, results = read_answer(answer)
-        refusals = {error.place: (Code(error.code).name.lower(), error.at) for error in errors}
+        errors, _revision, results = unpack_response(answer)
+        refusals = {
+            error.index: (Code(error.code).name.lower(), error.txn_index) for error in errors
+        }
         for place, op in enumerate(request.ops):
             if op[0] in _OF_SESSIONS:
                 continue
@@ -74,7 +76,7 @@ class Comparison:
         state = replica.state
         deadlines = {lease: record.deadline for lease, record in state.leases.by_id.items()}
         ours = model.revision, model.compacted, model.deadlines
-        theirs = state.revision, state.compacted, deadlines
+        theirs = state.revision, state.compacted_revision, deadlines
         assert ours == theirs, f"the model is at {ours}, dkv at {theirs}"
         for revision in range(before + 1, model.revision + 1):
             written: list[Any] = []

@@ -152,7 +152,7 @@ class SimDisk:
         self.state.lose_unsynced(dice)
         if self.staged is not None:
             self.staged.lose_unsynced(dice)
-            if self.staged.meta is not None and self.staged.meta.installed:
+            if self.staged.meta is not None and self.staged.meta.snapshot_index:
                 self.adopt()  # as the next start does
         if dice is not None:
             for part in sorted(self._flying):

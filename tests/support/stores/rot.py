@@ -74,7 +74,9 @@ def _version(disk: SimDisk, dice: Random) -> str:
         return ""
     row = dice.choice(sorted(disk.versions))
     version, check = disk.versions[row]
-    field = dice.choice(("key", "value", "created", "version", "author", "tick", "previous"))
+    field = dice.choice(
+        ("key", "value", "created", "version", "author", "cluster_time_ms", "previous_id")
+    )
     damaged: Version = version._replace(**{field: _flip(getattr(version, field), dice)})
     disk.versions[row] = (damaged, check)
     return f"version {row}: its {field}"

@@ -37,7 +37,7 @@ def _check(version: VersionTuple) -> int:
 
 class MemoryStateStore(Port):
     part = STATE
-    is_thinned = False
+    needs_merge = False
 
     def __init__(
         self, disk: SimDisk, number: int, shelf: Shelf | None = None, later: Later = at_once
@@ -60,8 +60,8 @@ class MemoryStateStore(Port):
         assert self.shelf.meta is not None
         return self.shelf.meta
 
-    def sessions(self) -> Iterable[tuple[int, bytes]]:
-        self.settle(wait=True)
+    def records(self) -> Iterable[tuple[int, bytes]]:
+        self.poll_commit(wait=True)
         self.read_pages()
         for number in self.shelf.sessions:
             if Place(STATE, "session", number) in self.disk.rotten:
@@ -91,7 +91,7 @@ class MemoryStateStore(Port):
     def commit(
         self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
     ) -> None:
-        self.settle(wait=True)
+        self.poll_commit(wait=True)
         for number, packed in changed:
             self._session(number, packed)
         for number in ended:
@@ -114,7 +114,7 @@ class MemoryStateStore(Port):
             self._error = error
             self.shelf.lose_unsynced(None)
 
-    def settle(self, *, wait: bool = False) -> bool:
+    def poll_commit(self, *, wait: bool = False) -> bool:
         if wait:
             self._end(self._commits)
         if self._error is not None:
@@ -134,7 +134,7 @@ class MemoryStateStore(Port):
             sessions[number] = packed
 
     def mark_diverged(self, meta: Meta) -> None:
-        self.settle(wait=True)
+        self.poll_commit(wait=True)
         self.shelf.forget()
         self.shelf.meta = meta
 
@@ -208,5 +208,5 @@ class MemoryStores:
     def discard(self) -> None:
         self._disk.staged = None
 
-    def has_room(self, _size: int) -> bool:
+    def has_space_for(self, _size: int) -> bool:
         return self._disk.space_level == 0

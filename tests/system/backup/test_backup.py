@@ -15,7 +15,7 @@ import pytest
 from dkv.client import Client
 from dkv.errors import ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
-from dkv.kv.state import STATE_HASHES_MAX
+from dkv.kv.state import MAX_RECENT_HASHES
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
 from tests.system.cli.test_checks import Ctl
@@ -29,7 +29,7 @@ class Load:
         self._cluster = cluster
         self._enough = threading.Event()
         self.acknowledged = 0
-        self.most = STATE_HASHES_MAX * 3 // 4
+        self.most = MAX_RECENT_HASHES * 3 // 4
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> "Load":

@@ -22,7 +22,7 @@ from zmq.utils import z85
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.services.registry import HANDLERS
-from dkv.kv.access import access_of
+from dkv.kv.access import access_from_dict
 from dkv.limits import ETCD_MAX_USER_CLIENTS
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import Grpc, Json, Stream
@@ -126,7 +126,7 @@ def test_the_files_of_a_node_do_not_make_a_token(secured: Secured, name: str) ->
     server_key = z85.encode(pair_of(secured, "server").secret)
     forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
     with secured.client() as kv:
-        user = access_of(kv.ask("access")).users[name]
+        user = access_from_dict(kv.ask("access")).users[name]
     with secured.by_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
         assert json_put(gateway) == BAD_TOKEN
 

@@ -129,7 +129,7 @@ def test_any_frame_is_answered_or_accepted_and_can_be_applied(frame: bytes) -> N
     for msg in front.inside:
         if isinstance(msg, Propose):
             outcome = replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
-            assert len(outcome.answers) == len(msg.requests)
+            assert len(outcome.responses) == len(msg.requests)
 
 
 @settings(max_examples=100)

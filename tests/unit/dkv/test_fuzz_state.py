@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.answer import read_answer
 from dkv.kv.reads.txn import FILL
+from dkv.kv.response import unpack_response
 from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, SEQUENCE_WINDOW, ClusterLimits
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import (
@@ -27,7 +27,7 @@ from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import InvalidRequestError, arguments_of, operation
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.state_machine.runner import Runner
+from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.random_operations import WRITES, RandomOperations
 from tests.support.replica import OpenRead, Replica
@@ -47,7 +47,7 @@ def opened(limits: ClusterLimits | None = None) -> Replica:
 
 def write(replica: Replica, op: Op) -> bytes:
     batch = pack_batch("n1", 1, 1, (pack_request("anna", 0, 0, 0, (op,)),))
-    return replica.enter(EntryKind.COMMANDS, batch).answers[0]
+    return replica.enter(EntryKind.COMMANDS, batch).responses[0]
 
 
 def read(replica: Replica, op: Op) -> bytes:
@@ -55,7 +55,7 @@ def read(replica: Replica, op: Op) -> bytes:
         reading = OpenRead(replica.state, (op,))
         return next(filter(None, (reading.step() for _ in range(1_000))))
     replica.state.changed = None
-    runner = Runner(replica.state)
+    runner = JobRunner(replica.state)
     Watches(runner).add(AwaitChanges(1, 0, pack((op,)), Caller(""), 60_000))
     while not runner.out:
         runner.run()
@@ -94,7 +94,7 @@ class Fuzzer(RandomOperations):
             self.other = self.other.restart()
         state = self.one.state
         assert state.state_hash == self.other.state.state_hash
-        assert {*state.leased.lease_of.values()} <= state.leases.by_id.keys()
+        assert {*state.leased_keys.lease_by_key.values()} <= state.leases.by_id.keys()
 
     def _write(self, op: Op) -> None:
         answer = write(self.one, op)
@@ -126,13 +126,15 @@ class Fuzzer(RandomOperations):
     def _read_both(self, op: Op) -> Any:
         answers = read(self.one, op), read(self.other, op)
         result, other = (self._note(op, answer) for answer in answers)
-        is_same = without_pages(read_answer(answers[0])) == without_pages(read_answer(answers[1]))
+        is_same = without_pages(unpack_response(answers[0])) == without_pages(
+            unpack_response(answers[1])
+        )
         # A replica that still has a key's tombstone knows that its watch has missed nothing.
         assert is_same or (op[0] == "watch" and not other and not result[0]), op
         return result
 
     def _note(self, op: Op, packed: bytes) -> Any:
-        errors, _revision, (result,) = read_answer(packed)
+        errors, _revision, (result,) = unpack_response(packed)
         self.reached.add(Code(errors[0].code).name if errors else op[0])
         return result
 
@@ -163,7 +165,7 @@ def test_the_largest_session_fits_into_a_chunk_of_a_snapshot() -> None:
     adds = [("add", b"%d" % n, INT_MAX) for n in range(255)]
     inner = pack(((), adds[:MAX_TXN_LIST_LENGTH], ()))
     answer = write(replica, ("txn", pack(((), [*adds[MAX_TXN_LIST_LENGTH:], ("txn", inner)], ()))))
-    assert not read_answer(answer).errors
+    assert not unpack_response(answer).errors
     session = replica.state.sessions.use(number, "anna", 0)
     assert not isinstance(session, Code)
     for first in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):

@@ -13,7 +13,7 @@ from dkv.client.lock_contenders import key_of
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name
-from dkv.kv.access import access_of
+from dkv.kv.access import access_from_dict
 from dkv.limits import INT_MAX, MAX_PASSWORD_BYTES
 from dkv.messages.entries import Caller
 from dkv.protocol.frames import Op
@@ -396,13 +396,13 @@ def try_out(
     else:
         _check_admin(options, "testing another name")
     with Client(**options) as kv:
-        rules = access_of(kv.ask("access"))
-    role = role or rules.role_of(name) or None
+        rules = access_from_dict(kv.ask("access"))
+    role = role or rules.user_role(name) or None
     caller = Caller(name, role == "admin", INT_MAX, b"")  # with a certificate that is not revoked
     objections = (
         f"{name} has the role reader; {op[0]} needs writer"
         if role == "reader" and TABLE[op[0]].role > Role.READER
-        else rules.objection(caller, op)
+        else rules.denial_reason(caller, op)
         for op in make(*keys)
     )
     why = next(filter(None, objections), "")

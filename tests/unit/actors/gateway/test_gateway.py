@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer
+from dkv.kv.response import pack_response
 from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS
 from dkv.messages.entries import NO_CERTIFICATE, Request
 from dkv.messages.messages import (
@@ -53,7 +53,7 @@ def test_the_writes_of_a_message_stay_together() -> None:
     front.send(PUT, ("delete", b"k"), PUT, **PLACE)
     msg = front.posted()
     assert (msg.needs_space, len(msg.requests)) == (True, 1)
-    front.handle(Applied(msg.batch, (pack_answer(7, (5, 6, 7)),)))
+    front.handle(Applied(msg.batch, (pack_response(7, (5, 6, 7)),)))
     assert [(x.place, x.outcome.result) for x in front.told] == [(0, 5), (1, 6), (2, 7)]
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from dkv.kv.access import OPEN
+from dkv.kv.access import UNRESTRICTED
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
 from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
@@ -25,10 +25,10 @@ def front() -> GatewayHarness:
     """A gateway with three writers, who are also users of the etcd port."""
     harness = GatewayHarness(secure=True)
     harness.present(ETCD_PORT.name, "admin", "port")
-    access = OPEN
+    access = UNRESTRICTED
     for name in ("anna", "bert", "cleo"):
         harness.present(name, "writer", name)
-        access = access.user(name, "writer", None, "admin", 1)
+        access = access.set_user(name, "writer", None, "admin", 1)
     harness.handle(AccessChanged(access))
     return harness
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.answer import OperationError
+from dkv.kv.response import OperationFailure
 from dkv.limits import MAX_CONNECTIONS, MAX_UNAUTHENTICATED_MESSAGE_BYTES, SECOND
 from dkv.messages.messages import Applied, Stop, Stopped
 from dkv.packing import pack
@@ -22,7 +22,7 @@ def test_a_frame_has_a_thousand_replies_at_most() -> None:
 def test_only_the_first_errors_of_a_message_are_explained() -> None:
     front = GatewayHarness()
     front.send(*[PUT] * 17)
-    errors = [OperationError(place, Code.TOO_LARGE) for place in range(17)]
+    errors = [OperationFailure(place, Code.TOO_LARGE) for place in range(17)]
     front.handle(Applied(front.posted().batch, (pack((errors, 5, (None,) * 17)),)))
     (reply,) = read_replies(front.frames[0][1])
     assert ["too long" in error["words"] for error in reply.errors or ()] == [True] * 16 + [False]

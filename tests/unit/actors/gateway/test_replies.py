@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.kv.answer import pack_answer
+from dkv.kv.response import pack_response
 from dkv.limits import KIB, MAX_MESSAGE_BYTES
 from dkv.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv.packing import pack
@@ -19,7 +19,7 @@ GET = ("get", b"k", True)
 def apply(front: GatewayHarness, *sizes: int) -> None:
     """Answer each request of the only Propose; the answers have about these sizes, in bytes."""
     batch = front.posted().batch
-    answers = tuple(pack_answer(5, (bytes(size),)) for size in sizes)
+    answers = tuple(pack_response(5, (bytes(size),)) for size in sizes)
     front.handle(Applied(batch, answers))
 
 
@@ -59,11 +59,11 @@ def test_neighbours_of_one_kind_are_answered_together_and_others_by_themselves()
         (b"c1", 1, 7, "unsupported"),
     ]
     front.told.clear()
-    front.handle(Applied(propose.batch, (pack_answer(6, (5, 6)),)))
+    front.handle(Applied(propose.batch, (pack_response(6, (5, 6)),)))
     for lookup in reads:
         assert isinstance(lookup, Read)
         assert [read[2] for read in lookup.reads] == [pack([GET, GET]), pack([GET])]
-        front.handle(ReadResponse(lookup.batch, (0, 1), (pack_answer(6, (None, None)), DONE)))
+        front.handle(ReadResponse(lookup.batch, (0, 1), (pack_response(6, (None, None)), DONE)))
     assert [told.place for told in front.told] == [0, 1, 3, 4, 6]
 
 
@@ -71,9 +71,11 @@ def test_a_long_answer_comes_in_pieces() -> None:
     front = GatewayHarness()
     front.send(*[GET] * 5)
     first = front.posted()
-    front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"a", b"b")),), remaining_gets=3))
+    front.handle(
+        ReadResponse(first.batch, (0,), (pack_response(5, (b"a", b"b")),), remaining_gets=3)
+    )
     assert [told.outcome.result for told in front.told] == [b"a", b"b"]
-    front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"c", b"d", b"e")),)))
+    front.handle(ReadResponse(first.batch, (0,), (pack_response(5, (b"c", b"d", b"e")),)))
     assert [(told.place, told.outcome.result) for told in front.told] == [
         *enumerate([b"a", b"b", b"c", b"d", b"e"])
     ]

@@ -7,8 +7,8 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier
+from dkv.kv.response import unpack_response
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.limits import MIB, NEVER_US, SECOND
 from dkv.messages.address import Instant
@@ -38,8 +38,8 @@ from dkv.messages.messages import (
 from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.release import FEATURE_LEVEL_3
-from dkv_actors.state_machine.commits import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
-from dkv_actors.state_machine.snapshot_send import SnapshotSender
+from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
+from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.replica import Replica
 from tests.support.stores import MemoryStateStore, MemoryStores, SimDisk
@@ -104,7 +104,7 @@ def test_an_entry_is_durable_when_the_commit_that_has_it_has_ended() -> None:
     assert not running.ends
     assert durable(running.turn(after_us=STATE_COMMIT_US)) == []
     assert durable(running.turn(Apply(running.entries([1, 1, 1])), after_us=STATE_COMMIT_US)) == []
-    assert (running.state.applied, len(running.ends)) == (5, 1)
+    assert (running.state.applied_index, len(running.ends)) == (5, 1)
     running.turn(after_us=STATE_COMMIT_US)
     assert running.machine.deadline == NEVER_US  # the end of the commit brings the next turn
     assert running.end_commit() == [2]
@@ -116,14 +116,14 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     running = Running()
     half = STATE_COMMIT_COMMANDS // 2
     running.turn(Apply(running.entries([half] * 10)))
-    assert (running.state.applied, len(running.ends)) == (4, 1)
+    assert (running.state.applied_index, len(running.ends)) == (4, 1)
     read = Read(1, 4, ((b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
     assert [type(x) for x in running.turn(read)] == [ReadResponse]
     assert running.machine.deadline == NEVER_US
     assert running.end_commit() == [2]
-    assert running.state.applied == 6
+    assert running.state.applied_index == 6
     reported = []
-    while running.state.applied < 10 or running.machine._commits.under_way:
+    while running.state.applied_index < 10 or running.machine._commits.under_way:
         reported += running.end_commit()
     assert reported == [4, 6, 8, 10]
 
@@ -151,7 +151,7 @@ def test_an_orderly_stop_waits_until_everything_is_durable(begun: bool) -> None:
     assert durable(out) == ([1, 2] if begun else [1])
     assert isinstance(out[-1], Stopped)
     running.disk.lose_unsynced()
-    assert running.disk.meta.applied == running.index
+    assert running.disk.meta.applied_index == running.index
 
 
 def installing() -> Running:
@@ -164,7 +164,7 @@ def installing() -> Running:
         Applier(source).apply(entry)
     running.turn(Apply(entries[:1]))
     (ask,) = [x for x in running.turn(InstallSnapshot(1, 3)) if isinstance(x, ChunkRequest)]
-    read = SnapshotSender(MIB).answer(source, ReadChunk("n1", b"", *ask), 0)
+    read = SnapshotSender(MIB).read_chunk(source, ReadChunk("n1", b"", *ask), 0)
     assert read is not None
     running.turn(read.chunk)
     running.turn(Apply(entries[1:]), after_us=STATE_COMMIT_US)
@@ -173,7 +173,7 @@ def installing() -> Running:
 
 def test_entries_wait_while_a_snapshot_is_committed_and_then_go_on() -> None:
     running = installing()
-    assert (running.state.applied, len(running.ends)) == (1, 1)
+    assert (running.state.applied_index, len(running.ends)) == (1, 1)
     running.ends[0]()
     out = running.turn(StateCommitted(), after_us=SECOND)
     assert {x.index for x in out if isinstance(x, Installed)} == {3}
@@ -186,7 +186,7 @@ def test_a_stop_while_a_snapshot_is_committed_reports_nothing_that_a_restart_lac
     out = running.turn(Stop())
     running.disk.lose_unsynced()
     assert isinstance(out[-1], Stopped)
-    assert max(durable(out), default=0) == running.disk.meta.applied
+    assert max(durable(out), default=0) == running.disk.meta.applied_index
 
 
 def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
@@ -203,10 +203,14 @@ def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_i
     running = Running()
     read = Read(1, 0, ((b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
     out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
-    assert (out[1:], running.state.applied, running.machine.deadline) == ([], 0, 0)  # AccessChanged
+    assert (out[1:], running.state.applied_index, running.machine.deadline) == (
+        [],
+        0,
+        0,
+    )  # AccessChanged
     assert 0 < running.state.revision < 5_000
     (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadResponse)]
-    assert read_answer(found.responses[0]).revision == 5_000
+    assert unpack_response(found.responses[0]).revision == 5_000
     assert running.end_commit() == [1]
 
 

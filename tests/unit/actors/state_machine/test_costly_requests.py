@@ -8,11 +8,11 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.answer import read_answer
-from dkv.kv.leases import EXPIRED_KEYS_MAX
+from dkv.kv.leases import MAX_EXPIRED_KEYS_PER_ENTRY
+from dkv.kv.response import unpack_response
 from dkv.kv.state import State
 from dkv.kv.version import Version, VersionTuple
-from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
+from dkv.kv.version_cache import MAX_CACHED_ITEM_BYTES, VersionCache
 from dkv.limits import (
     INT_MAX,
     MAX_KEYS_PER_REQUEST,
@@ -37,7 +37,7 @@ from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
-from dkv_actors.state_machine.runner import Runner
+from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches
 from tests.support.replica import Replica
@@ -124,7 +124,7 @@ def leased(keys: int) -> Replica:
 
 
 def test_a_tick_deletes_a_limited_number_of_keys() -> None:
-    replica = leased(EXPIRED_KEYS_MAX)
+    replica = leased(MAX_EXPIRED_KEYS_PER_ENTRY)
     replica.request(("grant", 2, 60_000), ("put", b"more", b"", None, 2))
     replica.tick += 60_000
     for left in ([2], []):
@@ -158,14 +158,14 @@ def test_long_keys_count_against_the_size_of_a_cache() -> None:
     cache = VersionCache()
     keys = [b"%04d" % number * 1_024 for number in range(5_000)]
     for key in keys:
-        cache.keep(key, 1, b"")
-    assert (cache.of(keys[0], 1), cache.of(keys[-1], 1)) == (None, b"")
+        cache.put(key, 1, b"")
+    assert (cache.get(keys[0], 1), cache.get(keys[-1], 1)) == (None, b"")
 
 
 def test_a_large_result_is_not_cached() -> None:
     cache = VersionCache()
-    cache.keep(b"large", 1, bytes(CACHED_GET_BYTES_MAX + 1))
-    assert cache.of(b"large", 1) is None
+    cache.put(b"large", 1, bytes(MAX_CACHED_ITEM_BYTES + 1))
+    assert cache.get(b"large", 1) is None
 
 
 def test_a_copy_cannot_make_megabytes_of_keys() -> None:
@@ -178,7 +178,7 @@ class Watched:
     """The watches of a replica, and their runner."""
 
     def __init__(self, replica: Replica) -> None:
-        self.runner = Runner(replica.state)
+        self.runner = JobRunner(replica.state)
         self.watches = Watches(self.runner)
 
     def ask(self, batch: int, name: str, revision: int, end: bytes = b"") -> None:
@@ -248,7 +248,7 @@ def test_a_turn_makes_few_large_answers() -> None:
 def test_an_answer_to_a_poll_ends_when_its_bytes_are_full() -> None:
     node = Watched(filled(6, bytes(WATCH_RESPONSE_BYTES // 4))[0])
     node.ask(1, "reader", 1)
-    _errors, _revision, ((events, *_cursor),) = read_answer(node.turn()[1])
+    _errors, _revision, ((events, *_cursor),) = unpack_response(node.turn()[1])
     assert len(events) == 4
 
 
@@ -258,7 +258,7 @@ def test_no_value_is_read_for_a_poll_whose_client_has_given_up() -> None:
     node.runner.now_us = 61 * SECOND
     node.ask(2, "late", 1)
     answers = node.turn()
-    assert read_answer(answers[1])[0][0].code == Code.BUSY
+    assert unpack_response(answers[1])[0][0].code == Code.BUSY
     assert len(answers[2]) > MIB
 
 
@@ -300,7 +300,7 @@ def applying(replica: Replica, *ops: Op) -> tuple[StateMachine, Apply]:
     state = replica.state
     batch = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
     entry = create_entry(
-        state.checksum, (state.applied + 1, state.term, EntryKind.COMMANDS, 0, 0, batch)
+        state.checksum, (state.applied_index + 1, state.term, EntryKind.COMMANDS, 0, 0, batch)
     )
     return StateMachine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 

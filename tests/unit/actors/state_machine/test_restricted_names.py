@@ -6,11 +6,11 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import Access, Rights
-from dkv.kv.answer import read_answer
-from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.access import Access, Permissions
+from dkv.kv.reads.dispatch import execute_read
 from dkv.kv.reads.get import get
-from dkv.kv.steps import finish
+from dkv.kv.response import unpack_response
+from dkv.kv.steps import run_to_completion
 from dkv.limits import MAX_DETAILED_ERRORS, MAX_KEYS_PER_LEASE, MIB, NEVER_US, SECOND
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
@@ -37,7 +37,7 @@ WEB = Caller("web", False, 1, b"w" * 32)
 def write(replica: Replica, caller: Caller, *ops: Op) -> list[Answer]:
     request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
     return answers_of(
-        replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).answers[0]
+        replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).responses[0]
     )
 
 
@@ -70,7 +70,9 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
     state = replica.state
     if meanwhile == "a put":
         put = pack_batch("n2", 1, 1, (pack_request("anna", 0, 0, 0, (("put", b"web/a", b""),)),))
-        entry = create_entry(state.checksum, (state.applied + 1, 1, EntryKind.COMMANDS, 0, 0, put))
+        entry = create_entry(
+            state.checksum, (state.applied_index + 1, 1, EntryKind.COMMANDS, 0, 0, put)
+        )
         turns.append(turn(machine, [Apply((entry,))]))
     turns += [turn(machine, [], SECOND if meanwhile == "time" else 1) for _ in range(100)]
     assert [code for codes in turns for code in codes] == [Code.DENIED] * count
@@ -79,7 +81,7 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
 
 def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
     replica = opened()
-    replica.state.access = Access(False, {f"n{n}": Rights(()) for n in range(20_000)}, ())
+    replica.state.access = Access(False, {f"n{n}": Permissions(()) for n in range(20_000)}, ())
     reads = Read(1, 0, ((b"c", 2, pack([("access",)]), WEB),) * 100)
     assert 0 < len(turn(machine_of(replica), [reads])) < 10
 
@@ -89,7 +91,7 @@ def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
     write(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
     write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
     write(replica, Caller("other"), ("grant", 2, 60_000))
-    (page,) = answers_of(finish(answer_read(replica.state, ("leases",), WEB)))
+    (page,) = answers_of(run_to_completion(execute_read(replica.state, ("leases",), WEB)))
     assert int.from_bytes(page.result[1][:8]) == 3
 
 
@@ -119,6 +121,6 @@ def test_many_connections_give_a_user_no_more_turns_to_read(op: Op) -> None:
 
 def test_only_the_first_denied_gets_are_explained() -> None:
     answer, _left = get(restricted().state, (("get", b"secret"),) * 100, WEB, NEVER_US)
-    errors = read_answer(answer)[0]
+    errors = unpack_response(answer)[0]
     assert [error.code for error in errors] == [Code.DENIED] * 100
     assert sum(bool(error.message) for error in errors) == MAX_DETAILED_ERRORS

@@ -5,7 +5,7 @@ from functools import partial
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.limits import NEVER_US
-from dkv_actors.state_machine.runner import Job, Runner
+from dkv_actors.state_machine.job_runner import Job, JobRunner
 from tests.support.replica import Replica
 
 
@@ -17,7 +17,7 @@ def working(steps: list[str], name: str, count: int, state: State) -> Job:
 
 
 def test_jobs_take_turns_and_the_next_turn_goes_on_where_this_one_ended() -> None:
-    runner = Runner(Replica().state)
+    runner = JobRunner(Replica().state)
     steps = list[str]()
     for name in "ab":
         runner.start(name, partial(working, steps, name, 4))
@@ -38,7 +38,7 @@ def test_a_job_sleeps_and_begins_again_with_the_state_of_a_snapshot() -> None:
         seen.append(state)
         yield 500
 
-    runner = Runner(first)
+    runner = JobRunner(first)
     runner.start("sleeper", sleeping)
     runner.run()
     runner.replace(second)

@@ -10,14 +10,14 @@ import pytest
 from dkv.counters import Counters
 from dkv.kv.snapshot_format import running_checksum
 from dkv.kv.state import State
-from dkv.kv.steps import STEP_US, finish
+from dkv.kv.steps import STEP_US, run_to_completion
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import id_at
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.messages import Chunk, ChunkRequest, ReadChunk
-from dkv_actors.state_machine.runner import Runner
-from dkv_actors.state_machine.snapshot_receive import SnapshotReceiver
-from dkv_actors.state_machine.snapshot_send import COPY_US, SnapshotSender
+from dkv_actors.state_machine.job_runner import JobRunner
+from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
+from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US, SnapshotSender
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import Replica
 from tests.support.stores import MemoryStores, SimDisk
@@ -83,7 +83,7 @@ class Receiver:
     def __init__(self, replica: Replica, stores: Stores) -> None:
         self.replica = replica
         self.counters = Counters()
-        self.runner = Runner(Replica(replica.limits).state)
+        self.runner = JobRunner(Replica(replica.limits).state)
         self.runner.state._base = Meta(DISK)
         self.staging = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
         self.copying = SnapshotSender(CHUNK_BYTES)
@@ -99,7 +99,7 @@ class Receiver:
         self.run()
         _to, ask = self.runner.out.pop()
         assert isinstance(ask, ChunkRequest)
-        copied = self.copying.answer(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
+        copied = self.copying.read_chunk(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
         assert copied is not None
         return copied.chunk
 
@@ -114,7 +114,7 @@ class Receiver:
 def is_like(state: State, other: State) -> bool:
     def facts(s: State) -> Any:
         index = dict(s.key_index.items())
-        return s.applied, s.checksum, s.row_sum, s.state_hash, index, s.records.packed()
+        return s.applied_index, s.checksum, s.id_sum, s.state_hash, index, s.records.packed()
 
     return bool(facts(state) == facts(other))
 
@@ -125,13 +125,13 @@ def test_a_received_state_equals_the_original(
     receiver = Receiver(source, reopen().stores)
     meta = receiver.go_on()
     assert meta is not None
-    assert (meta.disk, meta.installed, meta.configuration) == (
+    assert (meta.disk_id, meta.snapshot_index, meta.configuration) == (
         DISK,
-        source.state.applied,
+        source.state.applied_index,
         b"config",
     )
     keys = receiver.staging.keys
-    state = finish(receiver.staging.install(meta))  # type: ignore[arg-type]
+    state = run_to_completion(receiver.staging.install(meta))  # type: ignore[arg-type]
     assert is_like(state, source.state)
     again = reopen()
     assert again.stores.staged() is None
@@ -151,7 +151,7 @@ def test_chunks_received_before_a_restart_are_not_asked_for_again(
     source.put(b"meanwhile", b"")
     meta = again.go_on()
     assert meta is not None
-    assert meta.applied == source.state.applied
+    assert meta.applied_index == source.state.applied_index
 
 
 def test_an_unfinished_snapshot_does_not_count_as_state(
@@ -161,7 +161,7 @@ def test_an_unfinished_snapshot_does_not_count_as_state(
     receiver.go_on(6)
     again = reopen()
     assert again.stores.staged() is not None
-    assert again.table.meta().applied == 0
+    assert again.table.meta().applied_index == 0
 
 
 def test_a_state_that_changes_during_the_last_chunks_makes_them_start_again(
@@ -175,7 +175,7 @@ def test_a_state_that_changes_during_the_last_chunks_makes_them_start_again(
     source.put(b"one more", b"")
     meta = receiver.go_on()
     assert meta is not None
-    assert meta.applied == source.state.applied
+    assert meta.applied_index == source.state.applied_index
     assert len(receiver.staging.sessions) == len(AUTHORS)
 
 
@@ -237,9 +237,9 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
 
 def test_a_replica_that_has_less_than_the_member_does_not_answer(source: Replica) -> None:
     asked = ReadChunk("n9", b"", (source.state.revision + 1) * MAX_SUB_REVISIONS, 0, 0, bytes(8))
-    assert SnapshotSender(CHUNK_BYTES).answer(source.state, asked, 1) is None
+    assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, asked, 1) is None
     assert (
-        SnapshotSender(CHUNK_BYTES).answer(source.state, asked._replace(version_id=0), 1)
+        SnapshotSender(CHUNK_BYTES).read_chunk(source.state, asked._replace(version_id=0), 1)
         is not None
     )
 
@@ -250,11 +250,11 @@ def test_copies_of_sessions_do_not_last(source: Replica) -> None:
     def ask(member: str, now_us: int) -> bool:
         last = id_at(source.state.revision, MAX_SUB_REVISIONS - 1)
         return (
-            copier.answer(source.state, ReadChunk(member, b"", last, 0, 0, bytes(8)), now_us)
+            copier.read_chunk(source.state, ReadChunk(member, b"", last, 0, 0, bytes(8)), now_us)
             is not None
         )
 
     assert ask("n0", 1)
     assert ask("n1", 2)
-    assert ask("n7", COPY_US + 1)
+    assert ask("n7", TRANSFER_TIMEOUT_US + 1)
     assert [*copier._copies] == ["n1", "n7"]

@@ -83,7 +83,13 @@ class Timed:
     def enter(self, kind: EntryKind, payload: bytes, tick: int = 0) -> None:
         state = self.machine._runner.state
         self.run(
-            Apply((create_entry(state.checksum, (state.applied + 1, 1, kind, tick, 0, payload)),))
+            Apply(
+                (
+                    create_entry(
+                        state.checksum, (state.applied_index + 1, 1, kind, tick, 0, payload)
+                    ),
+                )
+            )
         )
 
     def write(self, *ops: Op) -> None:
@@ -97,7 +103,7 @@ class Timed:
         return answers_of(found.responses[0])[0].result
 
     def receive(self, sender: "Timed") -> None:
-        out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied))
+        out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied_index))
         while asks := [msg for msg in out if isinstance(msg, ChunkRequest)]:
             sent = sender.run(ReadChunk("n2", b"", *asks[0]))
             out = self.run(*[x.chunk for x in sent if isinstance(x, ChunkRead)])

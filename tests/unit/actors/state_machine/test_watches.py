@@ -4,15 +4,15 @@ from random import Random
 
 import pytest
 
-from dkv.kv.answer import read_answer
-from dkv.kv.reads.watch_matching import KeyRange
+from dkv.kv.reads.range_index import KeyRange
+from dkv.kv.response import unpack_response
 from dkv.limits import MAX_SUB_REVISIONS, MS
 from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
 from dkv.packing import pack
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.operations import end_of_prefix, operation
-from dkv_actors.state_machine.runner import Runner
+from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.scenarios.test_transactions import opened
 from tests.support.requests import txn
@@ -34,7 +34,7 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
     dice = Random(seed)
     replica = opened()
     state = replica.state
-    runner = Runner(replica.state)
+    runner = JobRunner(replica.state)
     watches = Watches(runner)
     batch = 0
     history: list[tuple[int, bytes]] = []
@@ -60,7 +60,7 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
         for _ in range(10):
             runner.run()
         for _to, (number, _places, (answer,), *_rest) in runner.out:
-            ((events, cursor, *_progress),) = read_answer(answer)[2]
+            ((events, cursor, *_progress),) = unpack_response(answer)[2]
             ((start, end), after), reached = asked.pop(number), read_cursor(cursor).version_id
             passed = [(row, key) for row, key in history if after < row <= reached]
             wanted = [(row, key) for row, key in passed if start <= key and (not end or key < end)]

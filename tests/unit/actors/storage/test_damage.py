@@ -15,7 +15,7 @@ import pytest
 from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
-from dkv.kv.steps import finish
+from dkv.kv.steps import run_to_completion
 from dkv.kv.store import Meta
 from dkv.kv.version import id_at
 from dkv.limits import ClusterLimits
@@ -53,7 +53,7 @@ def make_state(directory: Path) -> Path:
         value = b"v" * n if n % 5 else None
         table.add((id_at(n, 0), key, value, n, 1, 0, "a", n, n, before))
     row_sum = sum(id_at(n, 0) for n in range(1, 80))
-    table.commit(Meta(7, applied=59, revision=79, row_sum=row_sum), [(1, b"session")], [])
+    table.commit(Meta(7, applied_index=59, revision=79, id_sum=row_sum), [(1, b"session")], [])
     table.close()
     return directory / "state.db"
 
@@ -76,8 +76,8 @@ def read_log(path: Path) -> bool:
 def read_state(path: Path) -> bool:
     table = SqliteStateStore(path, 7)
     try:
-        list(table.sessions())
-        finish(check_store(table, Keys()))
+        list(table.records())
+        run_to_completion(check_store(table, Keys()))
         for number in range(70, 80):
             table.version(id_at(number, 0))
         return True

@@ -14,7 +14,7 @@ from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 
 DISK = 7
-INSTALLED = Meta(DISK, applied=5, installed=5)
+INSTALLED = Meta(DISK, applied_index=5, snapshot_index=5)
 _LOOK = """
 import sqlite3, sys
 for path in sys.argv[1:]:
@@ -49,7 +49,7 @@ class Opened:
 def directory(tmp_path: Path) -> Path:
     """The data directory of a node that has run."""
     opened = Opened(tmp_path / "n1")
-    opened.state.commit(Meta(DISK, applied=3), (), ())
+    opened.state.commit(Meta(DISK, applied_index=3), (), ())
     opened.close()
     return tmp_path / "n1"
 
@@ -101,7 +101,7 @@ def test_a_damaged_snapshot_is_set_aside_if_there_is_a_whole_state(
 ) -> None:
     (directory / "state.9.db").write_bytes(content)
     found = Opened(directory)
-    assert found.state.meta().applied == 3
+    assert found.state.meta().applied_index == 3
     found.close()
     aside = directory / "state.9.db.damaged"
     assert ["is not needed" in words for words in found.told] == [True] * bool(content)

@@ -10,9 +10,9 @@ import msgpack
 import pytest
 
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.key_index import read_latest
+from dkv.kv.key_index import unpack_latest
 from dkv.kv.keys import Keys
-from dkv.kv.steps import STEP_US, finish
+from dkv.kv.steps import STEP_US, run_to_completion
 from dkv.kv.store import Meta, Store
 from dkv.kv.version import Link, Version, id_at, pack_versions, unpack_versions
 from dkv_actors.state_machine.state_check import check_store
@@ -59,7 +59,7 @@ ROW_SUM = sum(v.id for v in VERSIONS)
 def commit(table: Store, *what: Any) -> None:
     """Commit, and wait until it has ended."""
     table.commit(*what)
-    assert table.settle(wait=True)
+    assert table.poll_commit(wait=True)
 
 
 def scanned(table: Store) -> list[Version]:
@@ -80,9 +80,9 @@ def loaded(table: Store) -> Store:
 def whole(table: Store) -> dict[bytes, int]:
     """The key index that a startup check builds. It fails unless the check finds all in order."""
     keys = Keys()
-    finish(check_store(table, keys))
+    run_to_completion(check_store(table, keys))
     index = dict(keys.index.items())
-    assert sorted([*keys.live.since(b""), *keys.deleted.since(b"")]) == sorted(index)
+    assert sorted([*keys.live.iter_from(b""), *keys.deleted.iter_from(b"")]) == sorted(index)
     return index
 
 
@@ -122,9 +122,9 @@ META = Meta(
     2,
     b"12345678",
     6,
-    row_sum=ROW_SUM,
+    id_sum=ROW_SUM,
     state_hash=2**64 - 1,
-    sessions=3,
+    last_session_id=3,
     record_sum=2**64 - 1,
 )
 
@@ -132,7 +132,7 @@ META = Meta(
 def test_a_new_table_is_empty_and_belongs_to_its_disk(crash: Open) -> None:
     table = crash()
     assert table.meta() == Meta(DISK)
-    assert list(table.sessions()) == []
+    assert list(table.records()) == []
     assert table.scan(-1) == []
 
 
@@ -148,7 +148,7 @@ def test_committed_versions_survive_together_with_their_meta(table: Store, crash
     again = crash()
     assert again.meta() == META
     assert scanned(again) == list(VERSIONS)
-    assert list(again.sessions()) == [(1, b"one"), (2, b"two")]
+    assert list(again.records()) == [(1, b"one"), (2, b"two")]
 
 
 def test_uncommitted_versions_are_gone_after_a_crash_and_can_be_added_again(
@@ -195,7 +195,7 @@ def test_a_step_of_the_startup_check_is_short_however_well_versions_pack(
 def test_sessions_change_and_end_with_a_commit(table: Store, crash: Open) -> None:
     commit(table, META, [(1, b"one"), (2, b"two")], [])
     commit(table, META, [(2, b"second"), (3, b"three")], [1, 99])
-    assert list(crash().sessions()) == [(2, b"second"), (3, b"three")]
+    assert list(crash().records()) == [(2, b"second"), (3, b"three")]
 
 
 def test_a_diverged_replica_records_that_and_drops_uncommitted_versions(
@@ -211,7 +211,7 @@ def test_a_diverged_replica_records_that_and_drops_uncommitted_versions(
 
 def test_the_startup_check_fills_the_key_index(table: Store) -> None:
     commit(table, META, [], [])
-    assert {key: read_latest(head) for key, head in whole(table).items()} == {
+    assert {key: unpack_latest(head) for key, head in whole(table).items()} == {
         b"a": (id_at(3, 0), 3, 1),
         b"b": (id_at(5, 0), 0, 0),
         b"c": (id_at(4, 0), 4, 1),
@@ -235,7 +235,7 @@ def test_what_a_commit_writes_is_readable_all_the_time(table: Store, crash: Open
     for _ in range(100):
         assert table.version(id_at(3, 0)) == VERSIONS[2]
         assert scanned(table) == [*VERSIONS, later]
-    assert table.settle(wait=True)
+    assert table.poll_commit(wait=True)
     assert scanned(table) == [*VERSIONS, later]
     assert scanned(crash()) == list(VERSIONS)
 
@@ -261,7 +261,7 @@ def damaged(
     for each in versions:
         table.add(each)
     row_sum = sum(v.id for v in versions)
-    commit(table, META._replace(row_sum=row_sum), [(1, b"one")], [])
+    commit(table, META._replace(id_sum=row_sum), [(1, b"one")], [])
     table.close()
     for statement in statements:
         _alter(path, statement)
@@ -386,7 +386,7 @@ def test_a_file_of_another_format_is_left_alone(tmp_path: Path, number: int) -> 
 def test_a_damaged_session_is_a_storage_fault(tmp_path: Path, change: str) -> None:
     table = damaged(tmp_path, f"UPDATE sessions SET {change}")
     with pytest.raises(FatalError, match="session"):
-        table.sessions()
+        table.records()
     table.close()
 
 
@@ -426,7 +426,7 @@ def test_a_schema_that_was_changed_by_a_bit_is_a_storage_fault(tmp_path: Path, n
     def read() -> None:
         table = damaged(tmp_path, f"{misread} WHERE name = '{name}'")
         try:
-            (table.sessions(), whole(table))
+            (table.records(), whole(table))
         finally:
             table.close()
 

@@ -38,7 +38,7 @@ def test_the_state_machine_is_woken_after_each_commit(
         table.add(version(revision))
         table.commit(META, (), ())
         woken.get(timeout=20)
-        assert table.settle()
+        assert table.poll_commit()
     assert woken.empty()
     table.close()
 
@@ -78,7 +78,7 @@ def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
     woken.get(timeout=20)
     for wait in (False, True, True):  # it is not forgotten, and nothing waits for ever
         with pytest.raises((FatalError, table.errors)) as caught:
-            table.settle(wait=wait)
+            table.poll_commit(wait=wait)
         error = caught.value
         fault = error if isinstance(error, FatalError) else table.fault(error)
         assert fault.exit_code is ending
@@ -88,7 +88,7 @@ def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
 def test_a_mistake_in_the_thread_is_raised_as_it_is(table: SqliteStateStore) -> None:
     table.commit(META, [(1, None)], ())  # type: ignore[list-item]
     with pytest.raises(TypeError):
-        table.settle(wait=True)
+        table.poll_commit(wait=True)
     table.close()
 
 
@@ -107,6 +107,6 @@ def test_bytes_that_are_not_written_yet_count_as_used(table: SqliteStateStore) -
     table.add(version(1, bytes(100_000)))
     assert table.pending_bytes - before >= 200_000  # in the WAL, and in the file
     table.commit(META, (), ())
-    assert table.settle(wait=True)
+    assert table.poll_commit(wait=True)
     assert 200_000 <= table.pending_bytes - before < 250_000
     table.close()

@@ -16,7 +16,7 @@ from dkv.backup.file_format import (
     save_backup,
 )
 from dkv.kv.incarnation import Incarnation
-from dkv.kv.reads.backup import facts_of
+from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.version import Version, VersionTuple
 from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack
@@ -44,7 +44,7 @@ def replica() -> Replica:
 
 
 def origin(made: Replica) -> Origin:
-    return origin_of(facts_of(made.state), wall=1_700_000_000_000)
+    return origin_of(backup_metadata(made.state), wall=1_700_000_000_000)
 
 
 def saved(parts: int = 3) -> bytes:
@@ -200,7 +200,7 @@ def forged(
         (lambda v: [v[1], v[0], *v[2:]], "out of order"),
         (lambda v: v[1:], "does not follow"),
         (
-            lambda v: [*v[:3], Version._make(v[3])._replace(previous=4096), *v[4:]],
+            lambda v: [*v[:3], Version._make(v[3])._replace(previous_id=4096), *v[4:]],
             "does not follow",
         ),
         (lambda v: [each[:5] for each in v], "cannot be those of a store"),

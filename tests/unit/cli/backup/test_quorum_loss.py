@@ -213,7 +213,7 @@ def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
         with copy_of(tmp_path / name) as copy, replay_directory(copy) as (survivor, state):
             bases.add(survivor.last)
             clusters.add(survivor.cluster)
-            assert (survivor.keys, state.applied, survivor.hard_state.base.index) == (3, 6, 6)
+            assert (survivor.keys, state.applied_index, survivor.hard_state.base.index) == (3, 6, 6)
     assert len(bases) == len(clusters) == 1
     assert clusters != {FOUNDING.cluster_id()}
 

@@ -19,9 +19,9 @@ from dkv.backup.file_format import (
 )
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.kv.reads.backup import facts_of
+from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.state import State
-from dkv.kv.steps import finish
+from dkv.kv.steps import run_to_completion
 from dkv.kv.version import VersionTuple
 from dkv.limits import MAX_REVISION, ClusterLimits
 from dkv_actors.state_machine.state_check import check_store
@@ -51,7 +51,7 @@ def saved(made: Replica) -> bytes:
         versions, after, _of = made.read(
             "snapshot", revision=made.state.revision, after=after
         ).result
-    save_backup(file, origin_of(facts_of(made.state), 1), parts)
+    save_backup(file, origin_of(backup_metadata(made.state), 1), parts)
     return file.getvalue()
 
 
@@ -89,11 +89,11 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert not found.start.config_history[-1].is_formed
     assert found.start.config_history[-1].names == ("n1", "n2")
     state = State(table, LIMITS)
-    finish(check_store(table, state.keys))
+    run_to_completion(check_store(table, state.keys))
     assert dict(state.key_index.items()) == dict(made.state.key_index.items())
-    assert state.applied == made.state.applied
+    assert state.applied_index == made.state.applied_index
     assert state.revision >= made.state.revision + 10**9
-    assert (state.state_hash, state.row_sum) == (made.state.state_hash, made.state.row_sum)
+    assert (state.state_hash, state.id_sum) == (made.state.state_hash, made.state.id_sum)
     assert len(state.sessions) == 0
     for each in (table, log_store, watermark_store, data_directory):
         each.close()

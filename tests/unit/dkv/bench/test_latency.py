@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.bench.latency import Latencies, bucket_of, floor_of
+from dkv.bench.latency import Latencies, bucket_of, last_compacted_id
 
 TIMES = st.one_of(st.integers(0, 300), st.integers(0, 2**40))
 SHARES = (0.0, 0.001, 0.5, 0.9, 0.99, 0.999, 1.0)
@@ -19,8 +19,8 @@ def latencies(times: list[int]) -> Latencies:
 
 @given(TIMES)
 def test_a_latency_is_in_its_bucket_and_buckets_are_narrow(us: int) -> None:
-    floor = floor_of(bucket_of(us))
-    beyond = floor_of(bucket_of(us) + 1)
+    floor = last_compacted_id(bucket_of(us))
+    beyond = last_compacted_id(bucket_of(us) + 1)
     assert floor <= us < beyond
     assert beyond - floor <= max(1, floor / 64)
 

@@ -88,9 +88,9 @@ def test_a_token_holds_only_for_its_user_and_password() -> None:
     token = Tokens(b"key").issue(WEB, KEY, 0)
     other_port = Tokens(b"another key")
     assert other_port.verify(token, ACCESS, 1) == (WEB, False)
-    assert other_port.verify(token, ACCESS.user(WEB.name, "reader", None, "admin", 8), 1)
+    assert other_port.verify(token, ACCESS.set_user(WEB.name, "reader", None, "admin", 8), 1)
     for password in ("another", ""):
-        assert not other_port.verify(token, ACCESS.user(WEB.name, "writer", password, "", 7), 1)
+        assert not other_port.verify(token, ACCESS.set_user(WEB.name, "writer", password, "", 7), 1)
     longer = token.replace(f".{ETCD_TOKEN_TTL_S}.", ".99999.")
     for forged in (token.replace(WEB.name, "root"), longer, token[:-1], "root.x.é", "root..", "."):
         assert not other_port.verify(forged, ACCESS, 1)
@@ -120,7 +120,7 @@ def test_a_legacy_token_needs_a_password_and_the_clusters_key() -> None:
     assert port.verify(token, ACCESS, 1, allow_legacy=True) == (WEB, True)
     assert not port.verify(token, ACCESS, 1)
     assert not Tokens(b"another key").verify(token, ACCESS, 1, allow_legacy=True)
-    access = ACCESS.user("kube", "admin", None, "admin", 8)
+    access = ACCESS.set_user("kube", "admin", None, "admin", 8)
     assert not port.verify(port.issue_legacy(access.users["kube"], 0), access, 1, allow_legacy=True)
 
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Code
-from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, User, read_access
-from dkv.kv.answer import OperationRefused
+from dkv.kv.access import UNRESTRICTED, Access, Grant, Permissions, Revocation, User, unpack_access
+from dkv.kv.response import OperationRejectedError
 from dkv.limits import (
     INT_MAX,
     KIB,
@@ -31,18 +31,18 @@ def test_a_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
 ) -> None:
     keys = [key for key in _KEYS if start <= key and (not end or key < end)]
     prefixes = tuple(prefix for prefix, may_write in grants if may_write or not write)
-    rights = Rights(Grant(*each, "admin", 0) for each in grants)
+    rights = Permissions(Grant(*each, "admin", 0) for each in grants)
     if keys:
         assert rights.covers(start, end, write) == all(key.startswith(prefixes) for key in keys)
 
 
 def test_grants_have_a_limit_and_revocations_have_room_beside_them() -> None:
-    access = OPEN
+    access = UNRESTRICTED
     fitting = MAX_GRANT_BYTES // (4 * KIB)
     grants = [Grant(b"%4071d" % n, True, "admin", 0) for n in range(fitting)]
     for grant in grants[1:]:
         access = access.grant("web", grant)
-    with pytest.raises(OperationRefused) as caught:
+    with pytest.raises(OperationRejectedError) as caught:
         access.grant("web", grants[0])
     assert caught.value.code is Code.TOO_LARGE
     assert access.revoke(_revocation("web", 1, 9)).is_revoked(Caller("web"))
@@ -56,7 +56,7 @@ def _revocation(name: str, now_s: int, until: int, wall_s: int | None = None) ->
 def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> None:
     full = Access(False, {}, tuple(_revocation(f"n{n}", 1, 100) for n in range(MAX_REVOCATIONS)))
     for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
-        with pytest.raises(OperationRefused) as caught:
+        with pytest.raises(OperationRejectedError) as caught:
             full.revoke_at_level_3(_revocation("web", admin_s, 200, leader_s))
         assert full.revoke(_revocation("web", admin_s, 200, leader_s)).revoked[:-1] == full.revoked
         assert caught.value.code is Code.TOO_LARGE
@@ -68,7 +68,7 @@ def test_an_attacker_that_has_filled_the_list_can_be_revoked() -> None:
     count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
     *junk, extra = (Revocation(f"x{n}", 1, INT_MAX, b"", "anna", 6) for n in range(count + 1))
     full = Access(False, {}, tuple(junk))
-    with pytest.raises(OperationRefused):
+    with pytest.raises(OperationRejectedError):
         full.revoke(extra, attacker)
     for owner in (Caller("root", True, 5), attacker):
         revocation = Revocation("anna", 7, 99, attacker.key, owner.name, 7)
@@ -78,8 +78,11 @@ def test_an_attacker_that_has_filled_the_list_can_be_revoked() -> None:
 def test_only_a_newer_certificate_deletes_a_revocation_and_only_that_one() -> None:
     genuine = Revocation("web", 7, 99, b"", "admin", 7)
     junk = Revocation("web", 2**62, INT_MAX, b"", "admin", 8)
-    for access in (OPEN.revoke(genuine).revoke(junk), OPEN.revoke(junk).revoke(genuine)):
-        with pytest.raises(OperationRefused) as caught:
+    for access in (
+        UNRESTRICTED.revoke(genuine).revoke(junk),
+        UNRESTRICTED.revoke(junk).revoke(genuine),
+    ):
+        with pytest.raises(OperationRejectedError) as caught:
             access.unrevoke(junk.identity, Caller("root", True, 8))
         assert caught.value.code is Code.DENIED
         assert access.unrevoke(junk.identity, Caller("root", True, 9)).revoked == (genuine,)
@@ -88,9 +91,9 @@ def test_only_a_newer_certificate_deletes_a_revocation_and_only_that_one() -> No
 def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key() -> None:
     stolen = b"s" * 32
     new = b"n" * 32
-    access = OPEN.revoke(Revocation("web", 50, 99, stolen, "admin", 0))
+    access = UNRESTRICTED.revoke(Revocation("web", 50, 99, stolen, "admin", 0))
     access = access.revoke(Revocation("web", 40, 99, b"", "admin", 0))  # a late one lowers nothing
-    for each in (access, read_access(access.pack())):
+    for each in (access, unpack_access(access.pack())):
         assert each.is_revoked(Caller("web", False, 50, new))
         assert each.is_revoked(Caller("other", True, 51, stolen))
         assert not each.is_revoked(Caller("web", False, 51, new))
@@ -98,30 +101,34 @@ def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key(
 
 
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
-    revoked = OPEN.revoke(Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", 0))
-    assert not revoked.require(True).objection(NO_CERTIFICATE, ("put", b"k", b""))
+    revoked = UNRESTRICTED.revoke(Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", 0))
+    assert not revoked.require(True).denial_reason(NO_CERTIFICATE, ("put", b"k", b""))
 
 
 def test_users_have_a_limit_and_can_be_changed_at_it() -> None:
     full = Access(False, {}, (), [User(f"u{n}", "reader", "", 1, "", 1) for n in range(MAX_USERS)])
-    with pytest.raises(OperationRefused) as caught:
-        full.user("pg", "reader", None, "admin", 2)
+    with pytest.raises(OperationRejectedError) as caught:
+        full.set_user("pg", "reader", None, "admin", 2)
     assert caught.value.code is Code.TOO_LARGE
-    assert full.user("u1", "writer", None, "admin", 2).role_of("u1") == "writer"
+    assert full.set_user("u1", "writer", None, "admin", 2).user_role("u1") == "writer"
 
 
 def test_a_new_password_outlasts_a_revocation_from_a_clock_that_is_ahead() -> None:
-    access = OPEN.user("pg", "writer", "old", "admin", 5).revoke(_revocation("pg", 100, 999))
+    access = UNRESTRICTED.set_user("pg", "writer", "old", "admin", 5).revoke(
+        _revocation("pg", 100, 999)
+    )
     for password, is_revoked in ((None, True), ("new", False)):
-        user = access.user("pg", "writer", password, "admin", 6).users["pg"]
+        user = access.set_user("pg", "writer", password, "admin", 6).users["pg"]
         assert access.is_revoked(Caller("pg", False, user.serial, b"", "writer")) == is_revoked
 
 
 def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
-    access = read_access(OPEN.user("pg", "writer", "hash", "admin", 5).require(True).pack())
-    assert access.facts(NO_CERTIFICATE)["users"][0].password == "hash"
-    assert access.facts(Caller("pg"))["users"][0].password == ""
-    assert access.facts(Caller("web"))["users"] == []
+    access = unpack_access(
+        UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 5).require(True).pack()
+    )
+    assert access.to_dict(NO_CERTIFICATE)["users"][0].password == "hash"
+    assert access.to_dict(Caller("pg"))["users"][0].password == ""
+    assert access.to_dict(Caller("web"))["users"] == []
 
 
 def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:

@@ -98,7 +98,7 @@ def test_a_question_to_the_wrong_replica_is_refused() -> None:
     wrong = replica.read("snapshot", **{**of, "cluster": b"d" * 16})
     assert wrong.code is Code.BAD_REQUEST
     assert "another cluster" in wrong.message
-    behind = replica.read("snapshot", **{**of, "index": replica.state.applied + 1})
+    behind = replica.read("snapshot", **{**of, "index": replica.state.applied_index + 1})
     assert behind.code is Code.FUTURE_REVISION
     beyond = replica.read("snapshot", **{**of, "revision": replica.state.revision + 1})
     assert beyond.code is Code.FUTURE_REVISION

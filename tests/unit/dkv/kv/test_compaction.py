@@ -98,13 +98,13 @@ def test_replicas_at_any_progress_of_compaction_have_the_same_state_hash(seed: i
         assert len({tuple(_page(r)) for r in replicas}) == 1
     for replica in replicas:
         replica.sweep()
-        assert replica.state.row_sum == sum(replica.disk.versions)
-    assert len({(r.state.row_sum, *rows(r), *known_keys(r)) for r in replicas}) == 1
+        assert replica.state.id_sum == sum(replica.disk.versions)
+    assert len({(r.state.id_sum, *rows(r), *known_keys(r)) for r in replicas}) == 1
 
 
 def known_keys(replica: Replica) -> list[bytes]:
     keys = replica.state.keys
-    return sorted([*keys.live.since(b""), *keys.deleted.since(b"")])
+    return sorted([*keys.live.iter_from(b""), *keys.deleted.iter_from(b"")])
 
 
 def _draw(dice: Random, revision: int) -> Op:
@@ -131,7 +131,7 @@ def test_a_crash_during_compaction_brings_no_deleted_key_back(steps: int) -> Non
     compaction = compact(replica.state)
     for _ in range(steps):
         next(compaction)
-    assert replica.state.swept == 0  # the work is not finished
+    assert replica.state.purged_id == 0  # the work is not finished
     replica.state.commit()
     again = replica.restart()
     assert _page(again) == [b"c"]
@@ -178,7 +178,7 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
         replica.do("compact")
         replica.sweep()
         state.commit()
-        table.settle(wait=True)
+        table.poll_commit(wait=True)
 
     fill(10)
     first = table.sizes()
@@ -188,7 +188,7 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
     assert again["live_bytes"] + again["free_bytes"] <= 1.2 * sum(list(first.values())[1:])
     assert replica.read("list", keys_only=True).result[1] == 200
     state.commit()
-    table.settle(wait=True)
+    table.poll_commit(wait=True)
     # its thread waits for a commit, and is not idle yet
     writer = table._writer
     times = 0

@@ -14,10 +14,10 @@ from dkv.kv.key_index import (
     ID_SHIFT,
     PART_BITS,
     KeyIndex,
-    id_of,
     is_live,
-    read_latest,
-    revision_of,
+    latest_id,
+    mod_revision,
+    unpack_latest,
 )
 from dkv.kv.version import id_at
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
@@ -35,18 +35,18 @@ def test_the_entry_of_a_live_key_is_read_as_it_was_packed(
 ) -> None:
     row = id_at(revision, sub)
     head = pack_latest(row, created, count)
-    assert (read_latest(head), id_of(head)) == ((row, created, count), row)
-    assert (is_live(head), revision_of(head)) == (True, revision)
+    assert (unpack_latest(head), latest_id(head)) == ((row, created, count), row)
+    assert (is_live(head), mod_revision(head)) == (True, revision)
 
 
 @given(REVISIONS, st.integers(0, MAX_SUB_REVISIONS - 1))
 def test_a_deleted_key_has_a_row_and_is_at_revision_0(revision: int, sub: int) -> None:
     head = pack_latest(id_at(revision, sub), 0, 0)
-    assert (id_of(head), is_live(head), revision_of(head)) == (id_at(revision, sub), False, 0)
+    assert (latest_id(head), is_live(head), mod_revision(head)) == (id_at(revision, sub), False, 0)
 
 
 def test_a_key_that_was_never_written_has_revision_0() -> None:
-    assert (read_latest(ABSENT), is_live(ABSENT), revision_of(ABSENT)) == ((0, 0, 0), False, 0)
+    assert (unpack_latest(ABSENT), is_live(ABSENT), mod_revision(ABSENT)) == ((0, 0, 0), False, 0)
 
 
 @given(st.lists(st.tuples(st.binary(max_size=1), st.integers(0, 3))), st.integers(1, 5))

@@ -35,7 +35,7 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     assert granted(replica, "greedy", 2) == 1
     replica.request(("renew", 1), author="greedy")
     replica.state.commit()
-    replica.state.store.settle(wait=True)
+    replica.state.store.poll_commit(wait=True)
     replica = replica.restart()
     assert granted(replica, "greedy") == 0
     replica.request(("revoke", 1), author="greedy")
@@ -45,7 +45,7 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     replica.tick = 5_000
     while replica.state.leases.by_id:
         replica.enter(EntryKind.EXPIRE)
-    assert replica.state.leases.count_of("greedy") == 0
+    assert replica.state.leases.count_owned_by("greedy") == 0
 
 
 def test_without_certificates_the_only_name_gets_all_leases() -> None:

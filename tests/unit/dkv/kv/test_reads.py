@@ -265,7 +265,7 @@ def test_a_count_of_any_range_at_any_revision_is_the_number_of_its_keys(seed: in
         if dice.random() < 0.2:
             replica.state.commit()
             replica = replica.restart()
-        revision = dice.randint(max(replica.state.compacted, 1), replica.state.revision)
+        revision = dice.randint(max(replica.state.compacted_revision, 1), replica.state.revision)
         start, end = sorted(dice.sample(names, 2))
         end = dice.choice((end, b""))
         count = operation("list", start=start, end=end, revision=revision, count_only=True)

@@ -4,8 +4,8 @@ import pytest
 
 from dkv.kv.revision_gaps import (
     FIXED_JUMP,
+    MAX_RESTORABLE_REVISION,
     NO_GAPS,
-    RESTORABLE_REVISION_MAX,
     Gap,
     RevisionGaps,
     final_gaps,
@@ -38,7 +38,7 @@ def test_a_directory_restored_by_0_4_jumps_to_the_microseconds_since_2020() -> N
 
 
 @pytest.mark.parametrize("wall_ms", [-1, 0, START_OF_2027_MS, 3_829_000_000_000, INT_MAX])
-@pytest.mark.parametrize("backup_revision", [0, 10**15, RESTORABLE_REVISION_MAX])
+@pytest.mark.parametrize("backup_revision", [0, 10**15, MAX_RESTORABLE_REVISION])
 def test_any_clock_jumps_forward_and_leaves_room(wall_ms: int, backup_revision: int) -> None:
     (gap,) = final_gaps(NO_GAPS, backup_revision + FIXED_JUMP, wall_ms).ranges
     assert backup_revision + FIXED_JUMP <= gap.last + 1 < MAX_REVISION - 10**12

@@ -214,7 +214,7 @@ def test_if_all_sessions_are_taken_the_name_with_most_gives_one_up() -> None:
     assert sessions.use(quiet, "quiet", 6_000) is not Code.SESSION_LOST
     assert sessions.open("new", 7_999) is None
     assert sessions.open("new", 8_000)
-    assert [sessions.count_of(name) for name in ("many", "new", "quiet")] == [4, 1, 1]
+    assert [sessions.count_owned_by(name) for name in ("many", "new", "quiet")] == [4, 1, 1]
 
 
 def test_replicas_give_up_the_same_session_whatever_their_history() -> None:
@@ -282,7 +282,7 @@ def test_recorded_answers_are_part_of_the_state_hash() -> None:
     replicas = Replica(), Replica()
     for sequence, replica in enumerate(replicas, 1):
         put(replica, replica.session(), sequence, b"1")
-    assert replicas[0].state.row_sum == replicas[1].state.row_sum
+    assert replicas[0].state.id_sum == replicas[1].state.id_sum
     assert replicas[0].state.state_hash != replicas[1].state.state_hash
 
 
@@ -295,7 +295,7 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     assert replica.session() == first + 1
     state = replica.state
     Applier(state).apply(
-        create_entry(state.checksum, (state.applied + 1, 2, EntryKind.NOOP, 0, 0, b""))
+        create_entry(state.checksum, (state.applied_index + 1, 2, EntryKind.NOOP, 0, 0, b""))
     )
     assert replica.session() > first + 2
 

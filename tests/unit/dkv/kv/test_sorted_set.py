@@ -26,21 +26,21 @@ def test_a_sorted_set_holds_the_same_as_a_sorted_list(seed: int, share: float) -
             found.remove(held.pop(dice.randrange(len(held))))
         value = dice.choice((0, 100_000, dice.randrange(100_000), *held[:1], *held[-1:]))
         place = bisect_right(held, value)
-        assert found.last_until(value) == (held[place - 1] if place else None)
-        assert [*islice(found.since(value + 1), 5)] == held[place : place + 5]
-    assert [*found.since(0)] == held
+        assert found.floor(value) == (held[place - 1] if place else None)
+        assert [*islice(found.iter_from(value + 1), 5)] == held[place : place + 5]
+    assert [*found.iter_from(0)] == held
 
 
 def test_a_sorted_set_can_become_empty_again() -> None:
     keys = SortedSet(b"")
-    assert (list(keys.since(b"")), keys.last_until(b"z")) == ([], None)
+    assert (list(keys.iter_from(b"")), keys.floor(b"z")) == ([], None)
     for number in range(300):
         keys.add(b"%03d" % number)
     for number in range(300):
         keys.remove(b"%03d" % number)
-    assert (list(keys.since(b"")), keys.last_until(b"z")) == ([], None)
+    assert (list(keys.iter_from(b"")), keys.floor(b"z")) == ([], None)
     keys.add(b"")
-    assert list(keys.since(b"")) == [b""]
+    assert list(keys.iter_from(b"")) == [b""]
 
 
 def test_the_garbage_collector_never_has_many_blocks_to_look_into() -> None:

@@ -109,13 +109,13 @@ def test_an_unknown_kind_of_entry_stops_the_node() -> None:
     with pytest.raises(FatalError, match="newer version") as caught:
         replica.enter(max(EntryKind) + 1)
     assert caught.value.exit_code is ExitCode.NEWER_NEEDED
-    assert replica.state.applied == 0
+    assert replica.state.applied_index == 0
 
 
 def test_an_entry_out_of_order_is_not_applied() -> None:
     replica = Replica()
     replica.enter(EntryKind.NOOP)
-    replica.state.applied = 7
+    replica.state.applied_index = 7
     with pytest.raises(AssertionError):
         Applier(replica.state).apply(Entry(1, 1, EntryKind.NOOP, 0, 0, b"", b""))
 

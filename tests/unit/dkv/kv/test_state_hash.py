@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.state import STATE_HASHES_MAX
+from dkv.kv.state import MAX_RECENT_HASHES
 from dkv_cli.check.hash_command import _end, _judged
 from dkv_cli.exit_codes import CommandError, Exit
 from tests.support.replica import Answer, Replica
@@ -45,7 +45,7 @@ def test_hashes_of_future_and_forgotten_entries_are_refused() -> None:
     replica = Replica()
     replica.put(b"k", b"v")
     assert ask(replica, 2).code is Code.FUTURE_REVISION
-    for _ in range(STATE_HASHES_MAX):
+    for _ in range(MAX_RECENT_HASHES):
         replica.enter(1)
     assert ask(replica, 1).code is Code.COMPACTED
     assert ask(replica, 2).code is Code.OK

@@ -54,10 +54,12 @@ class Pair:
         replica = self.replica
         state = self.replica.state
         replica.tick += self.dice.randint(0, 100)
-        entry = create_entry(state.checksum, (state.applied + 1, 1, kind, replica.tick, 7, payload))
+        entry = create_entry(
+            state.checksum, (state.applied_index + 1, 1, kind, replica.tick, 7, payload)
+        )
         results = Applier(state).apply(entry)
         self.comparison.follow(entry, replica, results)
-        return results.answers
+        return results.responses
 
     def _request(self, *ops: Any) -> bytes:
         request = pack_request("anna", 0, 0, 0, ops)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer
+from dkv.kv.response import pack_response
 from dkv.limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, MIB
 from dkv.protocol.frames import (
     Reply,
@@ -114,7 +114,7 @@ def test_a_reply_made_of_a_packed_answer_reads_like_any_other(
     number: int, place: int, revision: int, answers: tuple[Any, ...]
 ) -> None:
     address = ReplyAddress(b"c", number, place)
-    packed = pack_answer(revision, answers)
+    packed = pack_response(revision, answers)
     plain = replies.answered(address, packed)
     old = replies.with_lag(plain, 7)
     expected = Reply(number, place, None, revision, answers)

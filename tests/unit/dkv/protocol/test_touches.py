@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.kv.access import OPEN, _plan
+from dkv.kv.access import UNRESTRICTED, _plan
 from dkv.messages.entries import Caller
 from dkv.protocol.operations import TABLE, Argument, OperationKind, Role, Touch
 from dkv.protocol.txn import _ALLOWED, TARGETS, Txn
@@ -74,12 +74,12 @@ def parts() -> list[tuple[str, Any]]:
 
 
 def test_no_part_of_a_transaction_is_open_to_a_name_without_grants() -> None:
-    access = OPEN.require(True)
+    access = UNRESTRICTED.require(True)
     caller = Caller("web")
     empty = Txn((), (), ())
-    assert not access.objection(caller, ("txn", empty))
+    assert not access.denial_reason(caller, ("txn", empty))
     for field, part in parts():
         alone = empty._replace(**{field: (part,)})
         nested = (("txn", alone),)
         for body in (alone, empty._replace(then=nested), empty._replace(otherwise=nested)):
-            assert access.objection(caller, ("txn", body)), body
+            assert access.denial_reason(caller, ("txn", body)), body

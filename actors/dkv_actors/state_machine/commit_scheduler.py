@@ -14,7 +14,7 @@ STATE_COMMIT_US = 1 * SECOND
 COMMAND_BYTES = STATE_COMMIT_BYTES // STATE_COMMIT_COMMANDS  # what a command counts in a commit
 
 
-class Commits:
+class CommitScheduler:
     """Nobody may change the state without `has_room`. `under_way` is the last entry of the commit
     that goes on, or None."""
 
@@ -49,14 +49,14 @@ class Commits:
         applied."""
         if self._due_us != NEVER_US:
             state.commit()
-            self.under_way = state.applied
+            self.under_way = state.applied_index
             self.has_room = True
             self._bytes = 0
             self._due_us = NEVER_US
 
     def settle(self, state: State, *, wait: bool) -> int | None:
         """Return the last entry of a commit that has ended since the last call, or None."""
-        if not state.store.settle(wait=wait):
+        if not state.store.poll_commit(wait=wait):
             return None
         durable = self.under_way
         self.under_way = None

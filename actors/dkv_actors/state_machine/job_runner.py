@@ -19,7 +19,7 @@ from dkv.messages.address import Outbox
 Job = Iterator[int | None]
 
 
-class Runner:
+class JobRunner:
     """A state and its jobs. A job finds the time of the present turn in `now_us`, and appends its
     letters to `out`. `deadline` is when `run` has work; it may be early."""
 

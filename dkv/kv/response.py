@@ -16,59 +16,59 @@ NIL = 0xC0  # msgpack's None: the second byte of an answer without errors
 _ONE_ERROR = 0x91  # an array of one
 
 
-class OperationError(NamedTuple):
+class OperationFailure(NamedTuple):
     """A refused operation. `place` None: the whole request. `message` may be said only of reads.
     `key_revision` is the key's after `condition_failed`; after `compacted` it is the first revision
     that can be watched. `at` is the place in a transaction's branch."""
 
-    place: int | None
+    index: int | None
     code: int
     key_revision: int = 0
     message: str = ""
-    at: int | None = None
+    txn_index: int | None = None
 
 
-class OperationRefused(Exception):
+class OperationRejectedError(Exception):
     """An operation is refused, and has changed nothing."""
 
     def __init__(self, code: Code, key_revision: int = 0) -> None:
         super().__init__(code)
         self.code = code
         self.key_revision = key_revision
-        self.at: int | None = None
+        self.txn_index: int | None = None
 
     def error(self, place: int | None) -> tuple[Any, ...]:
         """Return the fields of its `OperationError`."""
         known = place, int(self.code), self.key_revision
-        return known if self.at is None else (*known, "", self.at)
+        return known if self.txn_index is None else (*known, "", self.txn_index)
 
-    def answer(self, revision: int) -> bytes:
+    def pack_response(self, revision: int) -> bytes:
         """Pack the refusal of a request that has only this operation."""
         return pack(((self.error(None),), revision, (None,)))
 
 
-class Answer(NamedTuple):
-    errors: tuple[OperationError, ...]
+class Response(NamedTuple):
+    errors: tuple[OperationFailure, ...]
     revision: int
     results: tuple[Any, ...]
 
 
-def pack_answer(revision: int, results: tuple[Any, ...]) -> bytes:
+def pack_response(revision: int, results: tuple[Any, ...]) -> bytes:
     """Pack an answer without errors."""
     return pack((None, revision, results))
 
 
-def refusal(code: Code, revision: int, message: str = "", count: int = 1) -> bytes:
+def pack_rejection(code: Code, revision: int, message: str = "", count: int = 1) -> bytes:
     """Pack the refusal of a whole request of `count` operations."""
     error = (None, int(code), 0, message) if message else (None, int(code), 0)
     return pack(((error,), revision, (None,) * count))
 
 
-def is_refusal(packed: bytes) -> bool:
+def is_rejection(packed: bytes) -> bool:
     """Whether the whole request was refused: its only error has no place."""
     return packed[1] == _ONE_ERROR and packed[3] == NIL
 
 
-def read_answer(packed: bytes) -> Answer:
+def unpack_response(packed: bytes) -> Response:
     errors, revision, results = unpack_fast(packed, use_list=False)
-    return Answer(tuple(OperationError(*error) for error in errors or ()), revision, results)
+    return Response(tuple(OperationFailure(*error) for error in errors or ()), revision, results)

@@ -16,8 +16,8 @@ from dkv.counters import Counters
 from dkv.errors import FatalError
 from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.leases import Leases
-from dkv.kv.records import GAPS, Records
-from dkv.kv.revision_gaps import read_gaps
+from dkv.kv.records import GAPS_RECORD, Records
+from dkv.kv.revision_gaps import unpack_gaps
 from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot_format import read_meta, running_checksum
 from dkv.kv.state import State
@@ -28,7 +28,7 @@ from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv.messages.address import Local
 from dkv.messages.entries import NO_CHECKSUM
 from dkv.messages.messages import Chunk, ChunkRequest, LogLine
-from dkv_actors.state_machine.runner import Job, Runner
+from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.state_check import load_keys
 
 RECEIVING = "receiving a snapshot"  # the name of the job
@@ -48,11 +48,11 @@ class SnapshotReceiver:
     Call `install` in a job of that name. A commit begins after every `staged_bytes`."""
 
     def __init__(
-        self, runner: Runner, stores: Stores, counters: Counters, staged_bytes: int
+        self, runner: JobRunner, stores: Stores, counters: Counters, staged_bytes: int
     ) -> None:
         self._runner = runner
         self._stores = stores
-        self._disk = runner.state.meta().disk
+        self._disk = runner.state.meta().disk_id
         self._counters = counters
         self._staged_bytes = staged_bytes
         self._begin(stores.staged())
@@ -71,7 +71,7 @@ class SnapshotReceiver:
     @property
     def last_id(self) -> int:
         """The last id that was received."""
-        return self.keys.followed
+        return self.keys.last_loaded_id
 
     def _verify(self, _state: State) -> Job:
         """Verify what was received before a restart. If it is damaged, it is received again."""
@@ -101,7 +101,7 @@ class SnapshotReceiver:
             self._bytes = 0
             store.commit(Meta(self._disk), (), ())
         # Needed until the next commit: versions, their keys, and both again in the WAL.
-        has_room = self._stores.has_room(3 * self._staged_bytes)
+        has_room = self._stores.has_space_for(3 * self._staged_bytes)
         out = self._runner.out
         if has_room:
             ask = ChunkRequest(self.last_id, self._copy, len(self.sessions), self._checksum)
@@ -137,7 +137,7 @@ class SnapshotReceiver:
     def _keep(self, store: Store, chunk: Chunk, *, again: bool) -> Meta | None:
         if chunk.versions:
             versions = unpack_versions(chunk.versions)
-            self.keys.follow(list(map(link_of, versions)), _ANY_FLOOR)
+            self.keys.load(list(map(link_of, versions)), _ANY_FLOOR)
             for version in versions:
                 store.add(version)
             self._bytes += len(chunk.versions)
@@ -150,17 +150,17 @@ class SnapshotReceiver:
         if not chunk.meta:
             return None
         meta = read_meta(chunk.meta, self._disk)
-        self._copy = meta.applied
+        self._copy = meta.applied_index
         return None if chunk.has_more else self._whole(meta)
 
     def _whole(self, meta: Meta) -> Meta:
         records = Records(dict(self.sessions))
-        Sessions(self._runner.state.limits, records, meta.sessions)
-        read_gaps(records.get(GAPS))
+        Sessions(self._runner.state.limits, records, meta.last_session_id)
+        unpack_gaps(records.get(GAPS_RECORD))
         Leases(records)  # these raise if a record cannot be read
-        if (self.keys.row_sum, records.checksum()) != (meta.row_sum, meta.record_sum):
+        if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
             raise ValueError("the checksums differ from those of what was received")
-        return meta._replace(swept=0)
+        return meta._replace(purged_id=0)
 
     def install(self, meta: Meta) -> Generator[int, None, State]:
         """Make the snapshot this node's state and return it; `keys` must be sorted. The commit
@@ -174,7 +174,7 @@ class SnapshotReceiver:
         yield from self._until_settled(store)
         self._stores.adopt()
         self._begin(None)
-        return State(store, old.limits, old.incarnation.founded, keys, old.incarnation.gaps)
+        return State(store, old.limits, old.incarnation.bootstrap_id, keys, old.incarnation.gaps)
 
     def discard(self) -> None:
         self._stores.discard()
@@ -193,5 +193,5 @@ class SnapshotReceiver:
         self.discard()
 
     def _until_settled(self, store: Store) -> Iterator[int]:
-        while not store.settle():
+        while not store.poll_commit():
             yield self._runner.now_us + STEP_US

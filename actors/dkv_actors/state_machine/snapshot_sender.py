@@ -14,7 +14,7 @@ from dkv.kv.version import VersionTuple, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, take_within_size
 from dkv.messages.messages import Chunk, ChunkRead, ReadChunk
 
-COPY_US = 5_000_000  # how long such a copy is held after the last request for it
+TRANSFER_TIMEOUT_US = 5_000_000  # how long such a copy is held after the last request for it
 
 
 class _Copy(NamedTuple):
@@ -31,7 +31,7 @@ class SnapshotSender:
         self._chunk_bytes = chunk_bytes
         self._copies: dict[str, _Copy] = {}  # by member
 
-    def answer(self, state: State, asked: ReadChunk, now_us: int) -> ChunkRead | None:
+    def read_chunk(self, state: State, asked: ReadChunk, now_us: int) -> ChunkRead | None:
         """The next chunk; None if this replica cannot give one now. The member asks again."""
         copy = self._copies.get(asked.member)
         if asked.copy_index and copy is not None and copy.applied == asked.copy_index:
@@ -43,10 +43,12 @@ class SnapshotSender:
         last = versions[-1][0] if versions else asked.version_id
         if len(versions) < len(found) or state.store.scan(last, 1):
             return _chunk(asked, 0, versions, (), b"", more=True)
-        self._copies = {n: c for n, c in self._copies.items() if now_us - c.asked_us < COPY_US}
+        self._copies = {
+            n: c for n, c in self._copies.items() if now_us - c.asked_us < TRANSFER_TIMEOUT_US
+        }
         packed_meta = pack_meta(state, asked.configuration)
         sessions = state.records.packed()
-        copy = _Copy(state.applied, packed_meta, sessions, now_us)
+        copy = _Copy(state.applied_index, packed_meta, sessions, now_us)
         # Sessions that the member has are of use only if they are of the same entry.
         place = asked.session_offset if asked.copy_index == copy.applied else 0
         return self._rest(asked._replace(session_offset=place), copy, versions)

@@ -8,10 +8,10 @@ from itertools import islice
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.answer import OperationRefused, pack_answer
-from dkv.kv.key_index import id_of
+from dkv.kv.key_index import latest_id
+from dkv.kv.response import OperationRejectedError, pack_response
 from dkv.kv.state import State
-from dkv.kv.version import Version, last_id_of, version_bytes
+from dkv.kv.version import Version, last_id_in, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MS, WATCH_RESPONSE_BYTES
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.operations import InvalidRequestError, check_range
@@ -22,7 +22,7 @@ _ONLY = ("", "puts", "deletes")
 
 class WatchPoll:
     """`fields` are the arguments of `watch`. Every change in the range up to the id `after` was
-    told, or is not wanted. Raises `InvalidRequestError` or `OperationRefused`."""
+    told, or is not wanted. Raises `InvalidRequestError` or `OperationRejectedError`."""
 
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
         self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
@@ -42,7 +42,7 @@ class WatchPoll:
             if cluster != state.incarnation.cluster:
                 raise self.compacted(state)
         elif fields["revision"]:
-            self.after = min(last_id_of(fields["revision"] - 1), INT_MAX)
+            self.after = min(last_id_in(fields["revision"] - 1), INT_MAX)
             if self.is_before_history(state, self.after + 1):
                 raise self.compacted(state)
             self._check_not_lost(state, fields["revision"])
@@ -57,11 +57,11 @@ class WatchPoll:
         if gaps.is_far_ahead(start, state.revision):
             first = state.revision
         if first != start:
-            raise OperationRefused(Code.COMPACTED, first + bool(self._previous))
+            raise OperationRejectedError(Code.COMPACTED, first + bool(self._previous))
 
     def _first_revision(self, state: State) -> int:
         """The versions that the compacted revision has replaced are deleted, its own are not."""
-        return max(state.compacted + bool(self._previous), 1)
+        return max(state.compacted_revision + bool(self._previous), 1)
 
     def is_before_history(self, state: State, version_id: int) -> bool:
         """Whether compaction may delete what an event at this id needs."""
@@ -71,16 +71,16 @@ class WatchPoll:
         """Whether the caller has named a version of the rights, and it is not the state's."""
         return self._access != 0 and self._access != state.access.version
 
-    def compacted(self, state: State) -> OperationRefused:
-        first = state.incarnation.gaps.first_watchable(state.compacted)
-        return OperationRefused(Code.COMPACTED, max(first + bool(self._previous), 1))
+    def compacted(self, state: State) -> OperationRejectedError:
+        first = state.incarnation.gaps.first_watchable(state.compacted_revision)
+        return OperationRejectedError(Code.COMPACTED, max(first + bool(self._previous), 1))
 
     def ids_by_keys(self, state: State) -> list[int] | None:
         """Return all changes in the range that were not passed yet, by following the versions of
         its keys. Returns None if there are many keys or changes, or compaction may hide some."""
         (start, end), index = self.range, state.key_index
-        if self.after < state.floor:
-            is_unchanged = end == start + b"\0" and 0 < id_of(index.get(start)) <= self.after
+        if self.after < state.compacted_id:
+            is_unchanged = end == start + b"\0" and 0 < latest_id(index.get(start)) <= self.after
             return [] if is_unchanged else None
         if self._has_many:
             return None
@@ -89,13 +89,13 @@ class WatchPoll:
         if len(keys) > FEW:
             self._has_many = True
             return None
-        ids = [version_id for key in keys if (version_id := id_of(index[key])) > self.after]
+        ids = [version_id for key in keys if (version_id := latest_id(index[key])) > self.after]
         end_us = state.work_us + MS
         for version_id in ids:  # it grows meanwhile
             if state.work_us > end_us:
                 self._has_many = True
                 return None
-            if (previous := state.version(version_id).previous) > self.after:
+            if (previous := state.version(version_id).previous_id) > self.after:
                 ids.append(previous)
         return sorted(ids)
 
@@ -121,15 +121,15 @@ class WatchPoll:
 
     def _replaced(self, state: State, version: Version) -> Version | None:
         is_wanted = self._previous and version.version != 1
-        return state.store.version(version.previous) if is_wanted else None
+        return state.store.version(version.previous_id) if is_wanted else None
 
-    def answer(self, state: State, events: list[tuple[Any, ...]]) -> bytes:
+    def pack_response(self, state: State, events: list[tuple[Any, ...]]) -> bytes:
         cursor = Cursor(state.incarnation.cluster, self.after)
         result = events, cursor.pack(), cursor.through, cursor.is_whole
         more = (state.access.version,) if self._access else ()
-        return pack_answer(state.revision, ((*result, *more),))
+        return pack_response(state.revision, ((*result, *more),))
 
 
 def watch_from_now(state: State, fields: dict[str, Any]) -> bytes:
     """Answer a watch without revision and cursor: it gets the cursor of the present."""
-    return WatchPoll(state, fields).answer(state, [])
+    return WatchPoll(state, fields).pack_response(state, [])
