@@ -1,9 +1,10 @@
-"""dkv: a replicated key-value store for the few facts a system cannot lose.
+"""dkv: a replicated, strongly consistent key-value store for configuration and coordination.
 
-This package holds what a node computes: names, letters, Raft, the meaning of commands,
-certificates; and the Python client. Its code has no clock, random source, threads or SQL, and no
-sockets; exceptions are the client, the tools, `resolver.py`, `files.py` and `security/`. `actors`
-runs it as a node, and `cli` has the programs.
+Applications use `dkv.client`, and `dkv.testing` in their tests. Everything else is internal.
+
+The core of a node (`raft`, `cluster`, `kv`, `messages` and `protocol`) has no I/O, clock, threads
+or source of randomness, so that it can be simulated deterministically. The package `dkv_actors`
+runs that core as a node, and `dkv_cli` contains the command-line programs.
 """
 
 __version__ = "0.5.0.dev0"

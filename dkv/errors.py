@@ -1,21 +1,19 @@
-"""Error codes, exit codes and exceptions: everything that can be refused or go wrong, by name.
-
-`RULES` says for each error code whether a client may retry and what a person should do.
+"""Error codes, exit codes and exceptions.
 
     DkvError
-    ├── Misconfigured          an operator's mistake, found before anything runs
-    ├── Fault                  this node must end; carries its `ExitCode` (an exit code)
-    ├── LeaseLost              a lease, and so a lock or leadership, may have ended
-    └── RequestError           what a client sees; carries `code`, `applied`, `leader`
-        ├── Rejected           definite: the request was not applied and will not be
+    ├── Misconfigured          invalid configuration, detected before anything runs
+    ├── FatalError             the node must exit; carries an `ExitCode`
+    ├── LeaseLost              a lease, and with it a lock or leadership, may have expired
+    └── RequestError           a client request failed; carries a `Code`
+        ├── Rejected           the request was not applied and never will be
         │   ├── ConditionFailed    the key was not at the expected revision
-        │   ├── Compacted          the history that was asked for is deleted
-        │   ├── Denied             the certificate does not allow it, or there is none
-        │   ├── Unavailable        no node could do it within the deadline; not applied
-        │   └── Invalid            the request itself is wrong: change it, do not retry
-        └── Uncertain          it may have been applied, may still be, or never
+        │   ├── Compacted          the requested revision has been compacted
+        │   ├── Denied             authentication or authorization failed
+        │   ├── Unavailable        no node could serve the request before its deadline
+        │   └── Invalid            the request is malformed or too large
+        └── Uncertain          the request may or may not take effect
 
-Any other exception from `dkv` is a bug.
+Any other exception that escapes from `dkv` is a bug.
 """
 
 from enum import IntEnum
@@ -23,13 +21,14 @@ from typing import Any, Literal, NamedTuple
 
 from dkv.redaction import redact
 
+# Whether a failed request took effect.
 Applied = Literal["no", "yes", "unknown"]
+# Whether to retry: never, at once on the same node, after a backoff, or on another node.
 Retry = Literal["never", "same", "later", "other"]
 
 
 class Code(IntEnum):
-    """The code of an answer or a refusal. Nodes send each other the number, clients get the
-    name."""
+    """The result code of a request. Nodes exchange the number, and clients receive the name."""
 
     OK = 0
     INVALID = 1
@@ -61,7 +60,7 @@ class Code(IntEnum):
     STOPPING = 31
     NOT_READY = 32
     TIMEOUT = 33
-    LOST = 34  # set by the client library: the connection ended after the request was sent
+    LOST = 34  # Set by the client if the connection closes after the request was sent.
     QUOTA = 35
     CHANGE_PENDING = 40
     ALREADY_MEMBER = 41
@@ -78,8 +77,12 @@ class Code(IntEnum):
 
 
 class Rule(NamedTuple):
-    """What a client should do after a code. `retry` says whether it may send the same request
-    again; `message` is a sentence for people."""
+    """How to react to an error code.
+
+    Attributes:
+        retry: Whether and how a client may send the same request again.
+        message: Advice for the user.
+    """
 
     retry: Retry
     message: str
@@ -155,8 +158,7 @@ CODE_BY_NAME = {code.name.lower(): code for code in Code}
 
 
 class ExitCode(IntEnum):
-    """The exit code of a node that ended by itself. 0 is an orderly stop, 1 a bug, 2 wrong
-    usage."""
+    """Exit codes of a failed node. In addition, 0 is a clean stop, 1 a bug and 2 a usage error."""
 
     MISCONFIGURED = 10
     PORT_TAKEN = 11
@@ -168,7 +170,7 @@ class ExitCode(IntEnum):
     STORAGE_FAULT = 17
     DIVERGED = 18
     NEWER_NEEDED = 19
-    PORT_OPEN = 20  # no node ends with it any more; the number is not given out again
+    PORT_OPEN = 20  # Reserved: no longer used, and must not be reassigned.
     REMOVED = 21
     NOT_JOINED = 22
     FILES_CHANGED = 23
@@ -179,17 +181,17 @@ class DkvError(Exception):
 
 
 class Misconfigured(DkvError):
-    """An operator's mistake. The text says what to change."""
+    """The configuration is invalid. The message explains what to change."""
 
     exit_code = ExitCode.MISCONFIGURED
 
     def __init__(self, message: str) -> None:
-        # These messages quote what was given, which may be a secret in the wrong place.
+        # These messages quote user input, which may be a secret passed to the wrong option.
         super().__init__(redact(message))
 
 
 class FatalError(DkvError):
-    """This node must end, and must not vote again until a person has looked at it."""
+    """The node must exit with `exit_code`, and must not vote until the cause has been fixed."""
 
     def __init__(self, exit_code: ExitCode, message: str) -> None:
         super().__init__(message)
@@ -200,7 +202,7 @@ class ObsoleteFeatureLevelError(FatalError):
     """The node would have to replay entries of a feature level that is no longer supported.
 
     Args:
-        source: Where the entries are, as the subject of a sentence.
+        source: What contains the entries, such as "the data directory".
     """
 
     def __init__(self, source: str) -> None:
@@ -214,18 +216,30 @@ class ObsoleteFeatureLevelError(FatalError):
 
 
 class EvictedError(FatalError):
-    """The cluster will never count this disk: it was removed, or is a founder's second one. The
-    node can set its files aside and join with a new one."""
+    """The cluster will never accept this data directory as a member.
+
+    Either the member was removed, or an initial member lost its data and started with an empty
+    directory. The node can archive its files and join again under a new disk id.
+    """
 
 
 class LeaseLost(DkvError):
-    """A lease has ended, or was not renewed in time and may end at any moment."""
+    """A lease is gone, or was not renewed in time and may expire at any moment."""
 
 
 class RequestError(DkvError):
-    """A request that did not succeed. `applied` says what is known of its effect. `name` is the
-    code as the node sent it; a newer node may send one that this library does not know. `at` is
-    the number of a transaction's refused operation in its branch, from 0."""
+    """A request failed.
+
+    Attributes:
+        code: The error code.
+        name: The code's name as the node sent it. A newer node may send a name that this library
+            does not know.
+        applied: Whether the request took effect: "no", "yes" or "unknown".
+        leader: The leader that the node reported, or "".
+        retry: Whether the request may be sent again: "never", to the "same" node, "later", or to
+            an "other" node.
+        at: For a transaction, the zero-based index of the rejected operation in its branch.
+    """
 
     at: int | None = None
 
@@ -239,37 +253,47 @@ class RequestError(DkvError):
 
 
 class Rejected(RequestError):
-    """Definite: the request was not applied and will not be."""
+    """The request was not applied and never will be."""
 
 
 class ConditionFailed(Rejected):
-    """The key was not at the expected revision. `key_revision` is where it was (0: absent)."""
+    """The key was not at the expected revision.
+
+    Attributes:
+        key_revision: The key's actual revision, or 0 if the key does not exist.
+    """
 
     key_revision = 0
 
 
 class Compacted(Rejected):
-    """This part of history is deleted. After a watch, `first` is the first revision that can be
-    watched."""
+    """The requested revision has been compacted.
+
+    Attributes:
+        first: For a watch, the oldest revision that can still be watched.
+    """
 
     first = 0
 
 
 class Denied(Rejected):
-    """The certificate is missing, unknown, expired, or its role does not allow this."""
+    """The certificate is missing, untrusted or expired, or lacks the required permission."""
 
 
 class Unavailable(Rejected):
-    """No node could do it within the deadline, and it is certain that none will."""
+    """No node could serve the request before its deadline. The request will not be applied."""
 
 
 class Invalid(Rejected):
-    """The request itself is wrong. A retry would get the same answer."""
+    """The request is malformed, too large or unsupported. A retry would fail in the same way."""
 
 
 class Uncertain(RequestError):
-    """The request may have been applied, may still be, or never. Read before you decide. If a read
-    does not show the write, it may still come; a put with the same `expected` settles that."""
+    """The request may have been applied, may be applied later, or may never be applied.
+
+    Read the key to find out. If the read does not show the write, the write can still be applied
+    later. A put with the same `expected` revision resolves this, because only one can succeed.
+    """
 
 
 _DENIED = (Code.CERTIFICATE_NEEDED, Code.CERTIFICATE_REFUSED, Code.CERTIFICATE_EXPIRED, Code.DENIED)
@@ -284,33 +308,39 @@ _CLASS_BY_CODE: dict[Code, type[Rejected]] = {
 }
 
 
-_AGAIN: tuple[Retry, ...] = ("same", "later", "other")
-_KNOWN: tuple[Applied, ...] = ("no", "yes", "unknown")
+_RETRYABLE: tuple[Retry, ...] = ("same", "later", "other")
+_APPLIED_VALUES: tuple[Applied, ...] = ("no", "yes", "unknown")
 
 
 def request_error(code: Code, message: str, applied: Applied, leader: str = "") -> RequestError:
-    """The exception for a refusal: definite (`Rejected`) with `applied: no`, else `Uncertain`."""
+    """Build the exception for a failed request. `RequestError` describes the arguments.
+
+    Returns:
+        The kind of `Rejected` that matches the code if `applied` is "no", otherwise `Uncertain`.
+    """
     if applied != "no":
         return Uncertain(code, message, applied, leader)
     return _CLASS_BY_CODE.get(code, Rejected)(code, message, applied, leader)
 
 
 def parse_error(fields: dict[str, Any]) -> RequestError:
-    """The exception for a reply's `error` fields. If a newer node sends a code that is not known
-    here, its fields `applied` and `retry` decide: it is treated like BUSY if the request may be
-    sent again, else like BAD_REQUEST."""
+    """Build the exception for the `error` map of a response.
+
+    An unknown code from a newer node is treated as BUSY if the response allows a retry, and as
+    BAD_REQUEST otherwise.
+    """
     name = str(fields.get("code", ""))
     retry = fields.get("retry", "never")
-    stand_in = Code.BUSY if retry in _AGAIN else Code.BAD_REQUEST
-    code = CODE_BY_NAME.get(name, stand_in)
+    fallback_code = Code.BUSY if retry in _RETRYABLE else Code.BAD_REQUEST
+    code = CODE_BY_NAME.get(name, fallback_code)
     applied: Applied = fields.get("applied", "unknown")
-    if applied not in _KNOWN:
+    if applied not in _APPLIED_VALUES:
         applied = "unknown"
     error = request_error(code, fields.get("words", RULES[code].message), applied)
     error.leader = fields.get("leader", "")
     if name not in CODE_BY_NAME:
         error.name = name
-        error.retry = retry if retry in _AGAIN else "never"
+        error.retry = retry if retry in _RETRYABLE else "never"
     if isinstance(error, ConditionFailed):
         error.key_revision = fields.get("key_revision", 0)
     if isinstance(error, Compacted):

@@ -5,10 +5,11 @@ A part of a node is *stalled* when a single step of its work, such as one sync, 
 
     live                  The node responds, and no part in `VITAL_PARTS` is stalled.
     can serve a read      No part is stalled, and a linearizable read succeeds (`read_problem`).
-    can persist a write   The leader hears the member, no vital part is stalled, its disk accepts
-                          puts, and it has caught up (`MemberHealth.write_problem`).
+    can persist a write   The member responds to heartbeats, no vital part is stalled, its disk
+                          accepts puts, and it has caught up (`MemberHealth.write_problem`).
 
-A problem is the rest of a sentence that starts with the node's name, or "" if there is none.
+The `*_problem` functions return a phrase to print after the node's name, such as "has a full
+disk", or "" if there is no problem.
 """
 
 from collections.abc import Collection, Mapping
@@ -16,13 +17,13 @@ from typing import Any, NamedTuple, Self
 
 from dkv.limits import MS, STALL_US
 
-PROBE_KEY = b"health"  # probes read this key; it need not exist
+PROBE_KEY = b"health"  # Probes read this key, which need not exist.
 PROBE_TIMEOUT_S = 2.0
-PROBE_CACHE_S = 0.25  # probes are unauthenticated, so they share each result for this long
-MAX_LAG_ENTRIES = 1_000  # by which a healthy member may lag under load (measured: 10)
+PROBE_CACHE_S = 0.25  # Probes are unauthenticated, so results are cached to limit their cost.
+MAX_LAG_ENTRIES = 1_000  # A healthy member lags by about 10 entries under load.
 
 # The parts that can stall. Their names appear in metrics and in messages between nodes.
-LOG = "log"  # log.db, the watermark and the free-space check
+LOG = "log"  # The Raft log's files and the free-space check.
 STATE = "state"
 SNAPSHOT = "snapshot"
 LOG_OUTPUT = "output"
@@ -31,12 +32,12 @@ EVENT_LOOP = "loop"
 ETCD_PORT = "etcd_port"
 REPLICATION = "replication"  # observed by the leader: the member acknowledges no new entries
 
-# Causes come before their effects: a hung sync can block the event loop, and a blocked log output
+# Causes are listed before effects: a hung sync can block the event loop, and a blocked log output
 # blocks the main thread. The etcd port is not vital, because the node restarts it.
 VITAL_PARTS = (LOG, STATE, SNAPSHOT, LOG_OUTPUT, MAIN_THREAD, EVENT_LOOP)
 PARTS = (*VITAL_PARTS, ETCD_PORT)
 
-_STALLS = {
+_STALL_MESSAGES = {
     LOG: "has waited for its disk for seconds (log.db, watermark or free space): check the disk",
     STATE: "has waited for its disk for seconds (state.db): check the disk",
     SNAPSHOT: "has waited for its disk for seconds (a snapshot file): check the disk",
@@ -51,7 +52,7 @@ _SPACE_LOW = 1
 
 def stall_problem(part: str) -> str:
     """Describe a stalled part. A newer node may name one that this version does not know."""
-    return _STALLS.get(part, "is stalled: see its log") if part else ""
+    return _STALL_MESSAGES.get(part, "is stalled: see its log") if part else ""
 
 
 def space_problem(space_level: int) -> str:
@@ -71,8 +72,8 @@ def stalled_parts(status: Mapping[str, Any]) -> list[str]:
     if "stalled" in status.get("node", {}):
         return list(status["node"]["stalled"])
     # A node of version 0.4 reports only on its log.
-    began_us = status["log"].get("turn_began_us", 0)
-    return [LOG] if began_us and status["gateway"]["now_us"] - began_us > STALL_US else []
+    start_us = status["log"].get("turn_began_us", 0)
+    return [LOG] if start_us and status["gateway"]["now_us"] - start_us > STALL_US else []
 
 
 def liveness_problem(stalled: Collection[str]) -> str:
@@ -83,8 +84,8 @@ def liveness_problem(stalled: Collection[str]) -> str:
 def read_problem(stalled: Collection[str], read_error: str = "") -> str:
     """Return why a node cannot serve a read, or "".
 
-    A successful read is not enough. A node with a hung disk answers from memory until the next
-    few writes arrive, and a load balancer should move its clients before that.
+    A successful read is not enough. A node with a hung disk serves reads from memory until the
+    next few writes arrive, and a load balancer should move its clients before that.
 
     Args:
         stalled: The node's stalled parts.
@@ -99,7 +100,7 @@ class MemberHealth(NamedTuple):
     """What the leader knows about a member's health. The defaults describe a healthy member.
 
     Attributes:
-        alive: Whether it answers heartbeats.
+        alive: Whether it responds to heartbeats.
         stalled: Its first stalled vital part, `REPLICATION`, or "".
         space_level: See `space_problem`.
         installing: Whether it needs a snapshot before it can store entries.
@@ -144,12 +145,12 @@ class MemberHealth(NamedTuple):
 
     @property
     def stores_entries(self) -> bool:
-        """Whether it stores at least deletes and membership changes, which a low disk accepts."""
+        """Whether the member can store deletes and membership changes, even if low on space."""
         return self.space_level <= _SPACE_LOW and self._replace(space_level=0).can_persist
 
 
 def write_problems(members: Mapping[str, MemberHealth]) -> list[str]:
-    """Return a sentence for each of these members that cannot persist a write."""
+    """Return a message for each of these members that cannot persist a write."""
     return [
         f"{name} {member.write_problem}"
         for name, member in sorted(members.items())
@@ -161,23 +162,23 @@ def quorum_problem(before: Mapping[str, MemberHealth], after: Mapping[str, Membe
     """Return why a membership change would stop writes, or "" if it is safe.
 
     A majority of the new voters must be able to persist a write. There is one exception, so that
-    a cluster whose disks are all low can move to larger ones: to add a healthy voter or remove an
-    unhealthy one, a majority only has to store the change itself.
+    a cluster whose disks are all nearly full can move to larger disks: to add a healthy voter or
+    remove an unhealthy voter, a majority only has to store the change itself.
 
     Args:
         before: The voters before the change, by name.
         after: The voters after it.
     """
-    needed = len(after) // 2 + 1
+    quorum = len(after) // 2 + 1
     healthy = sum(member.can_persist for member in after.values())
-    if healthy >= needed:
+    if healthy >= quorum:
         return ""
     adds_unhealthy = any(not after[name].can_persist for name in after.keys() - before.keys())
     removes_healthy = any(before[name].can_persist for name in before.keys() - after.keys())
-    can_commit = sum(member.stores_entries for member in after.values()) >= needed
+    can_commit = sum(member.stores_entries for member in after.values()) >= quorum
     if can_commit and not adds_unhealthy and not removes_healthy:
         return ""
     return (
-        f"{needed} of {len(after)} voters are needed, and only {healthy} could store writes. "
+        f"{quorum} of {len(after)} voters are needed, and only {healthy} could store writes. "
         + "; ".join(write_problems(after))
     )

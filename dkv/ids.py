@@ -1,7 +1,7 @@
-"""Names, addresses and ids of nodes, disks and clusters, and how a cluster id is computed.
+"""Names, network addresses and ids of nodes and clusters.
 
-Disk and boot ids are random 63-bit integers; 0 means "not known". A disk id is drawn when a data
-directory is created, a boot id when a node starts.
+A *disk id* identifies a data directory and is generated when the directory is created. A *boot id*
+identifies one run of a node. Both are random 63-bit integers, and 0 means unknown.
 """
 
 import re
@@ -16,39 +16,56 @@ from dkv.redaction import REDACTED, contains_key
 
 UNKNOWN = 0
 BACKUP_DIGEST_BYTES = 32
-NONCE_BYTES = 8  # of a cluster (dkv/kv/incarnation.py)
+NONCE_BYTES = 8  # The nonce distinguishes clusters with equal settings (`dkv.kv.incarnation`).
 CLUSTER_ID_BYTES = 16
 
-_WITHOUT_MARKS = str.maketrans("", "", "._-")
-INSECURE_PRINCIPAL = "insecure"  # of every client of a cluster without certificates
+INSECURE_PRINCIPAL = "insecure"  # The identity of every client in a cluster without certificates.
+WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # Valid for listening, but not for connecting.
+
+_REMOVE_PUNCTUATION = str.maketrans("", "", "._-")
+_DIGITS_AND_DOTS = re.compile(r"[0-9.]+\Z")
+_INVALID_CHARACTER = re.compile(r"[^A-Za-z0-9._:%\[\]-]")
+_DNS_LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}\Z")
+_HINTS = {
+    **dict.fromkeys("${}%", "a variable that was not expanded?"),
+    **dict.fromkeys("\"'`", "a quotation mark that the shell did not remove?"),
+    **dict.fromkeys("/@?#", "write host:port alone, without a path or a user"),
+    **dict.fromkeys(",;", "only one address can be here"),
+    "=": "a name is not needed here, only host:port",
+    "\r": "a line end of Windows?",
+}
 
 
 def is_valid_name(text: object) -> bool:
-    """Whether `text` may be the name of a node or certificate. Such a name can be part of a file
-    name."""
+    """Return whether `text` is a valid node or certificate name, and thus safe in a file name."""
     if type(text) is not str or not 0 < len(text) <= MAX_NAME_BYTES:
         return False
-    return text.isascii() and text[0].isalnum() and text.translate(_WITHOUT_MARKS).isalnum()
+    return text.isascii() and text[0].isalnum() and text.translate(_REMOVE_PUNCTUATION).isalnum()
 
 
-def check_name(text: str, what: str = "name") -> str:
-    """Return `text` if it is a name. Otherwise raise `Misconfigured`, which explains the syntax."""
+def check_name(text: str, label: str = "name") -> str:
+    """Validate a node or certificate name and return it.
+
+    Args:
+        text: The name.
+        label: What the error message calls the name.
+
+    Raises:
+        Misconfigured: The name is invalid.
+    """
     if not is_valid_name(text):
-        if ":" in text:  # etcdctl takes a user as NAME:PASSWORD
+        if ":" in text:  # The text may contain a password: etcdctl accepts NAME:PASSWORD.
             text = f"{text.partition(':')[0]}:{REDACTED}"
         raise Misconfigured(
-            f"{what} {text!r} is not usable: letters, digits, '.', '_', '-', "
+            f"{label} {text!r} is not usable: letters, digits, '.', '_', '-', "
             f"beginning with a letter or digit, at most {MAX_NAME_BYTES} of them"
         )
     return text
 
 
 def generate_id(rng: Random) -> int:
-    """A new disk or boot id, never `UNKNOWN`."""
+    """Return a new disk id or boot id, which is never `UNKNOWN`."""
     return rng.randint(1, INT_MAX)
-
-
-WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # hosts to listen on; others cannot connect to them
 
 
 class Address(NamedTuple):
@@ -63,112 +80,110 @@ class Address(NamedTuple):
 
     @property
     def is_ip(self) -> bool:
-        """Whether the host is an IP address, so that no name must be looked up."""
+        """Whether the host is an IP address, and so needs no DNS lookup."""
         return ":" in self.host or _DIGITS_AND_DOTS.match(self.host) is not None
 
 
-def split_addresses(text: str, what: str) -> list[str]:
+def split_addresses(text: str, label: str) -> list[str]:
     """Split a comma-separated list of addresses or members.
 
     Args:
         text: The list.
-        what: Its name in the error.
+        label: What the error message calls the list.
 
     Raises:
-        Misconfigured: It contains a secret, which could no longer be recognised in its parts.
+        Misconfigured: The text contains a secret. This is checked before splitting, because the
+            pieces of a secret could not be recognised and redacted.
     """
-    _refuse_secret(text, what)
+    _reject_secret(text, label)
     return text.split(",")
 
 
-def _refuse_secret(text: str, what: str) -> None:
+def _reject_secret(text: str, label: str) -> None:
     if contains_key(text):
-        raise Misconfigured(f"{what} contains a secret key: it must be host:port")
+        raise Misconfigured(f"{label} contains a secret key: it must be host:port")
     if "@" in text:
-        shown = f"{REDACTED}@{text.rpartition('@')[2]}"
-        raise Misconfigured(f"{what} {shown!r}: '@' cannot be in an address: {_HINTS['@']}")
-    login = re.fullmatch(r"([\w.-]+):[A-Za-z][^:]*", text)  # perhaps USER:PASSWORD
+        redacted = f"{REDACTED}@{text.rpartition('@')[2]}"
+        raise Misconfigured(f"{label} {redacted!r}: '@' cannot be in an address: {_HINTS['@']}")
+    login = re.fullmatch(r"([\w.-]+):[A-Za-z][^:]*", text)  # This may be USER:PASSWORD.
     if login and not Address(login[1], 0).is_ip:
-        shown = f"{login[1]}:{REDACTED}"
-        raise Misconfigured(f"{what} {shown!r}: it must be host:port, as in 10.0.0.1:2380")
+        redacted = f"{login[1]}:{REDACTED}"
+        raise Misconfigured(f"{label} {redacted!r}: it must be host:port, as in 10.0.0.1:2380")
 
 
-def parse_address(text: str, what: str = "address", *, needs_host: bool = True) -> Address:
-    """The `Address` of `host:port` or `[IPv6 address]:port`; `:port` too unless a host is needed.
+def parse_address(text: str, label: str = "address", *, needs_host: bool = True) -> Address:
+    """Parse `host:port` or `[IPv6 address]:port`.
 
-    All addresses are parsed here: those of options, clients, gateways, logs and files. Only what
-    the system's resolver and libzmq understand is accepted. Raises `Misconfigured`, which names the
-    wrong character.
+    All addresses in dkv are parsed here. Only forms that both the system's resolver and libzmq
+    understand are accepted.
+
+    Args:
+        text: The address, optionally prefixed with `tcp://`.
+        label: What the error message calls the address.
+        needs_host: If False, `:port` and `*:port` are accepted and give an empty host.
+
+    Raises:
+        Misconfigured: The address is invalid.
     """
-    _refuse_secret(text, what)
-    place = text.strip().removeprefix("tcp://")
-    if not needs_host and place.startswith("*:"):
-        place = place[1:]
-    found = _UNUSABLE.search(place)
-    complaint = _about_character(found[0], found.start()) if found else ""
-    host, colon, port_text = place.rpartition(":")
-    if complaint:
-        pass
-    elif not colon or not port_text.isdigit():
-        complaint = "it must be host:port, as in 10.0.0.1:2380"
-    elif len(port_text) > 5 or not 0 < int(port_text) < 65536:
-        complaint = "the port must be between 1 and 65535"
-    elif host or needs_host:
-        host, complaint = _read_host(host)
-    if complaint:
-        raise Misconfigured(f"{what} {text!r}: {complaint}")
-    return Address(host, int(port_text))
+    _reject_secret(text, label)
+    address = text.strip().removeprefix("tcp://")
+    if not needs_host and address.startswith("*:"):
+        address = address[1:]
+    try:
+        return _parse_host_and_port(address, needs_host=needs_host)
+    except ValueError as error:
+        raise Misconfigured(f"{label} {text!r}: {error}") from None
 
 
-_DIGITS_AND_DOTS = re.compile(r"[0-9.]+\Z")
-_UNUSABLE = re.compile(r"[^A-Za-z0-9._:%\[\]-]")
-_LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}\Z")
-_HINTS = {
-    **dict.fromkeys("${}%", "a variable that was not expanded?"),
-    **dict.fromkeys("\"'`", "a quotation mark that the shell did not remove?"),
-    **dict.fromkeys("/@?#", "write host:port alone, without a path or a user"),
-    **dict.fromkeys(",;", "only one address can be here"),
-    "=": "a name is not needed here, only host:port",
-    "\r": "a line end of Windows?",
-}
+def _parse_host_and_port(address: str, *, needs_host: bool) -> Address:
+    if match := _INVALID_CHARACTER.search(address):
+        raise _invalid_character_error(match)
+    host, colon, port = address.rpartition(":")
+    if not colon or not port.isdigit():
+        raise ValueError("it must be host:port, as in 10.0.0.1:2380")
+    if len(port) > 5 or not 0 < int(port) < 65536:
+        raise ValueError("the port must be between 1 and 65535")
+    if host or needs_host:
+        host = _parse_host(host)
+    return Address(host, int(port))
 
 
-def _about_character(character: str, place: int) -> str:
+def _invalid_character_error(match: re.Match[str]) -> ValueError:
+    character = match.group()
     hint = _HINTS.get(character, "")
     if not hint and character.isalpha():
         hint = "write the name in its ASCII form, which begins with xn--"
-    return f"{character!r} (character {place + 1}) cannot be in an address" + (
-        f": {hint}" if hint else ""
-    )
+    message = f"{character!r} (character {match.start() + 1}) cannot be in an address"
+    return ValueError(f"{message}: {hint}" if hint else message)
 
 
-def _read_host(host: str) -> tuple[str, str]:
-    """The host without brackets, and a description of what is wrong with it (empty: nothing)."""
+def _parse_host(host: str) -> str:
+    """Return the host without IPv6 brackets, or raise ValueError if it is invalid."""
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        return host, "write an IPv6 address as [address]:port"
+        raise ValueError("write an IPv6 address as [address]:port")
     if not host:
-        return host, "the host is missing"
+        raise ValueError("the host is missing")
     if ":" in host or _DIGITS_AND_DOTS.match(host):
         try:
             ip_address(host)
         except ValueError:
-            return host, f"{host} is not an IP address"
-        return host, ""
-    unusable = re.search(r"[%\[\]]", host)
-    if unusable:
-        return host, _about_character(unusable[0], unusable.start())
+            raise ValueError(f"{host} is not an IP address") from None
+        return host
+    if match := re.search(r"[%\[\]]", host):
+        raise _invalid_character_error(match)
     labels = host.removesuffix(".").split(".")
-    if not host[0].isalnum() or len(host) > 253 or not all(map(_LABEL.match, labels)):
-        return host, (
+    if not host[0].isalnum() or len(host) > 253 or not all(map(_DNS_LABEL.match, labels)):
+        raise ValueError(
             f"{host!r} is not a host name: parts of 1 to 63 letters, digits, '-' and '_', with "
             "dots between them, beginning with a letter or digit"
         )
-    return host, ""
+    return host
 
 
 def is_valid_address(text: str) -> bool:
+    """Return whether `parse_address` accepts the text."""
     try:
         parse_address(text)
     except Misconfigured:
@@ -177,8 +192,18 @@ def is_valid_address(text: str) -> bool:
 
 
 def parse_members(text: str, option: str) -> dict[str, Address]:
-    """The mapping of `name=host:port,name=host:port`, in the given order. Raises
-    `Misconfigured`."""
+    """Parse a member list of the form `name=host:port,name=host:port`.
+
+    Args:
+        text: The member list.
+        option: The command-line option to mention in error messages.
+
+    Returns:
+        The addresses by member name, in their original order.
+
+    Raises:
+        Misconfigured: The list is malformed, is too long, or repeats a name or an address.
+    """
     members: dict[str, Address] = {}
     for part in split_addresses(text, option):
         name, equals, address = part.strip().partition("=")
@@ -199,14 +224,16 @@ def parse_members(text: str, option: str) -> dict[str, Address]:
 
 
 class ClusterSeed(NamedTuple):
-    """The values that the cluster's id and first entry are computed from. They never change after
-    the cluster's creation.
+    """The immutable values from which a cluster's id and first log entry are derived.
 
-    `authority` is the public key that signs its certificates (empty without security). `salt` is
-    empty for a new cluster, and 16 bytes for a restored or recovered one. `backup` is the hash of
-    the file that such a cluster began with. It is in the first entry but not in the id, and keeps
-    members that were restored from two files apart. The packed revision gaps follow the hash
-    (`dkv.kv.revision_gaps`): 0.4 passes this field on unread, so they survive a rollback.
+    Attributes:
+        authority: The public key of the CA. Empty in a cluster without certificates.
+        token: The initial cluster token.
+        names: The names of the initial members.
+        salt: Empty for a new cluster, and 16 bytes for a restored or recovered cluster.
+        backup: For a restored cluster, the hash of the backup file, so that members restored from
+            different files reject each other. The encoded revision gaps (`dkv.kv.revision_gaps`)
+            follow the hash: dkv 0.4 treats this field as opaque, so they survive a downgrade.
     """
 
     authority: bytes
@@ -216,7 +243,9 @@ class ClusterSeed(NamedTuple):
     backup: bytes = b""
 
     def cluster_id(self) -> bytes:
-        from hashlib import blake2b  # here, because it loads OpenSSL, which clients do not need
+        """Derive the cluster id from all fields except `backup`."""
+        # Imported lazily because hashlib loads OpenSSL, which clients do not need.
+        from hashlib import blake2b
 
         names = tuple(sorted(self.names))
         packed = pack(("dkv cluster", self.authority, self.token, names, self.salt))

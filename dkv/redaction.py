@@ -34,7 +34,7 @@ _PASSWORD_IN_ADDRESS = r"(\w:)(?!/)\S{1,256}(?=@[\w.-]{1,253}:\d)"
 
 
 def contains_key(text: str) -> bool:
-    """Return whether the text has a secret key: as it is, in base64 or in hex."""
+    """Return whether the text contains a secret key: verbatim, in base64 or in hex."""
     normalized = _normalize(text)
     return any(marker in normalized for marker in _encoded_markers())
 
@@ -62,18 +62,18 @@ def _normalize(text: str) -> str:
 
 @cache
 def _encoded_markers() -> tuple[str, ...]:
-    once = [form for marker in _KEY_MARKERS for form in _base64_forms(marker)]
+    encoded_once = [form for marker in _KEY_MARKERS for form in _base64_forms(marker)]
     # Kubernetes Secrets are often encoded twice by mistake.
-    twice = [form for marker in once for form in _base64_forms(marker)]
+    encoded_twice = [form for marker in encoded_once for form in _base64_forms(marker)]
     in_hex = [marker.encode().hex() for marker in _KEY_MARKERS]
-    return tuple(map(_normalize, (*_KEY_MARKERS, *once, *twice, *in_hex)))
+    return tuple(map(_normalize, (*_KEY_MARKERS, *encoded_once, *encoded_twice, *in_hex)))
 
 
 def _base64_forms(marker: str) -> list[str]:
     """Return how the marker appears inside base64, at each position in a group of three bytes."""
     forms = []
-    for skipped in range(3):
-        rest = marker[skipped:].encode()
+    for offset in range(3):
+        rest = marker[offset:].encode()
         # The last character may also depend on the byte that follows the marker.
         forms.append(b2a_base64(rest).decode()[: len(rest) * 8 // 6])
     return forms

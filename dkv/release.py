@@ -1,41 +1,43 @@
-"""The version of this dkv, for people, and its feature level: what it can read and apply.
+"""The version and the feature level of this release.
 
-    level   new in it: kinds of entries, commands and formats that older nodes cannot read
-    1       every log until OPENED, that is, until the cluster is bootstrapped
-    2       transactions, leases, watches and history; no cluster may run below level 3
-    3       0.4.0: the nonce in OPENED; session ids skip at a leader's first entry;
-            a name's share of leases; the operation `withdraw`; grants, revocations and the
-            caller in a request; only its owner uses a lease; users; the operation `begin`
-    4       0.5.0, open until that release:
-            token keys; a request with a superseded password is denied;
-            a restored cluster takes its revision from the time in OPENED; transactions and
-            compaction respect the revisions that it skipped;
-            reserved revocations, `access_unrevoke`, and priority for sessions of admins;
-            a bound on the responses that one user's sessions remember;
-            a bound on the keys that one request deletes
+Feature levels make rolling upgrades safe. The cluster's level is part of the Raft configuration.
+The leader raises it once every member supports the next level and none caps it with
+--feature-level-max. Anything that an older node could not read, or would apply differently, may
+only be used from the new level on. That includes a node's own files, because the operator may
+still downgrade. Appending fields to a message does not require a new level.
 
-A level that was released never changes: `tests/storage/golden` has what it wrote.
+Level 1:
+    The level of every log before OPENED, the entry that completes the cluster's bootstrap.
+Level 2 (no longer supported on its own):
+    Transactions, leases, watches and history.
+Level 3 (0.4.0):
+    * OPENED contains a nonce, and session ids skip ahead at a leader's first entry.
+    * Leases are limited per principal, and only its owner may use a lease.
+    * Permission grants, certificate revocations and user accounts. Requests record their caller.
+    * The operations `withdraw` and `begin`.
+Level 4 (0.5.0; may change until that release):
+    * Keys for signing auth tokens. A request with a superseded password is denied.
+    * A restored cluster derives its revision from the time in OPENED. Transactions and compaction
+      take the skipped revisions into account.
+    * Reserved revocation slots, `access_unrevoke`, and priority for the sessions of admins.
+    * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
 
-The configuration holds the cluster's level (`dkv.raft.configuration`); its leader raises
-the level when the software of all members knows it and none holds it back
-(`dkv.raft.membership_rules`). Anything that a node of the previous level cannot read, or would
-apply differently, may be used only from that level on. That includes a node's own files, because
-its operator may go back. A letter that gets new fields at its end needs no new level.
+A released level never changes. `tests/storage/golden` contains files written at each such level.
 """
 
 from typing import NamedTuple
 
 from dkv import __version__
 
-BOOTSTRAP_LEVEL = 1  # the cluster is not bootstrapped yet, or its level is not known
+BOOTSTRAP_LEVEL = 1  # The cluster is not bootstrapped yet, or its level is unknown.
 TXN_LEVEL = 2
 FEATURE_LEVEL_3 = 3
 FEATURE_LEVEL_4 = 4
-MIN_SUPPORTED_LEVEL = FEATURE_LEVEL_3  # entries of a cluster below this level cannot be replayed
+MIN_SUPPORTED_LEVEL = FEATURE_LEVEL_3  # Entries written below this level cannot be replayed.
 
 
 class Release(NamedTuple):
-    """A feature level and the version that has it."""
+    """A dkv version and the highest feature level that it supports."""
 
     level: int
     version: str

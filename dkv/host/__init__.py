@@ -1,1 +1,1 @@
-"""What dkv needs of the machine that it runs on: files, host names, and text for a terminal."""
+"""Operating system utilities: files, DNS, TCP ports, environment variables and memory."""

@@ -1,7 +1,7 @@
-"""The first code of a node's child process: `python -m dkv.host.child_start MODULE`.
+"""Entry point of a node's child process: `python -m dkv.host.child_start MODULE`.
 
-It prepares the process, and then runs MODULE as its program. The node cannot do this between `fork`
-and `exec`, where a process with threads must not run Python.
+This module sets up the process and then runs MODULE. The node cannot do the setup between `fork`
+and `exec`, because a multithreaded process must not run Python code there.
 """
 
 import ctypes
@@ -11,7 +11,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-# The child writes this byte to its output at this interval, to show that it does not hang.
+# The child writes this byte to its output at this interval, to show that it is not hung.
 HEARTBEAT = b"\x06"
 HEARTBEAT_S = 1.0
 
@@ -19,13 +19,16 @@ _PR_SET_PDEATHSIG = 1
 
 
 def main(module: str) -> None:
-    # A child that hangs would outlive a killed node, and keep its port. If the node has died before
-    # this line, the child finds the end of its standard input.
+    """Set up this process as a child of the node, then run `module` as `__main__`."""
+    # Without a parent-death signal, a hung child would outlive a killed node and keep its port.
+    # If the node died before this call, the child sees EOF on its standard input instead.
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    with suppress(OSError):  # when memory runs out, Linux shall kill the child and not the node
+    # Make the OOM killer prefer the child to the node.
+    with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the node's threads block its signals
+    # Unblock the signals, whose mask was inherited from the node.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 

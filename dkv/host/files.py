@@ -1,4 +1,4 @@
-"""Opens files for reading, and checks and syncs their names. `-` is a standard stream."""
+"""Helpers for opening input files and syncing directories."""
 
 import os
 from collections.abc import Iterator
@@ -10,24 +10,28 @@ from dkv.errors import Misconfigured
 from dkv.redaction import SECRET_KEY_ERROR, contains_key
 
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
-_DESCRIPTORS = ("/dev/fd/", "/proc/self/fd/")
+_FD_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/")
 
 
 class FileError(Misconfigured):
-    """A file cannot be read or written. The text names the file and the reason."""
+    """A file cannot be read or written. The message contains the path and the reason."""
 
 
 @contextmanager
 def open_input(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file, or standard input (`-`), for reading. Raises `FileError`."""
-    if contains_key(str(path)):  # an OSError would quote it
+    """Open a file for binary reading. The path `-` means standard input.
+
+    Raises:
+        FileError: The file cannot be opened or read.
+    """
+    if contains_key(str(path)):  # An OSError would leak the key in its message.
         raise FileError(f"a file name cannot be used: {SECRET_KEY_ERROR}")
-    number = inherited_descriptor(path, 0)
+    fd = inherited_descriptor(path, 0)
     try:
-        with open(path if number is None else os.dup(number), "rb") as stream:
+        with open(path if fd is None else os.dup(fd), "rb") as stream:
             yield stream
     except FileNotFoundError as error:
-        if error.filename != str(path):  # another file, within the block
+        if error.filename != str(path):  # The caller's block failed on another file.
             raise
         raise FileError(f"{path} does not exist") from None
     except OSError as error:
@@ -37,39 +41,48 @@ def open_input(path: Path) -> Iterator[IO[bytes]]:
 
 
 def input_name(path: Path) -> str:
-    """The name of an input file in a sentence."""
+    """Return how messages should refer to an input file."""
     return "standard input" if inherited_descriptor(path, 0) == 0 else str(path)
 
 
-def is_same_file(handle: int, path: str | Path) -> bool:
-    """Whether `path` still leads to this open file.
+def is_same_file(fd: int, path: str | Path) -> bool:
+    """Return whether `path` still refers to the open file `fd`.
 
-    Its count of links does not tell: on NFS and fuse-overlayfs, a deleted file keeps one while it
-    is open.
+    The link count cannot be used for this: on NFS and fuse-overlayfs, a deleted file keeps a link
+    while it is open.
     """
     try:
-        return os.path.samestat(os.stat(path), os.fstat(handle))
+        return os.path.samestat(os.stat(path), os.fstat(fd))
     except FileNotFoundError:
         return False
 
 
 def sync_directory(directory: str | Path) -> None:
-    """Make the names in a folder durable: new, renamed and deleted files."""
-    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    """Fsync a directory, which makes the creation, renaming and deletion of its files durable."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(handle)
+        os.fsync(fd)
     finally:
-        os.close(handle)
+        os.close(fd)
 
 
-def inherited_descriptor(path: Path, standard: int) -> int | None:
-    """The number of the open file that a path such as `-`, /dev/stdout or /dev/fd/63 stands for. It
-    is duplicated, not opened again: that would begin at its start, and may be forbidden to this
-    user."""
+def inherited_descriptor(path: Path, dash_fd: int) -> int | None:
+    """Return the file descriptor that a path such as `-`, /dev/stdout or /dev/fd/63 refers to.
+
+    Callers should duplicate the descriptor instead of opening the path. Reopening would reset the
+    file offset, and this user may not have permission to do so.
+
+    Args:
+        path: The path.
+        dash_fd: The descriptor that `-` stands for.
+
+    Returns:
+        The descriptor, or None for an ordinary path.
+    """
     text = str(path)
     if text == "-":
-        return standard
-    for directory in _DESCRIPTORS:
+        return dash_fd
+    for directory in _FD_DIRECTORIES:
         if text.startswith(directory) and text.removeprefix(directory).isdecimal():
             return int(text.removeprefix(directory))
     return _STREAMS.get(text)

@@ -1,4 +1,4 @@
-"""The heap of the C library, which holds messages and other large objects."""
+"""Tuning for glibc's malloc, which allocates messages and other large objects."""
 
 import ctypes
 from contextlib import suppress
@@ -15,13 +15,14 @@ def keep_large_blocks_off_heap() -> None:
     By default glibc soon puts blocks of up to 32 MiB on the heap. With mixed sizes, the gaps
     between them take half as much memory as the blocks.
     """
-    with suppress(AttributeError):  # another C library
+    with suppress(AttributeError):  # The C library is not glibc.
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, 512 * KIB)
-        mallopt(_M_TRIM_THRESHOLD, 8 * MIB)  # otherwise it would now stay at 128 KiB, which is slow
+        # The call above disables dynamic thresholds, and trimming at the default 128 KiB is slow.
+        mallopt(_M_TRIM_THRESHOLD, 8 * MIB)
 
 
 def trim_heap() -> None:
-    """Return free memory to the system. glibc would keep it, so attacks would add up."""
-    with suppress(AttributeError):  # another C library
+    """Return free memory to the system, so that successive load spikes do not accumulate."""
+    with suppress(AttributeError):  # The C library is not glibc.
         ctypes.CDLL(None).malloc_trim(0)

@@ -1,12 +1,12 @@
-"""Turns host names into IP addresses, in threads of its own.
+"""Resolves host names on background threads.
 
-libzmq could resolve names itself, but it does so in the I/O thread that carries the messages of all
-connections. One name server that does not answer would stop them all, for 10 s each time. So libzmq
-gets only IP addresses, and a look-up that hangs delays only the connection that needs it. The
-threads are daemons: no call, no stop and no exit of the interpreter waits for them.
+libzmq can resolve names itself, but it does so on the I/O thread that serves all connections. An
+unresponsive name server would block them all for 10 s at a time. So libzmq is only given IP
+addresses, and a hung lookup delays only the connection that needs it. The threads are daemons, so
+they never delay shutdown.
 
-Callers decide when to look a name up again, with `Route.seek`. The module `_socket` is used
-because gevent does not patch it (`dkv/client/gevent_compat.py`).
+Callers decide when to resolve a name again, with `Route.refresh`. This module uses `_socket`
+because gevent does not patch it (see `dkv.client.gevent_compat`).
 """
 
 import _socket
@@ -20,245 +20,305 @@ from typing import NamedTuple, TypeVar
 from dkv.errors import Misconfigured
 from dkv.ids import Address, parse_address
 
-_LOOK_UP_S = 3.0
-_HEAD_START_S = 0.25  # how long to wait for a connection to one IP address before the next is tried
-_CONNECT_S = 2.0
-_SILENCE = "no name server answers"
-_LATE = "no answer"
+_LOOKUP_TIMEOUT_S = 3.0
+_FIRST_CONNECT_TIMEOUT_S = 0.25  # For a quick first pass over a host's IP addresses.
+_CONNECT_TIMEOUT_S = 2.0
+_LOOKUP_TIMEOUT_ERROR = "no name server answers"
+_CONNECT_TIMEOUT_ERROR = "no answer"
 
-LookUp = Callable[[Address], tuple[str, ...]]  # raises OSError where there is no such host
-_Work = Callable[[], None]
+LookUp = Callable[[Address], tuple[str, ...]]  # The signature of `look_up`.
+_Task = Callable[[], None]
 T = TypeVar("T")
 
 
 class Resolution(NamedTuple):
-    """`ip` is the address with an IP address as its host; empty if none was ever known.
-    `why_not` says why a connection there would fail; it is empty if nothing speaks against one."""
+    """The result of resolving an address.
+
+    Attributes:
+        ip: The `ip:port` to connect to, or "" if the host has never been resolved.
+        error: Why connecting is expected to fail, or "" if no problem is known.
+    """
 
     ip: str
     error: str
 
 
 def look_up(address: Address) -> tuple[str, ...]:
-    """All IP addresses, v4 and v6, of an address, in the system's order. Raises `OSError` if there
-    are none."""
+    """Return the host's IPv4 and IPv6 addresses as `ip:port`, in the system's order.
+
+    Raises:
+        OSError: The host cannot be resolved.
+    """
     ips = []
-    for *_kind, where in _socket.getaddrinfo(address.host, address.port, 0, _socket.SOCK_STREAM):
-        host = str(where[0])
-        if len(where) == 4 and where[3] and "%" not in host:
-            host = f"{host}%{where[3]}"  # a link-local address counts on its interface only
+    for *_, sockaddr in _socket.getaddrinfo(address.host, address.port, 0, _socket.SOCK_STREAM):
+        host = str(sockaddr[0])
+        scope_id = sockaddr[3] if len(sockaddr) == 4 else 0
+        if scope_id and "%" not in host:
+            host = f"{host}%{scope_id}"  # A link-local address is only valid on its interface.
         ips.append(str(Address(host, address.port)))
     return tuple(dict.fromkeys(ips))
 
 
 def look_up_with_timeout(address: Address) -> tuple[str, ...]:
-    """Like `look_up`, but waits at most 3 s. Raises `Misconfigured` with the reason."""
-    ips: list[str] = []
-    errors = [_SILENCE]
+    """Like `look_up`, but block for at most three seconds.
 
-    def work() -> None:
+    Raises:
+        Misconfigured: The lookup failed or timed out.
+    """
+    ips: list[str] = []
+    reason = _LOOKUP_TIMEOUT_ERROR
+
+    def run() -> None:
+        nonlocal reason
         try:
             ips.extend(look_up(address))
         except (OSError, ValueError) as error:
-            errors.append(_words(error))
+            reason = _error_message(error)
 
-    _without_signals(_start, work).join(_LOOK_UP_S)
+    _start_with_signals_blocked(_start_thread, run).join(_LOOKUP_TIMEOUT_S)
     if not ips:
-        raise Misconfigured(_unknown(address, errors[-1]))
+        raise Misconfigured(_lookup_error(address, reason))
     return tuple(ips)
 
 
-def first_reachable(ips: tuple[str, ...], failed: str = "") -> Resolution:
-    """The first IP address that accepts a connection. `failed` is tried last. Can take several
-    seconds."""
-    order = sorted(ips, key=lambda ip: ip == failed)
-    reasons = dict.fromkeys(order, _LATE)
-    for timeout_s in (_HEAD_START_S, _CONNECT_S) if len(order) > 1 else (_CONNECT_S,):
-        for ip in order:
-            if reasons[ip] == _LATE:
-                reasons[ip] = _try(ip, timeout_s)
-            if not reasons[ip]:
+def first_reachable(ips: tuple[str, ...], try_last: str = "") -> Resolution:
+    """Find the first address that accepts a TCP connection. This can block for several seconds.
+
+    Args:
+        ips: At least one `ip:port`.
+        try_last: An address to try after all others, usually because it has just failed.
+
+    Returns:
+        The reachable address. If there is none, the first candidate with the connection errors.
+    """
+    candidates = sorted(ips, key=lambda ip: ip == try_last)
+    errors = dict.fromkeys(candidates, _CONNECT_TIMEOUT_ERROR)
+    timeouts_s = [_CONNECT_TIMEOUT_S]
+    if len(candidates) > 1:
+        timeouts_s.insert(0, _FIRST_CONNECT_TIMEOUT_S)
+    for timeout_s in timeouts_s:
+        for ip in candidates:
+            if errors[ip] == _CONNECT_TIMEOUT_ERROR:
+                errors[ip] = _try_connect(ip, timeout_s)
+            if not errors[ip]:
                 return Resolution(ip, "")
-    if len(order) == 1:
-        return Resolution(order[0], reasons[order[0]])
-    return Resolution(order[0], "; ".join(f"{ip}: {why}" for ip, why in reasons.items()))
+    if len(candidates) == 1:
+        return Resolution(candidates[0], errors[candidates[0]])
+    return Resolution(candidates[0], "; ".join(f"{ip}: {error}" for ip, error in errors.items()))
 
 
 class Resolver:
-    """Starts look-ups and remembers their results. Any number of threads can share one.
+    """Starts background lookups and caches their results. Threads may share a resolver.
 
-    `former` has the results of an earlier process, for addresses that cannot be looked up now.
-    After `timeout_s`, a look-up reports that no name server answers; the look-up itself continues.
-    `start` calls a function on a new thread.
+    Args:
+        fallback: The `cache` of an earlier process, used for hosts that cannot be resolved now.
+        look_up: The blocking lookup function.
+        timeout_s: After this time a lookup reports a timeout, although its thread continues.
+        start: Runs a function on a new thread.
+
+    Attributes:
+        cache: The latest `ip:port` for each `host:port` that has been resolved.
     """
 
     def __init__(
         self,
         fallback: Mapping[str, str] | None = None,
         look_up: LookUp = look_up,
-        timeout_s: float = _LOOK_UP_S,
-        start: Callable[[_Work], object] | None = None,
+        timeout_s: float = _LOOKUP_TIMEOUT_S,
+        start: Callable[[_Task], object] | None = None,
     ) -> None:
         self.look_up = look_up
         self.timeout_s = timeout_s
-        self.start = start or _start
-        self.cache: dict[str, str] = {}  # the last IP address of each address that was looked up
-        self._former = fallback or {}
-        self._searches: dict[tuple[Address, bool], _Search] = {}
+        self.start = start or _start_thread
+        self.cache: dict[str, str] = {}
+        self._fallback = fallback or {}
+        self._queries: dict[tuple[Address, bool], _Query] = {}
 
     def last_known_ip(self, address: Address) -> str:
-        """The IP address that was found last; empty if there was none."""
-        return self.cache.get(str(address)) or self._former.get(str(address), "")
+        """Return the `ip:port` that the address last resolved to, or ""."""
+        return self.cache.get(str(address)) or self._fallback.get(str(address), "")
 
-    def search(self, address: Address, present: str, *, test: bool, stay: bool) -> "_Search":
-        """Start a look-up of this address, or join the one that is running. One without a test
-        does not wait for one with a test, which takes seconds if nothing answers."""
-        search = self._searches.get((address, test))
-        if search is None or search.has_ended:
-            search = _Search(self, address, present, test=test, stay=stay)
-            self._searches[address, test] = search
-            search.begin()
-        return search
+    def query(
+        self, address: Address, current_ip: str, *, probe: bool, keep_current: bool
+    ) -> "_Query":
+        """Start a lookup, or return the running one. `Route.refresh` describes the options.
+
+        A plain lookup never shares a probing lookup, which takes seconds if the host is down.
+        """
+        query = self._queries.get((address, probe))
+        if query is None or query.is_done:
+            query = _Query(self, address, current_ip, probe=probe, keep_current=keep_current)
+            self._queries[address, probe] = query
+            query.start()
+        return query
 
 
 class Route:
-    """The IP address to connect to, for one address and one connection. `ip` is empty until one is
-    known; `why_not` is the problem that the last look-up found."""
+    """Tracks which IP address one connection should use to reach a `host:port`.
+
+    Args:
+        resolver: Performs the lookups.
+        text: The address. It may come from the log or from another node, so an invalid address
+            sets `error` instead of raising.
+
+    Attributes:
+        ip: The `ip:port` to connect to, or "" until one is known.
+        error: The problem that the last lookup found, or "".
+        is_resolving: Whether there is a lookup whose completion `poll` has yet to report.
+    """
 
     def __init__(self, resolver: Resolver, text: str) -> None:
-        """An address that cannot be parsed, from a log or another node, gives a route without an
-        IP address."""
         self._resolver = resolver
-        self._search: _Search | None = None
+        self._query: _Query | None = None
         self._address: Address | None = None
-        self.is_resolving = False  # a look-up is running; `poll` tells when it has ended
-        self.ip = self.error = ""
+        self.is_resolving = False
+        self.ip = ""
+        self.error = ""
         try:
-            self._address = address = parse_address(text)
+            address = parse_address(text)
         except Misconfigured as error:
             self.error = str(error)
             return
+        self._address = address
         self.ip = str(address) if address.is_ip else resolver.cache.get(str(address), "")
         if not self.ip:
             self.refresh()
 
     def refresh(self, *, probe: bool = False, keep_current: bool = False) -> None:
-        """Look the host up again, because a connection failed or ended. If it has several IP
-        addresses, one that accepts a connection is chosen, and the present one is tried last.
+        """Resolve the host again in the background, after a connection failed or closed.
 
-        `test`: try a single IP address too, to learn why it fails; a call without `test` abandons
-        that. `stay`: keep the present IP address if the host still has it."""
+        If the host has several IP addresses, one that accepts a connection is chosen. The current
+        address is tried last.
+
+        Args:
+            probe: Try to connect even if there is only one IP address, to learn why connections
+                fail. A later call without `probe` abandons that attempt.
+            keep_current: Keep the current IP address if the host still resolves to it.
+        """
         address = self._address
-        search = self._search
-        is_free = search is None or (search.test and not probe)
-        if address is not None and is_free and (probe or not address.is_ip):
-            self._search = self._resolver.search(address, self.ip, test=probe, stay=keep_current)
+        can_start = self._query is None or (self._query.probe and not probe)
+        if address is not None and can_start and (probe or not address.is_ip):
+            self._query = self._resolver.query(
+                address, self.ip, probe=probe, keep_current=keep_current
+            )
         self.is_resolving = True
 
     def with_host(self, host: str) -> str:
-        """This address with the IP address `host` for its host name; empty if it has no name."""
+        """Return the address with its host name replaced, or "" if it has no host name."""
         address = self._address
         return str(Address(host, address.port)) if address and not address.is_ip else ""
 
     def poll(self) -> bool:
-        """Whether a look-up has ended since the last call. Then `ip` and `why_not` are its
-        result."""
-        if self._search is not None:
-            found = self._search.found
-            if found is None:
+        """Return whether a lookup has completed since the last call, updating `ip` and `error`."""
+        if self._query is not None:
+            result = self._query.result
+            if result is None:
                 return False
-            self._search = None
-            self.ip, self.error = found
-        was_sought = self.is_resolving
+            self._query = None
+            self.ip = result.ip
+            self.error = result.error
+        was_resolving = self.is_resolving
         self.is_resolving = False
-        return was_sought
+        return was_resolving
 
 
-class _Search:
-    """One look-up. `found` is None while it runs, but at most for the resolver's `timeout_s`."""
+class _Query:
+    """One lookup on a background thread."""
 
     def __init__(
-        self, resolver: Resolver, address: Address, present: str, *, test: bool, stay: bool
+        self,
+        resolver: Resolver,
+        address: Address,
+        current_ip: str,
+        *,
+        probe: bool,
+        keep_current: bool,
     ) -> None:
         self._resolver = resolver
         self._address = address
-        self._present = present
-        self.test = test
-        self._stay = stay
-        self._last = resolver.last_known_ip(address)
-        self._found: Resolution | None = None
-        self._late_s = time.monotonic() + resolver.timeout_s
+        self._current_ip = current_ip
+        self.probe = probe
+        self._keep_current = keep_current
+        self._fallback_ip = resolver.last_known_ip(address)
+        self._result: Resolution | None = None
+        self._deadline_s = time.monotonic() + resolver.timeout_s
 
-    def begin(self) -> None:
+    def start(self) -> None:
         try:
-            _without_signals(self._resolver.start, self._run)
-        except RuntimeError as error:  # no more threads can be had, or the interpreter is ending
-            self._found = Resolution(self._last, _unknown(self._address, str(error)))
+            _start_with_signals_blocked(self._resolver.start, self._run)
+        except RuntimeError as error:  # The thread limit is reached, or the interpreter is exiting.
+            self._result = self._failure(str(error))
 
     @property
-    def has_ended(self) -> bool:
-        return self._found is not None
+    def is_done(self) -> bool:
+        return self._result is not None
 
     @property
-    def found(self) -> Resolution | None:
-        if self._found is None and time.monotonic() >= self._late_s:
-            return Resolution(self._last, _unknown(self._address, _SILENCE))
-        return self._found
+    def result(self) -> Resolution | None:
+        """The result, or None while the lookup is running and has not timed out."""
+        if self._result is None and time.monotonic() >= self._deadline_s:
+            return self._failure(_LOOKUP_TIMEOUT_ERROR)
+        return self._result
+
+    def _failure(self, reason: str) -> Resolution:
+        return Resolution(self._fallback_ip, _lookup_error(self._address, reason))
 
     def _run(self) -> None:
-        complaint = ""
+        lookup_error = ""
         try:
             ips = self._resolver.look_up(self._address)
         except (OSError, ValueError) as error:
-            complaint = _unknown(self._address, _words(error))
-            ips = (self._last,) if self._last else ()
-        self._late_s = float("inf")
-        if self._stay and self._present in ips:
-            ips = (self._present,)
-        found = Resolution("".join(ips[:1]), complaint)
-        if len(ips) > 1 or (ips and self.test):
-            found = first_reachable(ips, self._present)
-            if found.error and complaint:
-                found = found._replace(error=f"{complaint}; {found.error}")
-        if ips and not complaint and not self._address.is_ip:
-            self._resolver.cache[str(self._address)] = found.ip
-        self._found = found
+            lookup_error = _lookup_error(self._address, _error_message(error))
+            ips = (self._fallback_ip,) if self._fallback_ip else ()
+        self._deadline_s = float("inf")  # The connection attempts have their own timeouts.
+        if self._keep_current and self._current_ip in ips:
+            ips = (self._current_ip,)
+        result = Resolution(ips[0] if ips else "", lookup_error)
+        if len(ips) > 1 or (ips and self.probe):
+            result = first_reachable(ips, self._current_ip)
+            if result.error and lookup_error:
+                result = result._replace(error=f"{lookup_error}; {result.error}")
+        if ips and not lookup_error and not self._address.is_ip:
+            self._resolver.cache[str(self._address)] = result.ip
+        self._result = result
 
 
-def _start(work: _Work) -> threading.Thread:
-    thread = threading.Thread(target=work, name="resolver", daemon=True)
+def _start_thread(task: _Task) -> threading.Thread:
+    thread = threading.Thread(target=task, name="resolver", daemon=True)
     thread.start()
     return thread
 
 
-def _without_signals(start: Callable[[_Work], T], work: _Work) -> T:
-    """Start a thread that blocks all signals. Otherwise Ctrl-C might reach this thread and not wake
-    the main thread, which handles it."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+def _start_with_signals_blocked(start: Callable[[_Task], T], task: _Task) -> T:
+    """Start a thread that blocks all signals.
+
+    Otherwise Ctrl-C might be delivered to the new thread and fail to wake the main thread.
+    """
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        return start(work)
+        return start(task)
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
 
 
-def _try(ip: str, timeout_s: float) -> str:
-    """Why no connection to this IP address succeeds; empty if one does."""
+def _try_connect(ip: str, timeout_s: float) -> str:
+    """Open and close a TCP connection. Return the error message, or "" on success."""
     try:
         host, port = parse_address(ip)
-        family, kind, *_more, where = _socket.getaddrinfo(host, port, 0, _socket.SOCK_STREAM)[0]
-        with closing(_socket.socket(family, kind)) as attempt:
-            attempt.settimeout(timeout_s)
-            attempt.connect(where)
+        family, kind, *_, sockaddr = _socket.getaddrinfo(host, port, 0, _socket.SOCK_STREAM)[0]
+        with closing(_socket.socket(family, kind)) as sock:
+            sock.settimeout(timeout_s)
+            sock.connect(sockaddr)
     except TimeoutError:
-        return _LATE
+        return _CONNECT_TIMEOUT_ERROR
     except OSError as error:
-        return _words(error)
+        return _error_message(error)
     return ""
 
 
-def _unknown(address: Address, why: str) -> str:
-    return f"the host name {address.host} cannot be looked up ({why})"
+def _lookup_error(address: Address, reason: str) -> str:
+    return f"the host name {address.host} cannot be looked up ({reason})"
 
 
-def _words(error: Exception) -> str:
+def _error_message(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error)

@@ -1,4 +1,4 @@
-"""Opens a TCP port that libzmq does not serve."""
+"""Opens listening TCP sockets for the servers that do not use ZeroMQ."""
 
 import os
 import socket
@@ -7,23 +7,34 @@ from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.resolver import look_up_with_timeout
 from dkv.ids import Address, parse_address
 
-_BACKLOG = 4_096  # connections that wait in the kernel, where they take no descriptor
+_BACKLOG = 4_096  # Connections in the kernel's backlog do not use a file descriptor.
 
 
 def listen(address: Address, purpose: str, option: str) -> socket.socket:
-    """Open the port that `option` names, or raise `Fault`. "All interfaces" includes IPv6 if this
-    machine has it; for a host name, its first IP address is used."""
+    """Return a listening socket.
+
+    Args:
+        address: Where to listen. An empty host means all interfaces, including IPv6 if available.
+            For a host name, the first IP address is used.
+        purpose: What the port serves, for the error message.
+        option: The command-line option that sets the address, for the error message.
+
+    Raises:
+        FatalError: The address cannot be resolved or bound.
+    """
     try:
         if address.host in ("", "::") and socket.has_dualstack_ipv6():
-            where = ("::", address.port)
+            sockaddr = ("::", address.port)
             return socket.create_server(
-                where, family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
+                sockaddr, family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
             )
         host = parse_address(look_up_with_timeout(address)[0]).host if address.host else ""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, address.port), family=family, backlog=_BACKLOG)
     except (OSError, Misconfigured) as error:
-        number = getattr(error, "errno", None)
-        why = os.strerror(number) if number else error
-        message = f"cannot listen on {address} for {purpose}: {why}. Give {option} another address"
+        errno = getattr(error, "errno", None)
+        reason = os.strerror(errno) if errno else error
+        message = (
+            f"cannot listen on {address} for {purpose}: {reason}. Give {option} another address"
+        )
         raise FatalError(ExitCode.PORT_TAKEN, message) from error

@@ -1,4 +1,4 @@
-"""Finds and shows invisible characters in text from a person or a settings file."""
+"""Detects and escapes control characters in untrusted text."""
 
 _NAMES = {
     "\0": "a null character",
@@ -10,17 +10,16 @@ _NAMES = {
 
 
 def printable(text: str) -> str:
-    """The text on one line, with every unprintable character escaped, so that it cannot control a
-    terminal."""
+    """Escape newlines and other unprintable characters, so that the text is safe in a terminal."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
 def describe_control_character(text: str) -> str:
-    """A description of the first control character in the text; empty if there is none."""
-    for place, char in enumerate(text, 1):
+    """Describe the first control character in the text, or return "" if there is none."""
+    for position, char in enumerate(text, 1):
         if ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0:
             name = _NAMES.get(char, f"the control character {char!r}")
-            return f"character {place} is {name}"
+            return f"character {position} is {name}"
     return ""

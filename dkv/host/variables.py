@@ -1,4 +1,4 @@
-"""Reads variables of the environment."""
+"""Reads and validates environment variables."""
 
 import os
 
@@ -7,8 +7,12 @@ from dkv.host.text import describe_control_character
 
 
 def read_variable(name: str) -> str | None:
-    """The value of an environment variable. Raises `Misconfigured` if it has an invisible
-    character. Errors do not quote it, because it may be a secret."""
+    """Return the value of an environment variable, or None if it is not set.
+
+    Raises:
+        Misconfigured: The value contains a control character. The message does not quote the
+            value, which may be a secret.
+    """
     text = os.environ.get(name)
     if text and (message := describe_control_character(text)):
         raise Misconfigured(f"the variable {name} cannot be used: {message}")
@@ -16,10 +20,10 @@ def read_variable(name: str) -> str | None:
 
 
 def read_utf8_variable(name: str) -> str | None:
-    """Return a variable that is sent as text. Unlike a path, it cannot hold arbitrary bytes.
+    """Like `read_variable`, for a value that must be text rather than a path's arbitrary bytes.
 
     Raises:
-        Misconfigured: It is not UTF-8, or has an invisible character.
+        Misconfigured: The value is not UTF-8 or contains a control character.
     """
     text = read_variable(name)
     if text and text.encode(errors="ignore").decode() != text:
