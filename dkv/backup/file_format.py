@@ -32,7 +32,7 @@ from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.reads.backup import ACCESS_LIMIT
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import VersionTuple, last_compacted_id, link_of, pack_versions, unpack_versions
+from dkv.kv.version import Version, last_compacted_id, pack_versions, unpack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
 from dkv.packing import pack, unpack
 
@@ -136,7 +136,7 @@ class Contents(NamedTuple):
 
 
 # -- writing -------------------------------------------------------------------------------------
-def pack_backup(origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator[bytes]:
+def pack_backup(origin: Origin, parts: Iterable[list[Version]]) -> Iterator[bytes]:
     """Yield the first line of a backup, and then each record. No part may be empty."""
     start = _MAGIC + b"%d\n" % origin.format
     head = _pack_record(_HEAD, origin.pack())
@@ -199,7 +199,7 @@ class BackupReader:
             )
         self._advance(line)
 
-    def versions(self) -> Iterator[list[VersionTuple]]:
+    def versions(self) -> Iterator[list[Version]]:
         """Yield the versions, a few hundred KiB at a time. Raises `BackupError` if the file is
         damaged."""
         count = row_sum = 0
@@ -268,9 +268,9 @@ class BackupReader:
         return self._error(message)
 
 
-def _read_columns(content: bytes) -> tuple[list[VersionTuple], int]:
+def _read_columns(content: bytes) -> tuple[list[Version], int]:
     versions = unpack_versions(content)
-    return versions, sum([version[0] for version in versions])
+    return versions, sum([version.id for version in versions])
 
 
 class _GapFinder:
@@ -307,11 +307,11 @@ def examine(reader: BackupReader) -> Contents:
     gap_finder = _GapFinder(origin)
     try:
         for found in reader.versions():
-            keys.load(list(map(link_of, found)), last_compacted_id(origin.compacted))
+            keys.load(found, last_compacted_id(origin.compacted))
             versions = versions + len(found)
-            tick = found[-1][7]
+            tick = found[-1].cluster_time_ms
             for version in found:
-                gap_finder.add(version[0] // MAX_SUB_REVISIONS)
+                gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
     if keys.last_loaded_id // MAX_SUB_REVISIONS > origin.revision:
@@ -329,7 +329,7 @@ def examine(reader: BackupReader) -> Contents:
 
 
 # -- saving --------------------------------------------------------------------------------------
-def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTuple]]) -> Contents:
+def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[Version]]) -> Contents:
     """Write a backup, and `examine` its bytes meanwhile, also if `file` is a pipe. So this returns
     only if the file can be restored; else it raises `BackupError`. No part may be empty."""
     saving = cast(IO[bytes], _Tee(pack_backup(origin, parts), file))

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation
-from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, latest_id
+from dkv.kv.key_index import ABSENT, latest_id, pack_latest, unpack_latest
 from dkv.kv.leases import LeaseRecord
 from dkv.kv.records import ACCESS_RECORD, GAPS_RECORD, NONCE_RECORD
 from dkv.kv.response import OperationRejectedError, pack_rejection
@@ -25,7 +25,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv.kv.store import SUM_MASK
 from dkv.kv.txn import KeyChanges, TxnEvaluator
-from dkv.kv.version import last_compacted_id, version_hash
+from dkv.kv.version import Version, last_compacted_id, version_hash
 from dkv.kv.version_cache import VersionCache
 from dkv.limits import KIB, MAX_KEYS_PER_REQUEST, MAX_SUB_REVISIONS, MAX_THROTTLED_DELETE_KEYS
 from dkv.messages.entries import (
@@ -112,10 +112,10 @@ class Applier:
         self._wall = entry.wall_ms
         state.begins_term = entry.term != state.term
         outcome = NO_RESULTS
-        state.work_us += OPERATION_US + len(entry.payload) // KIB
+        state.budget.charge(OPERATION_US + len(entry.payload) // KIB)
         if entry.kind == _COMMANDS:
             node, boot, batch, requests = unpack_fast(entry.payload, use_list=False)  # a `Batch`
-            self._pause_us = state.work_us + TURN_WORK_US
+            self._pause_us = state.budget.spent_us + TURN_WORK_US
             answers = []
             commands = 0
             for request in requests:
@@ -243,10 +243,10 @@ class Applier:
         caller = self._caller
         leases = state.leases.by_id
         for place, op in enumerate(ops):
-            if state.work_us >= self._pause_us:
+            if state.budget.spent_us >= self._pause_us:
                 yield
-                self._pause_us = state.work_us + TURN_WORK_US
-            state.work_us += OPERATION_US
+                self._pause_us = state.budget.spent_us + TURN_WORK_US
+            state.budget.charge(OPERATION_US)
             try:
                 if check(op).route != "write":  # no gateway lets one into the log
                     raise OperationRejectedError(Code.INVALID)
@@ -328,7 +328,7 @@ class Applier:
 
     def _open_session(self) -> tuple[int, int]:
         state = self._state
-        state.work_us += len(state.sessions) // 4  # it may search them for an idle one
+        state.budget.charge(len(state.sessions) // 4)  # it may search them for an idle one
         has_priority = self._caller.is_admin and state.checker.level >= FEATURE_LEVEL_4
         session_id = state.sessions.open(self._author, state.cluster_time_ms, has_priority)
         if session_id is None:
@@ -368,7 +368,7 @@ class Applier:
         else:
             access = old.revoke(Revocation._make((*values, *stamp)), self._caller)
         own = access.principals.get(values[0])
-        state.work_us += (
+        state.budget.charge(
             (len(old.principals) + len(old.users)) // 4
             + len(old.revoked)
             + (own.size // 8 if own else 0)
@@ -386,13 +386,13 @@ class Applier:
         state = self._state
         access = state.access.set_token_key(name, password_id, key)
         state.access = state.records.changed[ACCESS_RECORD] = access
-        state.work_us += len(access.principals) + len(access.users) + len(access.revoked)
+        state.budget.charge(len(access.principals) + len(access.users) + len(access.revoked))
         state.state_hash += crc32(password_id + key)
 
     # -- transactions and leases -----------------------------------------------------------------
     def _read_txn(self, body: bytes) -> Txn:
         txn = read_txn(body, self._state.checker)
-        self._state.work_us += len(body) // OPERATION_US  # it may have hundreds of small parts
+        self._state.budget.charge(len(body) // OPERATION_US)  # it may have hundreds of small parts
         return txn
 
     def _alone(self, *op: Any) -> Any:
@@ -458,7 +458,7 @@ class Applier:
         state = self._state
         self._changed_keys += len(changes)
         state.revision += bool(changes)
-        state.work_us += OPERATION_US * len(changes)
+        state.budget.charge(OPERATION_US * len(changes))
         first_id = state.revision * MAX_SUB_REVISIONS
         for version_id, (key, (value, lease)) in enumerate(changes.items(), first_id):
             self._add(version_id, key, value, lease)
@@ -469,10 +469,7 @@ class Applier:
         `applying` reduces the sums to 64 bits after the entry."""
         state = self._state
         latest = state.key_index.get(key)
-        # As `read_latest`, written out: every put comes here on every node.
-        previous = latest >> ID_SHIFT
-        created = latest >> PART_BITS & PART_MASK
-        count = latest & PART_MASK
+        previous, created, count = unpack_latest(latest)
         if value is None:
             created = count = 0
             state.keys.delete(key, version_id)
@@ -489,10 +486,18 @@ class Applier:
         if state.changed is not None:
             state.changed.append((version_id, key))
         state.id_sum += version_id
-        state.state_hash += version_hash(version_id, key, value, created, count, lease, previous)
-        state.key_index[key] = version_id << ID_SHIFT | created << PART_BITS | count
-        author = self._author
-        tick = state.cluster_time_ms
-        wall = self._wall
-        version = version_id, key, value, created, count, lease, author, tick, wall, previous
+        version = Version(
+            version_id,
+            key,
+            value,
+            created,
+            count,
+            lease,
+            self._author,
+            state.cluster_time_ms,
+            self._wall,
+            previous,
+        )
+        state.state_hash += version_hash(version)
+        state.key_index[key] = pack_latest(version_id, created, count)
         state.store.add(version)

@@ -1,94 +1,118 @@
-"""Delete the versions that no read can reach after a compaction, a few at a time.
+"""Incrementally purge the versions that a compaction has made unreachable.
 
-The revision at which history ends is replicated state (`State.compacted`). How far a replica has
-come with deleting is local, and no answer depends on it.
+The compacted revision is replicated state. Purging, the physical deletion of old versions, is
+local: every replica proceeds at its own pace, and no response depends on its progress.
 
-Up to the compacted revision, every version with a successor may be deleted, and so may every
-tombstone. A scan finds a superseded version through its successor, which names it as `previous`.
-`State.purged_id` is the id through which the scan has come and everything found was deleted.
+Up to the compacted revision, all superseded versions and all tombstones can be purged. Each round
+scans part of the store, finds superseded versions through the `previous_id` of their successors,
+deletes them, and then advances `State.purged_id`. A round that a crash interrupts is repeated, and
+skips the versions that are already gone.
 
-The tombstones of the compacted revision itself stay, because a watch may begin there. So each round
-scans the last revision of the round before again.
-
-The ids found in one round are sorted and deleted in ascending order. So a tombstone is never
-deleted before the versions that it hides: a crash in between would bring those back. An interrupted
-round starts again, and skips what is already deleted.
-
-Each step also lets the store close the gaps between the versions that are left.
+The tombstones of the compacted revision itself are kept, because a watch may start at that
+revision. Each round therefore rescans the last revision of the previous round.
 """
 
 from collections.abc import Generator, Iterator
+from typing import NamedTuple
 
-from dkv.kv.key_index import latest_id
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES
-from dkv.kv.store import SUM_MASK
 from dkv.kv.version import version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 
-_DROP_IDS = 64  # ids passed to the store in one call
+_MAX_IDS_PER_DROP = 64
+# A round collects many ids, so that versions that are adjacent on disk are deleted together.
+_IDS_PER_ROUND = 4_096
+
+
+class _Garbage(NamedTuple):
+    """The result of one round's scan.
+
+    Attributes:
+        ids: The ids of the versions to delete.
+        tombstone_keys: The keys of the tombstones among those versions, by id.
+        last_scanned_id: The id at which the scan stopped.
+    """
+
+    ids: list[int]
+    tombstone_keys: dict[int, bytes]
+    last_scanned_id: int
 
 
 def is_compaction_due(state: State) -> bool:
+    """Return whether `compact` has work to do."""
     return state.purged_id < state.compacted_id or state.store.needs_merge
 
 
-def held_back_bytes(state: State) -> int:
-    """Return the size of the tombstones that can only be deleted after a further revision. The
-    quota must not count them: there may be no key left whose deletion would make one."""
+def pinned_tombstone_bytes(state: State) -> int:
+    """Return the size of the tombstones that cannot be purged until there is a newer revision.
+
+    The quota must exclude these tombstones. A full store rejects puts, so if no key is left to
+    delete, nothing could ever create the newer revision.
+    """
     if state.compacted_revision < state.revision:
         return 0
-    last = state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, INT_MAX, state.compacted_id)
-    return sum([version_bytes(version) for version in last if version[2] is None])
+    versions = state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, INT_MAX, state.compacted_id)
+    return sum(version_bytes(version) for version in versions if version.value is None)
 
 
 def compact(state: State, drops: int = STEP_SIZES.compaction_drops) -> Iterator[int]:
-    """Work while compaction is due. A step scans one slice, or deletes versions in up to `drops`
-    places of the store. Yields the number of versions that each step has deleted."""
+    """Purge unreachable versions and defragment the store, in short steps.
+
+    Args:
+        state: The replica's state.
+        drops: The maximum number of `Store.drop` calls per step.
+
+    Yields:
+        The number of versions that each step deleted.
+    """
     while is_compaction_due(state):
-        for deleted in _round(state, drops) if state.purged_id < state.compacted_id else (0,):
+        if state.purged_id < state.compacted_id:
+            for deleted_count in _purge_round(state, drops):
+                state.store.merge()
+                yield deleted_count
+        else:
             state.store.merge()
-            yield deleted
+            yield 0
 
 
-def _round(state: State, drops: int) -> Iterator[int]:
-    dead, tombstones, scanned = yield from _find(state)
-    state.purging_id = max(state.purging_id, scanned)
-    dead.sort(reverse=True)  # the lowest ids go first, from the end
-    while dead:
-        deleted = 0
+def _purge_round(state: State, drops: int) -> Iterator[int]:
+    garbage = yield from _find_garbage(state)
+    state.begin_purge(garbage.last_scanned_id)
+    # Pop the lowest ids first. If a tombstone were deleted before the older versions of its key, a
+    # crash in between would resurrect the key.
+    stack = sorted(garbage.ids, reverse=True)
+    while stack:
+        deleted_count = 0
         for _ in range(drops):
-            ids = dead[: -_DROP_IDS - 1 : -1]
-            count, gone = state.store.drop(ids) if ids else (0, 0)
-            state.id_sum = (state.id_sum - gone) & SUM_MASK
-            for version_id in ids[:count]:
-                key = tombstones.get(dead.pop())
-                if key is not None and latest_id(state.key_index.get(key)) == version_id:
-                    del state.key_index[key]  # only this tombstone was left of it
-                    state.keys.deleted.remove(key)
-            deleted += count
-        yield deleted
-    state.keys.creations.forget(scanned)
-    state.keys.deletions.forget(scanned)
-    state.purged_id = scanned
+            if not stack:
+                break
+            count = state.drop_versions(list(reversed(stack[-_MAX_IDS_PER_DROP:])))
+            for _ in range(count):
+                version_id = stack.pop()
+                if version_id in garbage.tombstone_keys:
+                    state.keys.purge_tombstone(garbage.tombstone_keys[version_id], version_id)
+            deleted_count += count
+        yield deleted_count
+    state.finish_purge(garbage.last_scanned_id)
     yield 0
 
 
-def _find(state: State) -> Generator[int, None, tuple[list[int], dict[int, bytes], int]]:
-    """Return ids to delete, the keys of the tombstones among them, and the last id scanned. It
-    collects thousands, so that neighbours go together."""
-    floor = state.compacted_id  # fixed per round, so that no tombstone is passed over
-    scanned = max(state.purged_id - MAX_SUB_REVISIONS, 0)
-    dead: list[int] = []
-    tombstones: dict[int, bytes] = {}
-    while scanned < floor and (len(dead) < MAX_SUB_REVISIONS or scanned <= state.purged_id):
-        found = state.store.scan(scanned, through=floor)
-        for version_id, key, _value, _created, version, *_rest, previous in found:
-            if version != 1:  # version 1 has no predecessor, or a tombstone, which is found itself
-                dead.append(previous)
-            if not version and version_id <= floor - MAX_SUB_REVISIONS:
-                dead.append(version_id)
-                tombstones[version_id] = key
-        scanned = found[-1][0] if found else floor
+def _find_garbage(state: State) -> Generator[int, None, _Garbage]:
+    # If a new compaction moved this bound during the round, the scan could skip tombstones.
+    compacted_id = state.compacted_id
+    position = max(state.purged_id - MAX_SUB_REVISIONS, 0)
+    ids: list[int] = []
+    tombstone_keys: dict[int, bytes] = {}
+    while position < compacted_id and (len(ids) < _IDS_PER_ROUND or position <= state.purged_id):
+        versions = state.store.scan(position, through=compacted_id)
+        for version in versions:
+            # Only a tombstone can precede a key's first put, and tombstones are handled below.
+            if version.version != 1:
+                ids.append(version.previous_id)
+            if version.value is None and version.id <= compacted_id - MAX_SUB_REVISIONS:
+                ids.append(version.id)
+                tombstone_keys[version.id] = version.key
+        position = versions[-1].id if versions else compacted_id
         yield 0
-    return dead, tombstones, scanned
+    return _Garbage(ids, tombstone_keys, position)

@@ -1,82 +1,89 @@
-"""The key index: the latest version of every key, in memory.
+"""An in-memory index of the latest version of every key.
 
-A put needs the id, creation revision and version count of what it replaces. Reading these from a
-file would cost as much as the put itself, so the index has them for all keys, tombstones
-included until compaction deletes them. The index maps a key to one integer that packs the three
-numbers: 48 bytes per key, and no objects that the garbage collector tracks. Each start fills it
-again by reading all versions (`actors/dkv_actors/state_machine/state_check.py`).
+A put needs the id, creation revision and version count of the version that it replaces. Reading
+them from disk would double the cost of the put, so the index holds them for all keys. Deleted keys
+stay in the index until compaction removes their tombstones. The index is rebuilt at every start
+(see `dkv_actors.state_machine.state_check`).
 
-A dict that is full moves all its keys at once, which takes a tenth of a second for a million. So
-the keys are spread over many dicts, which fill up at different times.
+The three numbers are packed into one integer, called `latest` throughout this package. That takes
+48 bytes per key and gives the garbage collector nothing to track.
 """
 
 from collections.abc import Iterator
 from itertools import chain
-from typing import Final
 
 from dkv.limits import MAX_SUB_REVISIONS
 
-_SHARDS: Final = 251  # a prime: a dict needs keys that differ in the low bits of their hashes
+# Resizing a dict of a million keys would stall the node for 100 ms, so the index is split into
+# shards that resize at different times. With a prime count, the keys within a shard still differ in
+# the low bits of their hashes, which a dict relies on.
+_SHARD_COUNT = 251
 
-# `latest` is id (63 bits), created (51), version (51). An id is a revision and 12 bits below it.
-PART_BITS = 51
-ID_SHIFT = 2 * PART_BITS
-PART_MASK = (1 << PART_BITS) - 1
+# The layout of `latest`, from the top: version id (63 bits), creation revision, version count.
+_FIELD_BITS = 51
+_FIELD_MASK = (1 << _FIELD_BITS) - 1
+_ID_SHIFT = 2 * _FIELD_BITS
 
-ABSENT = 0  # never written
+# The `latest` value of a key that has no versions.
+ABSENT = 0
 
 
 class KeyIndex:
-    """Maps a key to its `latest`. `[]` and `del` raise `KeyError` for a key that is not there."""
+    """A mapping from each key to its `latest` value."""
 
     def __init__(self) -> None:
-        self._shards: list[dict[bytes, int]] = [{} for _ in range(_SHARDS)]
+        self._shards: list[dict[bytes, int]] = [{} for _ in range(_SHARD_COUNT)]
 
     def get(self, key: bytes) -> int:
-        """Return the key's `latest`, or `ABSENT`."""
-        return self._shards[hash(key) % _SHARDS].get(key, ABSENT)
+        """Return the key's `latest` value, or `ABSENT`."""
+        return self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
 
     def __getitem__(self, key: bytes) -> int:
-        return self._shards[hash(key) % _SHARDS][key]
+        return self._shards[hash(key) % _SHARD_COUNT][key]
 
     def __setitem__(self, key: bytes, latest: int) -> None:
-        self._shards[hash(key) % _SHARDS][key] = latest
+        self._shards[hash(key) % _SHARD_COUNT][key] = latest
 
     def __delitem__(self, key: bytes) -> None:
-        del self._shards[hash(key) % _SHARDS][key]
+        del self._shards[hash(key) % _SHARD_COUNT][key]
 
     def __len__(self) -> int:
         return sum(map(len, self._shards))
 
     def items(self) -> Iterator[tuple[bytes, int]]:
-        """Return all keys with their `latest`, in an order that differs between processes."""
+        """Iterate over keys and `latest` values, in an order that differs between processes."""
         return chain.from_iterable([shard.items() for shard in self._shards])
 
     def drop(self, count: int) -> bool:
-        """Remove any `count` keys, or all if there are fewer. Returns whether there were any."""
-        left = count
+        """Remove up to `count` arbitrary keys, and return whether any key was removed."""
+        remaining = count
         for shard in self._shards:
-            while shard and left:
+            while shard and remaining:
                 shard.popitem()
-                left -= 1
-        return left < count
+                remaining -= 1
+        return remaining < count
+
+
+def pack_latest(version_id: int, created: int, version: int) -> int:
+    """Combine the id, creation revision and version count of a `Version` into one integer."""
+    return version_id << _ID_SHIFT | created << _FIELD_BITS | version
 
 
 def unpack_latest(latest: int) -> tuple[int, int, int]:
-    """Return (id, created, version); all are 0 if the key was never written. `created` and
-    `version` are as in `Version`; both are 0 for a deleted key."""
-    return latest >> ID_SHIFT, latest >> PART_BITS & PART_MASK, latest & PART_MASK
+    """Return the version id, creation revision and version count. All are 0 for `ABSENT`."""
+    return latest >> _ID_SHIFT, latest >> _FIELD_BITS & _FIELD_MASK, latest & _FIELD_MASK
 
 
 def latest_id(latest: int) -> int:
-    return latest >> ID_SHIFT
+    """Return the id of the key's latest version, which may be a tombstone, or 0 for `ABSENT`."""
+    return latest >> _ID_SHIFT
 
 
 def is_live(latest: int) -> bool:
-    """Whether the key exists, that is, its newest version is not a tombstone."""
-    return latest & PART_MASK != 0
+    """Return whether the key exists: it has a latest version that is not a tombstone."""
+    return latest & _FIELD_MASK != 0
 
 
 def mod_revision(latest: int) -> int:
-    """Return the key's revision, 0 if it does not exist. `expected` is compared with this."""
-    return (latest >> ID_SHIFT) // MAX_SUB_REVISIONS if latest & PART_MASK else 0
+    """Return the revision of the key's last put, or 0 if the key does not exist."""
+    return latest_id(latest) // MAX_SUB_REVISIONS if is_live(latest) else 0

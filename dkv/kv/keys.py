@@ -1,10 +1,12 @@
-"""All that a replica knows of its keys in memory: their latest versions, leases and order.
+"""The in-memory indexes over a replica's keys: latest versions, leases and sort order.
 
-Keys that exist and keys that were deleted are sorted apart. A lock or a queue leaves one deleted
-key per use until compaction removes it, so its range may have thousands and only one that exists.
+Live keys and deleted keys are kept in separate sorted sets. Every use of a lock or queue leaves a
+deleted key behind until the next compaction, so a single set would make a range read skip thousands
+of deleted keys to find one live key.
 
-Two logs say when keys were created and deleted, since the compacted revision. So a count is
-arithmetic: the keys that exist now, less those created since, plus those deleted since.
+Two logs record the creations and deletions since the compacted revision. They allow counting keys
+at a past revision without disk reads: take the keys that exist now, subtract those created since,
+and add those deleted since.
 """
 
 from array import array
@@ -12,42 +14,62 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from heapq import merge
 from itertools import groupby, islice, takewhile
-from operator import itemgetter
 
-from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, KeyIndex, is_live
+from dkv.kv.key_index import ABSENT, KeyIndex, is_live, latest_id, pack_latest
 from dkv.kv.leases import LeasedKeys
-from dkv.kv.sorted_set import SortedSet, new_block
-from dkv.kv.steps import STEP_US, TURN_WORK_US, Steps
+from dkv.kv.sorted_set import SortedSet, register_block
+from dkv.kv.steps import KEYS_PER_STEP, Steps
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Link
+from dkv.kv.version import Version
+
+# Counting only compares keys, so one step can cover more keys than usual.
+_COUNTED_KEYS_PER_STEP = 10 * KEYS_PER_STEP
 
 
 class VersionChainError(Exception):
-    """A version is out of order, or does not follow the previous version of its key."""
-
-
-def _may_be_compacted(previous: int, latest: int, floor: int) -> bool:
-    """Whether `previous` may differ from the latest id because compaction deletes up to
-    `floor`."""
-    if latest == ABSENT:
-        return previous <= floor
-    return previous == 0 and not is_live(latest) and latest >> ID_SHIFT <= floor
+    """A version is out of order, or does not link to the previous version of its key."""
 
 
 class KeyLog:
-    """The ids of some versions in ascending order, and their keys."""
+    """A log of key creations or deletions, stored as two parallel sequences.
+
+    Attributes:
+        ids: Version ids in ascending order.
+        keys: The key of each version.
+    """
 
     def __init__(self) -> None:
         self.ids = array("q")
         self.keys: list[bytes] = []
 
-    def forget(self, through: int) -> None:
-        count = bisect_right(self.ids, through)
-        del self.ids[:count], self.keys[:count]
+    def append(self, version_id: int, key: bytes) -> None:
+        """Record a version that is newer than all others in the log."""
+        self.ids.append(version_id)
+        self.keys.append(key)
+
+    def trim(self, through_id: int) -> None:
+        """Remove all versions up to and including `through_id`."""
+        count = bisect_right(self.ids, through_id)
+        del self.ids[:count]
+        del self.keys[:count]
 
 
 class Keys:
-    """Filled from a store's versions by `follow` and then `sort`; after that by `Applier`."""
+    """All indexes over a replica's keys.
+
+    To build the indexes, pass every stored version to `load` and then run `sort`. Afterwards
+    `State` keeps the indexes up to date.
+
+    Attributes:
+        index: The latest version of each key.
+        leased: The lease of each live key.
+        live: The keys that exist.
+        deleted: The keys whose latest version is a tombstone.
+        creations: The versions that created a key.
+        deletions: The versions that deleted a key.
+        last_loaded_id: The highest version id passed to `load`.
+        id_sum: The sum of the ids passed to `load`, for comparison with `Meta.id_sum`.
+    """
 
     def __init__(self) -> None:
         self.index = KeyIndex()
@@ -56,99 +78,141 @@ class Keys:
         self.deleted = SortedSet(b"")
         self.creations = KeyLog()
         self.deletions = KeyLog()
-        self.last_loaded_id = self.id_sum = 0  # the last id that `follow` got, and the sum of all
+        self.last_loaded_id = 0
+        self.id_sum = 0
 
-    def load(self, links: list[Link], floor: int) -> None:
-        """Add the next versions. Raises `VersionChainError` if one is out of order, or does not name its
-        key's previous version. Compaction covers the ids up to `floor`. A previous version there
-        may have been deleted already, and a tombstone there counts as deleted even if it exists."""
-        index = self.index
-        leased = self.leased
-        for version_id, key, created, version, lease, previous in links:
-            if version_id <= self.last_loaded_id:
-                raise VersionChainError(f"version {version_id} is out of order")
-            latest = index.get(key)
-            if previous != latest >> ID_SHIFT and not _may_be_compacted(previous, latest, floor):
+    def load(self, versions: list[Version], compacted_id: int) -> None:
+        """Index the next stored versions, and verify the links between them.
+
+        Args:
+            versions: The versions after `last_loaded_id`, in ascending order.
+            compacted_id: The highest id that compaction may have deleted.
+
+        Raises:
+            VersionChainError: A version is out of order, or its link is wrong.
+        """
+        for version in versions:
+            key = version.key
+            if version.id <= self.last_loaded_id:
+                raise VersionChainError(f"version {version.id} is out of order")
+            if not _is_valid_link(version.previous_id, self.index.get(key), compacted_id):
                 raise VersionChainError(
-                    f"version {version_id} does not follow the previous version of its key"
+                    f"version {version.id} does not follow the previous version of its key"
                 )
-            index[key] = version_id << ID_SHIFT | created << PART_BITS | version
-            if lease or key in leased.lease_by_key:
-                leased.attach(key, lease if version else 0)
-            self.last_loaded_id = version_id
-            self.id_sum += version_id
-            if version < 2:
-                log = self.creations if version else self.deletions
-                log.ids.append(version_id)
-                log.keys.append(key)
+            self.index[key] = pack_latest(version.id, version.created, version.version)
+            if version.lease or key in self.leased.lease_by_key:
+                self.leased.attach(key, version.lease if version.version else 0)
+            self.last_loaded_id = version.id
+            self.id_sum += version.id
+            if version.version == 0:
+                self.deletions.append(version.id, key)
+            elif version.version == 1:
+                self.creations.append(version.id, key)
         self.id_sum &= SUM_MASK
 
     def sort(self) -> Steps[None]:
-        """Put the keys that were followed in order."""
+        """Fill `live` and `deleted` with the loaded keys, using an incremental merge sort."""
         items = self.index.items()
-        sets: dict[bool, list[tuple[bytes, ...]]] = {True: [], False: []}  # by whether they exist
-        while run := list(islice(items, 2 * STEP_US)):
-            for exists, runs in sets.items():
-                runs.append(new_block(tuple(sorted([k for k, v in run if is_live(v) is exists]))))
+        live_runs: list[tuple[bytes, ...]] = []
+        deleted_runs: list[tuple[bytes, ...]] = []
+        while batch := list(islice(items, 2 * KEYS_PER_STEP)):
+            live_keys = sorted([key for key, latest in batch if is_live(latest)])
+            deleted_keys = sorted([key for key, latest in batch if not is_live(latest)])
+            live_runs.append(register_block(tuple(live_keys)))
+            deleted_runs.append(register_block(tuple(deleted_keys)))
             yield
-        for keys, runs in (self.live, sets[True]), (self.deleted, sets[False]):
-            merged = merge(*runs)
-            while block := list(islice(merged, STEP_US)):
-                keys.extend(block)
-                yield
-            while runs:
-                runs.pop()  # it touches each key, so not all at once
-                yield
+        yield from _merge_runs(live_runs, self.live)
+        yield from _merge_runs(deleted_runs, self.deleted)
 
     def free(self) -> Steps[None]:
-        """Give the memory back. All at once, a million keys would take a tenth of a second."""
+        """Release the memory in steps, because freeing a million keys at once takes 100 ms."""
         for keys in self.live, self.deleted:
-            while keys.drop_last(STEP_US):
+            while keys.drop_last(KEYS_PER_STEP):
                 yield
         for log in self.creations, self.deletions:
             while log.keys:
-                del log.keys[-STEP_US:]
+                del log.keys[-KEYS_PER_STEP:]
                 yield
-        while self.index.drop(STEP_US):
+        while self.index.drop(KEYS_PER_STEP):
             yield
 
     def create(self, key: bytes, version_id: int, *, was_deleted: bool) -> None:
+        """Record the creation of a key. Pass `was_deleted` if the key still has a tombstone."""
         if was_deleted:
             key = self.deleted.remove(key)
         self.live.add(key)
-        self.creations.ids.append(version_id)
-        self.creations.keys.append(key)
+        self.creations.append(version_id, key)
 
     def delete(self, key: bytes, version_id: int) -> None:
-        key = self.live.remove(key)  # so the logs hold no copies of it
+        """Record the deletion of a live key."""
+        # Reuse the stored bytes object, so that memory holds only one copy of the key.
+        key = self.live.remove(key)
         self.deleted.add(key)
-        self.deletions.ids.append(version_id)
-        self.deletions.keys.append(key)
+        self.deletions.append(version_id, key)
+
+    def purge_tombstone(self, key: bytes, version_id: int) -> None:
+        """Remove a key from the indexes if the given tombstone is still its latest version."""
+        if latest_id(self.index.get(key)) == version_id:
+            del self.index[key]
+            self.deleted.remove(key)
 
     def between(self, start: bytes, end: bytes, version_id: int) -> Iterator[bytes]:
-        """Return in order the keys from `start` to before `end` that existed at this id, and maybe
-        others. If `end` is empty the range has no end. The id must not be compacted."""
+        """Iterate in order over a superset of the keys that a range contained at some point.
+
+        Args:
+            start: The start of the range, inclusive.
+            end: The end of the range, exclusive. Empty means unbounded.
+            version_id: The point in history, which must not be compacted.
+        """
         keys = self.live.iter_from(start)
-        log = self.deletions
-        first = bisect_right(log.ids, version_id)
-        if len(log.keys) - first > STEP_US:
+        first = bisect_right(self.deletions.ids, version_id)
+        if len(self.deletions.keys) - first > KEYS_PER_STEP:
             keys = merge(keys, self.deleted.iter_from(start))
-        elif gone := {key for key in log.keys[first:] if start <= key and (key < end or not end)}:
-            keys = map(itemgetter(0), groupby(merge(keys, sorted(gone))))
+        elif recently_deleted := _filter_range(self.deletions.keys[first:], start, end):
+            keys = (key for key, _duplicates in groupby(merge(keys, sorted(recently_deleted))))
         return takewhile(end.__gt__, keys) if end else keys
 
     def count(self, start: bytes, end: bytes, version_id: int) -> Steps[int]:
-        """Return how many keys of that range existed at this id. The caller must not go on after
-        a step if the id is compacted by then."""
+        """Count the keys that a range contained at some point. The arguments are as in `between`.
+
+        The caller must abandon the generator if `version_id` is compacted between two steps.
+        """
         count = self.live.count(start, end or None)
-        logs = (self.creations, -1), (self.deletions, 1)
-        for log, sign, last in [(log, sign, log.ids[-1]) for log, sign in logs if log.ids]:
-            after = version_id
-            while after < last:
-                first = bisect_right(log.ids, after)
-                stop = min(first + TURN_WORK_US, bisect_right(log.ids, last))
-                keys = log.keys[first:stop]
-                after = log.ids[stop - 1]
-                count += sign * len([1 for key in keys if start <= key and (key < end or not end)])
+        # The logs can grow between steps. Only the changes that `count` includes may be undone.
+        signed_logs = (self.creations, -1), (self.deletions, 1)
+        corrections = [(log, sign, log.ids[-1]) for log, sign in signed_logs if log.ids]
+        for log, sign, last_id in corrections:
+            after_id = version_id
+            while after_id < last_id:
+                first = bisect_right(log.ids, after_id)
+                stop = min(first + _COUNTED_KEYS_PER_STEP, bisect_right(log.ids, last_id))
+                count += sign * len(_filter_range(log.keys[first:stop], start, end))
+                after_id = log.ids[stop - 1]
                 yield
         return count
+
+
+def _filter_range(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:
+    return [key for key in keys if start <= key and (key < end or not end)]
+
+
+def _is_valid_link(previous_id: int, latest: int, compacted_id: int) -> bool:
+    """Return whether a version's link agrees with the key index, allowing for compaction."""
+    if previous_id == latest_id(latest):
+        return True
+    if latest == ABSENT:
+        return previous_id <= compacted_id
+    # A put does not link to a compacted tombstone, even if this replica still stores the tombstone.
+    return previous_id == 0 and not is_live(latest) and latest_id(latest) <= compacted_id
+
+
+def _merge_runs(runs: list[tuple[bytes, ...]], target: SortedSet[bytes]) -> Steps[None]:
+    """Move the keys of several sorted runs into an empty set."""
+    keys = merge(*runs)
+    while batch := list(islice(keys, KEYS_PER_STEP)):
+        target.extend(batch)
+        yield
+    # Freeing a run updates the reference count of every key, so free one run per step.
+    while runs:
+        runs.pop()
+        yield

@@ -5,7 +5,7 @@ Adding or removing a value takes a few microseconds, wherever it is and however 
 
 The values are in blocks of up to 64. Blocks are tuples, which the garbage collector looks into once
 and then forgets. It counts objects, though, and a changed block only replaces one. So it would come
-late, and read a million keys in one pause of a tenth of a second. `new_block` calls it in time.
+late, and read a million keys in one pause of a tenth of a second. `register_block` calls it in time.
 """
 
 import gc
@@ -21,7 +21,7 @@ _COLLECT = 50_000  # values that the collector reads in a few milliseconds
 _unseen = _collections = 0
 
 
-def new_block(block: tuple[T, ...]) -> tuple[T, ...]:
+def register_block(block: tuple[T, ...]) -> tuple[T, ...]:
     """Return a new tuple of plain values, and let the collector see such tuples a few at a time."""
     global _unseen, _collections
     _unseen += len(block)
@@ -43,7 +43,7 @@ class SortedSet(Generic[T]):
         place = bisect_right(self._begins, value) - 1
         block = self._blocks[place]
         at = bisect_left(block, value)
-        block = self._blocks[place] = new_block(block[:at] + (value,) + block[at:])  # noqa: RUF005
+        block = self._blocks[place] = register_block(block[:at] + (value,) + block[at:])  # noqa: RUF005
         if len(block) > 2 * _BLOCK:
             self._blocks[place : place + 1] = block[:_BLOCK], block[_BLOCK:]
             self._begins.insert(place + 1, block[_BLOCK])
@@ -52,7 +52,7 @@ class SortedSet(Generic[T]):
         """Add values in ascending order, all higher than those in the set."""
         values = iter(values)
         while block := tuple(islice(values, _BLOCK)):
-            self._blocks.append(new_block(block))
+            self._blocks.append(register_block(block))
             self._begins.append(block[0])
 
     def remove(self, value: T) -> T:
@@ -61,7 +61,7 @@ class SortedSet(Generic[T]):
         block = self._blocks[place]
         at = bisect_left(block, value)
         assert block[at] == value, value
-        self._blocks[place] = new_block(block[:at] + block[at + 1 :])
+        self._blocks[place] = register_block(block[:at] + block[at + 1 :])
         if len(block) == 1 and place:
             del self._blocks[place], self._begins[place]
         return block[at]

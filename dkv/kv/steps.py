@@ -1,8 +1,8 @@
-"""Long work is a generator that yields after each step, and returns its result.
+"""Cooperative multitasking for long-running work in the state machine.
 
-Work is measured in `State.work_us`. That is an estimate and no clock, so a simulation repeats
-itself. Entries are applied between two steps: after each `yield` a reader must seek again by key,
-and check that compaction has not passed it.
+All actors share one thread, so long work is written as a generator that yields after each short
+*step* and finally returns its result. Log entries may be applied between two steps. After every
+`yield`, a reader must therefore seek again by key and check that its revision is not compacted.
 """
 
 from collections.abc import Generator
@@ -14,28 +14,56 @@ from dkv.messages.messages import CHUNK_BYTES
 T = TypeVar("T")
 Steps = Generator[None, None, T]
 
-OPERATION_US = 10  # about the time of one operation, or to read or write one version
-STEP_US = 1 * MS  # of one step. In memory it may pass as many keys
-TURN_WORK_US = 10 * STEP_US  # of a turn of the state machine: for entries, reads and jobs each
+# The estimated time to execute one operation, or to read or write one version.
+OPERATION_US = 10
+# The time budget of one step.
+STEP_US = 1 * MS
+# The number of keys that a step can process in memory, at about 1 µs each.
+KEYS_PER_STEP = 1_000
+# The time budget that entries, reads and background jobs each get per turn of the event loop.
+TURN_WORK_US = 10 * STEP_US
+
+
+class WorkBudget:
+    """Accounts for estimated CPU time, to decide when work must yield.
+
+    Using estimates instead of a clock keeps simulations reproducible. The total differs between
+    replicas, so the replicated state must never depend on it.
+
+    Attributes:
+        spent_us: The total of all charges.
+    """
+
+    def __init__(self) -> None:
+        self.spent_us = 0
+
+    def charge(self, cost_us: int) -> None:
+        """Account for work that takes about `cost_us` microseconds."""
+        self.spent_us += cost_us
 
 
 class StepSizes(NamedTuple):
-    """How much the state machine does in one step. Tests choose small sizes, so that little data
-    needs many steps."""
+    """The amount of work per step. Tests use small sizes to get many steps from little data.
+
+    Attributes:
+        chunk_bytes: The size of one snapshot chunk.
+        staged_bytes: How much of an incoming snapshot to receive between two commits.
+        compaction_drops: The calls of `Store.drop` per compaction step. The default takes 1 ms.
+    """
 
     chunk_bytes: int = CHUNK_BYTES
-    staged_bytes: int = 4 * MIB  # of a snapshot, received between two commits
-    compaction_drops: int = 16  # places of the file that a step changes, in about a millisecond
+    staged_bytes: int = 4 * MIB
+    compaction_drops: int = 16
 
 
 STEP_SIZES = StepSizes()
 
 
 def run_to_completion(steps: Steps[T]) -> T:
-    """Do all steps at once, and return the result."""
+    """Run all steps without pausing, and return the generator's result."""
     try:
         while True:
             next(steps)
-    except StopIteration as end:
-        result: T = end.value
+    except StopIteration as stop:
+        result: T = stop.value
         return result

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 from dkv.errors import FatalError
-from dkv.kv.version import Link, Version, VersionTuple
+from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.release import BOOTSTRAP_LEVEL
@@ -69,21 +69,19 @@ class Store(Protocol):
         that goes on."""
 
     # -- versions --------------------------------------------------------------------------------
-    def load(self, after: int) -> list[Link]:
+    def load(self, after: int) -> list[Version]:
         """Return the next versions after id `after`, without their values, or an empty list if
         there are no more. This is the first pass after the store was opened, and what it finds is
         what the store must hold from then on. If anything was committed before, nothing else may
         be read or written until this pass has come to the end."""
 
-    def add(self, version: VersionTuple) -> None:
+    def add(self, version: Version) -> None:
         """Add a version. Ids must come in ascending order. Durable after the next commit."""
 
     def version(self, version_id: int) -> Version:
         """Return the version with this id. Raises `Fault` if it is missing or damaged."""
 
-    def scan(
-        self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
-    ) -> list[VersionTuple]:
+    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         """Return the next versions after id `after` and up to id `through`, about `size` bytes of
         them, or an empty list if there are no more.
 

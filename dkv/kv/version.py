@@ -1,34 +1,47 @@
-"""A version: what a key was at one revision; and how many versions are packed together.
+"""Key versions, their ids and their serialized form.
 
-Each command that changes something has its own revision. If it changes several keys, their versions
-share that revision and are ordered by their ids. A version never changes.
+The store is multi-version: every put or delete adds an immutable `Version`. Each operation that
+changes anything gets a new revision. If it changes several keys, their versions share the revision
+and are numbered by sub-revision, as in etcd. A *version id* combines both numbers in one integer.
 
-Packed versions are columns: a msgpack array that has, for each field of `Version`, the array of its
-values, or just the value if it is the same in all of them. They are packed like this in state.db,
-in backups and in snapshots. New fields go last, with a default.
+Groups of versions are serialized by column in state.db, backups and snapshots. The format is a
+msgpack array with one element per field of `Version`: the array of that field's values, or a single
+value if all versions agree. New fields must go last and have a default.
 """
 
 from collections.abc import Iterable
-from itertools import repeat
-from typing import Any, NamedTuple
+from itertools import repeat, starmap
 from zlib import crc32
+
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack_fast
 
-VersionTuple = tuple[Any, ...]  # the fields of a `Version`; a plain tuple takes less time to make
-Link = tuple[int, bytes, int, int, int, int]  # id, key, created, version, lease, previous
+# The approximate serialized size of a version without its key and value.
+VERSION_OVERHEAD_BYTES = 32
+
+# The largest prime below 2^32. Reducing by a prime makes a hash depend on all bits of an id.
+_HASH_PRIME = 2**32 - 5
 
 
-class Version(NamedTuple):
-    """`id` is the revision, and the place among the versions of that revision. `value`
-    is None in a tombstone, which says that the key was deleted.
+class Version(Struct, frozen=True, gc=False):
+    """The state of one key at one revision.
 
-    `created` is the revision at which the key came to exist, and `version` counts its puts since
-    then, from 1. Both are 0 in a tombstone. `lease` is the key's lease, 0 if it has none; in a
-    tombstone it is the lease whose end deleted the key. `author` is "" if that lease expired.
-    `tick` is cluster time and `wall` is Unix time, both in ms. `previous` is the id of the key's
-    previous version, 0 if this is the first. Reads as of an older revision follow it."""
+    Attributes:
+        id: The version id; see `id_at`.
+        key: The key.
+        value: The value, or None in a tombstone, which marks the deletion of the key.
+        created: The revision that created the key, or 0 in a tombstone.
+        version: The number of puts since the key was created, or 0 in a tombstone.
+        lease: The id of the key's lease, or 0. In a tombstone, the lease whose expiry or
+            revocation deleted the key.
+        author: The principal that wrote the version. Empty if an expiring lease deleted the key.
+        cluster_time_ms: The replicated clock of the cluster at the time of the write.
+        wall_ms: The Unix time of the write.
+        previous_id: The id of the key's previous version, or 0. Historical reads follow this link.
+    """
 
     id: int
     key: bytes
@@ -43,88 +56,94 @@ class Version(NamedTuple):
 
     @property
     def revision(self) -> int:
+        """The revision that wrote this version."""
         return self.id // MAX_SUB_REVISIONS
 
-    def item(self) -> tuple[Any, ...]:
-        """Return the version as clients get it."""
-        version_id, key, value, created, version, lease, author, _tick, wall, _previous = self
-        return key, value, version_id // MAX_SUB_REVISIONS, created, version, author, wall, lease
+    def to_item(self) -> tuple[object, ...]:
+        """Return the array that represents this version in the client protocol."""
+        return (self.key, *self.to_get_result())
+
+    def to_get_result(self) -> tuple[object, ...]:
+        """Return the result array of a get, which is an item without its key."""
+        return (
+            self.value,
+            self.revision,
+            self.created,
+            self.version,
+            self.author,
+            self.wall_ms,
+            self.lease,
+        )
 
 
-def id_at(revision: int, sub: int) -> int:
-    """Return revision and place as one integer. Ids ascend in the order of writing."""
-    return revision * MAX_SUB_REVISIONS + sub
+def id_at(revision: int, sub_revision: int) -> int:
+    """Return the version id for a revision and sub-revision. Ids ascend in write order."""
+    return revision * MAX_SUB_REVISIONS + sub_revision
 
 
 def last_id_in(revision: int) -> int:
-    """Return the highest id that a revision can have."""
+    """Return the highest version id that a revision can contain."""
     return id_at(revision, MAX_SUB_REVISIONS - 1)
 
 
-def last_compacted_id(compacted: int) -> int:
-    """Return the last id of the compacted revision, 0 for revision 0. Up to this id,
-    compaction deletes superseded versions."""
-    return last_id_in(compacted) if compacted else 0
+def last_compacted_id(compacted_revision: int) -> int:
+    """Return the highest version id that a compaction covers, or 0 if nothing is compacted."""
+    return last_id_in(compacted_revision) if compacted_revision else 0
 
 
-def version_bytes(version: VersionTuple) -> int:
-    """Return about how many bytes a version has when it is packed."""
-    return len(version[1]) + len(version[2] or b"") + 32
+def version_bytes(version: Version) -> int:
+    """Return the approximate serialized size of a version."""
+    return len(version.key) + len(version.value or b"") + VERSION_OVERHEAD_BYTES
 
 
-# -- many versions -------------------------------------------------------------------------------
-def pack_versions(versions: Iterable[VersionTuple]) -> bytes:
-    """Pack at least one version."""
-    return pack([_shortened(column) for column in zip(*versions, strict=True)])
-
-
-def _shortened(column: tuple[Any, ...]) -> Any:
-    first = column[0]
-    # Comparing the last value first saves the count for most columns whose values differ.
-    return first if column[-1] == first and column.count(first) == len(column) else column
-
-
-def unpack_links(packed: bytes) -> list[Link]:
-    """Unpack only what the key index needs."""
-    version_id, key, _value, created, version, lease, _author, _tick, _wall, previous, *_ = (
-        unpack_fast(packed, use_list=False)
+def version_hash(version: Version) -> int:
+    """Return a version's contribution to the state hash, a CRC-32 of its fields."""
+    # Distinct factors keep errors in two fields from cancelling each other out.
+    weighted_sum = (
+        version.id
+        + 3 * version.created
+        + 5 * version.version
+        + 7 * version.lease
+        + 11 * version.previous_id
     )
-    return _versions((version_id, key, created, version, lease, previous))
+    # Mixing in the key's length makes the boundary between key and value part of the hash.
+    key_hash = crc32(version.key, weighted_sum % _HASH_PRIME) ^ len(version.key)
+    return key_hash if version.value is None else crc32(version.value, key_hash) + 1
 
 
-def unpack_versions(packed: bytes) -> list[VersionTuple]:
-    """Unpack versions that `pack_versions` has packed. The caller has verified a checksum."""
-    return _versions(unpack_fast(packed, use_list=False))
+def pack_versions(versions: Iterable[Version]) -> bytes:
+    """Serialize one or more versions by column."""
+    columns = zip(*map(astuple, versions), strict=True)
+    return pack([_collapse_if_constant(column) for column in columns])
 
 
-def _versions(columns: tuple[Any, ...]) -> list[Any]:
-    """Return the versions that these columns have. The first one has the ids."""
-    if type(columns[0]) is int:
-        return [columns]  # ids differ, so there is only one version
-    count = len(columns[0])
-    return list(zip(*[c if type(c) is tuple else repeat(c, count) for c in columns], strict=True))
+def _collapse_if_constant(column: tuple[object, ...]) -> object:
+    first = column[0]
+    # Checking the last value first rules out most varying columns without a full pass.
+    is_constant = column[-1] == first and column.count(first) == len(column)
+    return first if is_constant else column
 
 
-def link_of(version: VersionTuple) -> Link:
-    version_id, key, _value, created, count, lease, _author, _tick, _wall, previous = version
-    return version_id, key, created, count, lease, previous
+def unpack_versions(packed: bytes) -> list[Version]:
+    """Deserialize the output of `pack_versions`.
 
+    Args:
+        packed: The serialized versions. Field types are not validated, so the caller must have
+            verified a checksum.
 
-# -- the state hash ------------------------------------------------------------------------------
-def version_hash(
-    version_id: int,
-    key: bytes,
-    value: bytes | None,
-    created: int,
-    count: int,
-    lease: int,
-    previous: int,
-) -> int:
-    """Return what a version adds to the state hash: a CRC-32 of its fields. The length of the key
-    keeps key and value apart; the factors keep two wrong numbers from cancelling each other out."""
-    numbers = version_id + 3 * created + 5 * count + 7 * lease + 11 * previous
-    start = crc32(key, numbers % _PRIME) ^ len(key)
-    return start if value is None else crc32(value, start) + 1
+    Returns:
+        The versions in their original order.
 
-
-_PRIME = 2**32 - 5  # the highest below 2^32: a remainder depends on all bits of the id
+    Raises:
+        ValueError: The data is not msgpack, or has the wrong number or length of columns.
+        TypeError: The data is not an array of columns.
+    """
+    columns = unpack_fast(packed, use_list=False)
+    if len(columns) != len(Version.__struct_fields__):
+        raise ValueError("wrong number of columns")
+    ids = columns[0]
+    if type(ids) is int:
+        # Ids are unique, so their column collapses only if there is a single version.
+        return [Version(*columns)]
+    columns = [column if type(column) is tuple else repeat(column, len(ids)) for column in columns]
+    return list(starmap(Version, zip(*columns, strict=True)))

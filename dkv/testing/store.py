@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
-from dkv.kv.version import Version, VersionTuple, version_bytes
+from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
 
 
@@ -16,7 +16,7 @@ class DictStore:
 
     def __init__(self) -> None:
         self._meta = Meta(disk_id=1)
-        self._versions: dict[int, VersionTuple] = {}
+        self._versions: dict[int, Version] = {}
         self._ids = SortedSet(0)
 
     def meta(self) -> Meta:
@@ -28,16 +28,14 @@ class DictStore:
     def staged(self) -> None:
         return None
 
-    def add(self, version: VersionTuple) -> None:
-        self._versions[version[0]] = version
-        self._ids.add(version[0])
+    def add(self, version: Version) -> None:
+        self._versions[version.id] = version
+        self._ids.add(version.id)
 
     def version(self, version_id: int) -> Version:
-        return Version._make(self._versions[version_id])
+        return self._versions[version_id]
 
-    def scan(
-        self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
-    ) -> list[VersionTuple]:
+    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         found = []
         for version_id in self._ids.iter_from(after + 1):
             if version_id > through or size <= 0:

@@ -51,9 +51,9 @@ class EntryQueue:
         waiting = self.waiting
         commits = self._commits
         counts = self._counters.counts
-        end_us = state.work_us + TURN_WORK_US
+        end_us = state.budget.spent_us + TURN_WORK_US
         deadline = NEVER_US
-        while waiting and state.work_us < end_us and commits.has_room and state.is_loaded:
+        while waiting and state.budget.spent_us < end_us and commits.has_room and state.is_loaded:
             taken_us, entry, times = waiting[0]
             if entry.index <= state.applied_index:
                 waiting.popleft()  # a snapshot contained it

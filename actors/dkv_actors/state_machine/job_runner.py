@@ -1,7 +1,7 @@
 """Runs the state machine's long work in steps, so that no turn lasts long.
 
 A job is a generator that yields after each step (`dkv/kv/steps.py`). It adds the work of a step
-to `State.work_us`.
+to `State.budget.spent_us`.
 
 Users take turns, and the jobs of a user share its turns. So a user that reads on a thousand
 connections delays watches, compaction and other users no more than with one.
@@ -76,7 +76,7 @@ class JobRunner:
     def counted(self, steps: Steps[None]) -> Job:
         """Return a job of steps that do not count their work."""
         for _ in steps:
-            self.state.work_us += STEP_US
+            self.state.budget.charge(STEP_US)
             yield None
 
     def run(self) -> None:
@@ -93,9 +93,11 @@ class JobRunner:
             ready.move_to_end(owner)
             jobs.move_to_end(name)
             state = self.state
-            began_us = state.work_us
+            began_us = state.budget.spent_us
             until_us = next(job, NEVER_US)
-            work_us += state.work_us - began_us + 5 * OPERATION_US  # with the cost of a switch
+            work_us += (
+                state.budget.spent_us - began_us + 5 * OPERATION_US
+            )  # with the cost of a switch
             if until_us is None or jobs.get(name) is not job:
                 continue
             if until_us == NEVER_US:

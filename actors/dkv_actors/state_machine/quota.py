@@ -1,6 +1,6 @@
 """Finds out whether the data in state.db has reached the quota."""
 
-from dkv.kv.compaction import held_back_bytes
+from dkv.kv.compaction import pinned_tombstone_bytes
 from dkv.kv.state import State
 from dkv.messages.address import Local, Outbox
 from dkv.messages.messages import LogLine
@@ -25,7 +25,7 @@ class Quota:
             return
         limit = self.size - self.size // _HYSTERESIS if self.is_reached else self.size
         in_use = state.store.sizes()["live_bytes"]
-        is_reached = in_use >= limit and in_use - held_back_bytes(state) >= limit
+        is_reached = in_use >= limit and in_use - pinned_tombstone_bytes(state) >= limit
         if is_reached != self.is_reached:
             self.is_reached = is_reached
             out.append((Local.EVENT_LOOP, _REACHED if is_reached else _LEFT))

@@ -52,7 +52,7 @@ class ReadQueue:
         # The queues that `serve` looks at, in their order. Full connections wait for `_sweep_us`.
         self._awake: dict[_Queue, deque[_Waiting]] = {}
         self._long: dict[_Queue, str] = {}  # those whose read may take several steps, with the name
-        # `State.work_us` at the last get of each user. Empty unless a turn has left gets waiting.
+        # `State.budget.spent_us` at the last get of each user. Empty unless a turn has left gets waiting.
         self._last_served: dict[str, int] = {}
         self._sweep_us = 0
 
@@ -120,15 +120,15 @@ class ReadQueue:
         could go on stay in `ready`."""
         state = self._runner.state
         awake = self._awake
-        end_us = state.work_us + TURN_WORK_US
+        end_us = state.budget.spent_us + TURN_WORK_US
         found: dict[int, tuple[list[int], list[bytes]]] = {}  # places and answers, by batch
         batch = left = 0
-        while ready and state.work_us < end_us:
+        while ready and state.budget.spent_us < end_us:
             queue = ready.popleft()
             reads = awake.pop(queue)  # to be the last in the next turn
             index, deadline_us, batch, place, ops, caller = reads.popleft()
-            state.work_us += _REQUEST_US
-            self._last_served[self._unsent.names.get(queue[0], "")] = state.work_us
+            state.budget.charge(_REQUEST_US)
+            self._last_served[self._unsent.names.get(queue[0], "")] = state.budget.spent_us
             answer, left = get(state, ops, caller, end_us)
             if left:
                 reads.appendleft((index, deadline_us, batch, place, ops[-left:], caller))
@@ -169,7 +169,7 @@ class ReadQueue:
                 yield None
                 answer = yield from steps
             self._long.pop(queue, "")
-            state.work_us += len(answer) // ANSWER_BYTES_PER_US
+            state.budget.charge(len(answer) // ANSWER_BYTES_PER_US)
             runner.out.append((GATEWAY, ReadResponse(batch, (place,), (answer,), applied)))
             reads.popleft()
             if not reads:

@@ -23,7 +23,7 @@ from dkv.kv.snapshot_format import read_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
 from dkv.kv.store import Meta, Store, Stores
-from dkv.kv.version import link_of, unpack_versions
+from dkv.kv.version import unpack_versions
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv.messages.address import Local
 from dkv.messages.entries import NO_CHECKSUM
@@ -137,7 +137,7 @@ class SnapshotReceiver:
     def _keep(self, store: Store, chunk: Chunk, *, again: bool) -> Meta | None:
         if chunk.versions:
             versions = unpack_versions(chunk.versions)
-            self.keys.load(list(map(link_of, versions)), _ANY_FLOOR)
+            self.keys.load(versions, _ANY_FLOOR)
             for version in versions:
                 store.add(version)
             self._bytes += len(chunk.versions)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
 from dkv.kv.state import State
-from dkv.kv.version import VersionTuple, pack_versions, version_bytes
+from dkv.kv.version import Version, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, take_within_size
 from dkv.messages.messages import Chunk, ChunkRead, ReadChunk
 
@@ -40,7 +40,7 @@ class SnapshotSender:
             return None  # the member has more than this replica
         found = state.store.scan(asked.version_id, self._chunk_bytes)
         versions = take_within_size(self._chunk_bytes, found, version_bytes)
-        last = versions[-1][0] if versions else asked.version_id
+        last = versions[-1].id if versions else asked.version_id
         if len(versions) < len(found) or state.store.scan(last, 1):
             return _chunk(asked, 0, versions, (), b"", more=True)
         self._copies = {
@@ -53,7 +53,7 @@ class SnapshotSender:
         place = asked.session_offset if asked.copy_index == copy.applied else 0
         return self._rest(asked._replace(session_offset=place), copy, versions)
 
-    def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[VersionTuple, ...]) -> ChunkRead:
+    def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[Version, ...]) -> ChunkRead:
         """A chunk of the last versions, if any are left, and as many sessions as fit (at least
         one)."""
         room = self._chunk_bytes - sum(map(version_bytes, versions))
@@ -72,7 +72,7 @@ class SnapshotSender:
 def _chunk(
     asked: ReadChunk,
     place: int,
-    versions: tuple[VersionTuple, ...],
+    versions: tuple[Version, ...],
     sessions: Sessions,
     packed_meta: bytes,
     *,

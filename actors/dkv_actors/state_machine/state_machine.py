@@ -214,7 +214,7 @@ class StateMachine:
         while not state.is_loaded:
             yield runner.now_us + TURN_WORK_US
         self._compactor.pause()
-        state.work_us += TURN_WORK_US
+        state.budget.charge(TURN_WORK_US)
         if chunk := self._sender.read_chunk(state, asked, runner.now_us):
             runner.out.append((Local.CONSENSUS, chunk))
 

@@ -130,15 +130,15 @@ class Watches:
             self._runner.start("access of watches", self._refuse_denied)
 
     def _refuse_denied(self, state: State) -> Job:
-        end_us = state.work_us + STEP_US
+        end_us = state.budget.spent_us + STEP_US
         for poll in list(self._polls.values()):
-            state.work_us += OPERATION_US
+            state.budget.charge(OPERATION_US)
             is_allowed = poll.batch in self._polls and self._is_allowed(state, poll)
             if is_allowed and poll.has_other_access(state):
                 self._answer(poll.batch, poll.pack_response(state, []))
-            if state.work_us >= end_us:
+            if state.budget.spent_us >= end_us:
                 yield None
-                end_us = state.work_us + STEP_US
+                end_us = state.budget.spent_us + STEP_US
 
     def _is_allowed(self, state: State, poll: _Poll) -> bool:
         """Whether a poll may be told anything now. If not, it is refused."""
@@ -156,7 +156,7 @@ class Watches:
 
     def _answer(self, batch: int, answer: bytes) -> None:
         self.forget(batch)
-        self._runner.state.work_us += _ANSWER_US
+        self._runner.state.budget.charge(_ANSWER_US)
         self._runner.out.append((Local.GATEWAY, ReadResponse(batch, (0,), (answer,))))
 
     # -- waiting ---------------------------------------------------------------------------------
@@ -255,7 +255,7 @@ class Watches:
             self._answer(poll.batch, pack_rejection(Code.BUSY, state.revision, _LATE))
             return
         events, size = poll.read(state, ids, through)
-        state.work_us += size // _BYTES_PER_US
+        state.budget.charge(size // _BYTES_PER_US)
         has_seen_all = poll.after >= state.last_id
         extra_us = 0 if has_seen_all else WATCH_MARGIN_MS * MS // 2  # or it would never catch up
         if events or now_us >= poll.until_us + extra_us:
@@ -281,7 +281,7 @@ class Watches:
             raise poll.compacted(state)
         else:
             changes, through = self._slice_after(state, poll.after)
-        state.work_us += len(changes) // 8
+        state.budget.charge(len(changes) // 8)
         start, end = poll.range
         ids = [version_id for version_id, key in changes if start <= key and (not end or key < end)]
         # A recent change is told even after a compaction, if this replica has not deleted it yet.
@@ -300,14 +300,14 @@ class Watches:
     def _read_history(self, state: State, after: int) -> tuple[_Changes, int]:
         """Read a slice. All polls that are in it and want none of its changes move on at once."""
         size = WATCH_RESPONSE_BYTES // 4
-        changes = [(version[0], version[1]) for version in state.store.scan(after, size)]
+        changes = [(version.id, version.key) for version in state.store.scan(after, size)]
         following = changes and state.store.scan(changes[-1][0], 1)
-        through = following[0][0] - 1 if following else state.last_id
+        through = following[0].id - 1 if following else state.last_id
         keys = sorted([key for _id, key in changes])
         among = [poll for poll in self._polls.values() if after <= poll.after < through]
         for poll in among:
             if not contains_any(poll.range, keys):
                 poll.after = through
-        state.work_us += size // _BYTES_PER_US + len(self._polls) // 8 + len(among)
+        state.budget.charge(size // _BYTES_PER_US + len(self._polls) // 8 + len(among))
         self._slices.appendleft((after, changes, through))
         return changes, through

@@ -9,7 +9,7 @@ have less than twice the size of the versions (`version_bytes`, plus the names o
 from collections.abc import Iterable
 from zlib import crc32
 
-from dkv.kv.version import VersionTuple, pack_versions, version_bytes
+from dkv.kv.version import Version, pack_versions, version_bytes
 
 UNDERFULL_BYTES = 3_000  # a smaller chunk is thin
 _FULL_BYTES = 4_000  # a row of this size fits into a page
@@ -22,25 +22,25 @@ def chunk_checksum(first: int, body: bytes) -> int:
     return crc32(body, crc32(b"%d:" % first))
 
 
-def chunk_bytes(versions: list[VersionTuple]) -> int:
+def chunk_bytes(versions: list[Version]) -> int:
     return sum(map(version_bytes, versions))
 
 
-def is_large(versions: list[VersionTuple]) -> bool:
+def is_large(versions: list[Version]) -> bool:
     """Whether this chunk is that of a large version."""
     return version_bytes(versions[0]) > _LARGE_BYTES
 
 
 def split_into_chunks(
-    versions: Iterable[VersionTuple], full_bytes: int = _FULL_BYTES
-) -> list[list[VersionTuple]]:
+    versions: Iterable[Version], full_bytes: int = _FULL_BYTES
+) -> list[list[Version]]:
     """Divide consecutive versions into chunks. A chunk rather exceeds a page than stays thin:
     SQLite fills the pages of a long row completely."""
-    groups: list[list[VersionTuple]] = []
+    groups: list[list[Version]] = []
     thin_bytes = max(UNDERFULL_BYTES, full_bytes * UNDERFULL_BYTES // _FULL_BYTES)
     held = full_bytes  # by the last group
     for version in versions:
-        size = len(version[1]) + len(version[2] or b"") + 32  # as `version_bytes`, without a call
+        size = version_bytes(version)
         if size > _LARGE_BYTES or (held >= thin_bytes and held + size > full_bytes):
             groups.append([])
             held = 0
@@ -51,7 +51,7 @@ def split_into_chunks(
     return groups
 
 
-def rebalance_chunks(versions: list[VersionTuple]) -> list[list[VersionTuple]]:
+def rebalance_chunks(versions: list[Version]) -> list[list[Version]]:
     """Divide what is left of some chunks anew. Small versions take less space than `version_bytes`
     says, so this measures how many of them fill a page."""
     full_bytes = _AIM_BYTES * chunk_bytes(versions) // len(pack_versions(versions))

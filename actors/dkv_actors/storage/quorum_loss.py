@@ -23,7 +23,7 @@ from dkv.kv.revision_gaps import Gap, genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
 from dkv.kv.store import STATE_COMMIT_BYTES
-from dkv.kv.version import VersionTuple
+from dkv.kv.version import Version
 from dkv.messages.entries import LogPosition, entry_bytes
 from dkv.messages.messages import CHUNK_BYTES
 from dkv_actors.state_machine.state_check import check_store
@@ -196,8 +196,8 @@ def save(state: State, file: IO[bytes], wall: int, unconfirmed: Gap | None = Non
     save_backup(file, origin, _all_versions(state))
 
 
-def _all_versions(state: State) -> Iterator[list[VersionTuple]]:
+def _all_versions(state: State) -> Iterator[list[Version]]:
     after = 0
     while versions := state.store.scan(after, CHUNK_BYTES):
-        after = versions[-1][0]
+        after = versions[-1].id
         yield versions

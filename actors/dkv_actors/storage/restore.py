@@ -35,7 +35,7 @@ from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import ACCESS_RECORD, Records
 from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, Gap, RevisionGaps, fallback_revision
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
-from dkv.kv.version import VersionTuple, version_bytes
+from dkv.kv.version import Version, version_bytes
 from dkv.messages.entries import Entry, LogPosition, genesis
 from dkv_actors.storage.data_dir import DataDirectory, check_no_node_files, list_node_files
 from dkv_actors.storage.interfaces import (
@@ -59,7 +59,7 @@ def restore(
     name: str,
     seed: ClusterSeed,
     contents: Contents,
-    parts: Iterable[list[VersionTuple]],
+    parts: Iterable[list[Version]],
     rng: Random,
 ) -> bool:
     """Create the data directory `directory` of member `name`. Returns False if the same restore has
@@ -148,7 +148,7 @@ def _fill_directory(
     name: str,
     seed: ClusterSeed,
     contents: Contents,
-    parts: Iterable[list[VersionTuple]],
+    parts: Iterable[list[Version]],
     disk: int,
 ) -> None:
     unfinished = data_directory.path / _UNFINISHED
@@ -184,7 +184,7 @@ def base_position(seed: ClusterSeed, contents: Contents) -> LogPosition:
 
 
 def write_state(
-    store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
+    store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[Version]]
 ) -> None:
     """Write the state. It may be committed in steps, because no node starts without a log."""
     blank = store.meta()

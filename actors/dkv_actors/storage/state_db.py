@@ -14,6 +14,7 @@ import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from operator import attrgetter
 from pathlib import Path
 from zlib import crc32
 
@@ -22,7 +23,7 @@ from dkv.errors import ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
-from dkv.kv.version import Link, Version, VersionTuple, unpack_links, unpack_versions, version_bytes
+from dkv.kv.version import Version, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv_actors.storage.chunks import (
@@ -69,7 +70,7 @@ class SqliteStateStore:
         # meaning until the chunk is in the file again.
         self._chunks = SortedSet(0)
         self._thinned: set[int] = set()  # ids of the chunks that `merge` has to look at
-        self._last_read: list[VersionTuple] = []  # the versions of one chunk
+        self._last_read: list[Version] = []  # the versions of one chunk
         try:
             self._writer = StateWriter(self._db, wake)
             if self._db.is_empty():
@@ -106,10 +107,10 @@ class SqliteStateStore:
         return [(number, state) for number, state, _checksum in found]
 
     # -- versions --------------------------------------------------------------------------------
-    def load(self, after: int) -> list[Link]:
+    def load(self, after: int) -> list[Version]:
         """See `Store`. Column types are checked, because SQLite does not enforce them: in a damaged
         row a number may be a text, or NULL."""
-        found: list[Link] = []
+        found: list[Version] = []
         size = SLICE_BYTES
         with closing(self._read(_CHUNKS, (after,))) as cursor:
             for first, body, checksum in cursor:
@@ -119,30 +120,30 @@ class SqliteStateStore:
                 self._chunks.add(first << _CHECKSUM_BITS | checksum)
                 if len(body) < UNDERFULL_BYTES:
                     self._thinned.add(first)
-                links = unpack_links(body)
+                links = unpack_versions(body)
                 found += links
                 size -= max(len(body), len(links) * _KEY_BYTES)  # a chunk keeps equal fields once
                 if size <= 0:
                     break
         return found
 
-    def add(self, version: VersionTuple) -> None:
-        self._new.versions[version[0]] = version
-        self._new_bytes += len(version[2] or b"")
+    def add(self, version: Version) -> None:
+        self._new.versions[version.id] = version
+        self._new_bytes += len(version.value or b"")
 
     def version(self, version_id: int) -> Version:
         new = self._new.versions
         given = self._given.versions
-        return Version._make(new.get(version_id) or given.get(version_id) or self._find(version_id))
+        return new.get(version_id) or given.get(version_id) or self._find(version_id)
 
-    def _find(self, version_id: int) -> VersionTuple:
+    def _find(self, version_id: int) -> Version:
         """Read a version from its chunk. The last chunk is kept in memory, because neighbours are
         often read next."""
         versions = self._last_read
-        if not versions or not versions[0][0] <= version_id <= versions[-1][0]:
+        if not versions or not versions[0].id <= version_id <= versions[-1].id:
             versions = self._last_read = self._content(self._chunk_of(version_id))
-        place = bisect_left(versions, (version_id,))
-        if place < len(versions) and versions[place][0] == version_id:
+        place = bisect_left(versions, version_id, key=attrgetter("id"))
+        if place < len(versions) and versions[place].id == version_id:
             return versions[place]
         raise self._damaged(f"version {version_id} is missing, so its chunk")
 
@@ -158,7 +159,7 @@ class SqliteStateStore:
         """The next chunk; 0 if there is none."""
         return next(self._chunks.iter_from(chunk + 1), 0)
 
-    def _content(self, chunk: int) -> list[VersionTuple]:
+    def _content(self, chunk: int) -> list[Version]:
         """The versions of a chunk. Some may have been deleted since it was written."""
         first = chunk >> _CHECKSUM_BITS
         checksum = chunk & _CHECKSUM_MAX
@@ -176,20 +177,18 @@ class SqliteStateStore:
             raise self._damaged(f"the chunk at version {first}")
         return unpack_versions(found[0])
 
-    def scan(
-        self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
-    ) -> list[VersionTuple]:
-        found: list[VersionTuple] = []
+    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
+        found: list[Version] = []
         for versions in self._contents(after, through):
             for version in versions:
-                if after < version[0] <= through:
+                if after < version.id <= through:
                     found.append(version)
                     size -= version_bytes(version)
                     if size <= 0:
                         return found
         return found
 
-    def _contents(self, after: int, through: int) -> Iterable[Iterable[VersionTuple]]:
+    def _contents(self, after: int, through: int) -> Iterable[Iterable[Version]]:
         """The versions between two ids, and some more: first chunks, then those in memory."""
         for chunk in self._chunks.iter_from(self._chunk_of(after)):
             if chunk >> _CHECKSUM_BITS > through:
@@ -208,9 +207,9 @@ class SqliteStateStore:
             return len(ids), sum([version_id for version_id in ids if new.pop(version_id, None)])
         chunk = self._chunk_of(ids[0])
         versions = self._content(chunk)
-        count = max(bisect_right(ids, versions[-1][0]) if versions else 0, 1)
+        count = max(bisect_right(ids, versions[-1].id) if versions else 0, 1)
         doomed = set(ids[:count])
-        left = [version for version in versions if version[0] not in doomed]
+        left = [version for version in versions if version.id not in doomed]
         if len(left) < len(versions):
             self._last_read = []
             first = chunk >> _CHECKSUM_BITS
@@ -222,7 +221,7 @@ class SqliteStateStore:
             if is_large(versions):  # its neighbours may be thin
                 beside = self._chunk_before(chunk), self._chunk_after(chunk)
                 self._thinned.update(other >> _CHECKSUM_BITS for other in beside if other)
-        return count, sum([version[0] for version in versions if version[0] in doomed])
+        return count, sum([version.id for version in versions if version.id in doomed])
 
     def _remove(self, chunk: int) -> None:
         self._chunks.remove(chunk)
@@ -251,15 +250,15 @@ class SqliteStateStore:
                 for chunk in run:
                     self._remove(chunk)
                 for group in groups:
-                    self._chunks.add(group[0][0] << _CHECKSUM_BITS)
-                    self._new.chunks[group[0][0]] = group
+                    self._chunks.add(group[0].id << _CHECKSUM_BITS)
+                    self._new.chunks[group[0].id] = group
 
-    def _next_run(self, room: int) -> tuple[dict[int, list[VersionTuple]], int]:
+    def _next_run(self, room: int) -> tuple[dict[int, list[Version]], int]:
         """Return consecutive chunks with their versions, and how many bytes were read for that.
 
         These are a thinned chunk and the thinned ones around it, about `room` bytes of them. While
         all together are thin, other neighbours are added. Large versions are left out."""
-        run: dict[int, list[VersionTuple]] = {}
+        run: dict[int, list[Version]] = {}
         size = read_bytes = 0
         start = self._chunk_of(self._thinned.pop())
         sides = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)

@@ -18,7 +18,7 @@ from zlib import crc32
 from dkv.counters import Histogram
 from dkv.kv.records import record_checksum
 from dkv.kv.store import Meta
-from dkv.kv.version import VersionTuple, pack_versions
+from dkv.kv.version import Version, pack_versions
 from dkv.packing import pack
 from dkv_actors.storage.chunks import (
     UNDERFULL_BYTES,
@@ -49,8 +49,8 @@ class Changes(NamedTuple):
     """New versions by row id, and by chunk id the content of chunks that have changed. An empty
     chunk is deleted."""
 
-    versions: dict[int, VersionTuple]
-    chunks: dict[int, list[VersionTuple]]
+    versions: dict[int, Version]
+    chunks: dict[int, list[Version]]
 
 
 class Transaction(NamedTuple):
@@ -165,7 +165,7 @@ class StateWriter:
     def _write_chunks(self, changes: Changes) -> Written:
         self._delete("chunks", sorted(changes.chunks))
         changed = sorted(chunk for chunk in changes.chunks.items() if chunk[1])
-        new = [(group[0][0], group) for group in split_into_chunks(changes.versions.values())]
+        new = [(group[0].id, group) for group in split_into_chunks(changes.versions.values())]
         chunks = changed + new
         written: Written = []
         # After each statement this thread waits for the interpreter's lock, so chunks share one.

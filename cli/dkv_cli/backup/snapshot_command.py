@@ -21,7 +21,7 @@ from dkv.host.clock import now_ms
 from dkv.host.files import input_name, open_input
 from dkv.host.output_files import is_stdout, open_output
 from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.kv.version import VersionTuple
+from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv_cli.access_summary import access_summary
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
@@ -92,14 +92,14 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
         print_note(f"{old}: deleted")
 
 
-def _parts(kv: Client, part: dict[str, Any], bar: ProgressBar) -> Iterator[list[VersionTuple]]:
+def _parts(kv: Client, part: dict[str, Any], bar: ProgressBar) -> Iterator[list[Version]]:
     """Yield the versions of the first part, and of all that follow."""
     begun = {k: part["of"][k] for k in ("cluster", "index", "revision", "compacted")}
     gaps = gaps_from_pairs(part["of"].get("gaps", ()))
     total = gaps.count_through(begun["revision"])
     count = 0
     while part["versions"]:
-        yield part["versions"]
+        yield [Version(*fields) for fields in part["versions"]]
         count += len(part["versions"])
         done = gaps.count_through(part["next"] // MAX_SUB_REVISIONS)
         bar.show(f"saving, {format_count(count, 'version')}", done, total)

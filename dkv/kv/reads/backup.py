@@ -10,6 +10,8 @@ added to them.
 
 from typing import Any
 
+from msgspec.structs import astuple
+
 from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD
 from dkv.kv.response import pack_response
@@ -45,8 +47,10 @@ def backup_part(state: State, fields: dict[str, Any]) -> bytes:
         message = "versions that the backup still needs were compacted: start it again"
         raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after, CHUNK_BYTES, last_id_in(revision))
-    state.work_us += len(versions) + (TURN_WORK_US if facts else 0)
-    return pack_response(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))
+    state.budget.charge(len(versions) + (TURN_WORK_US if facts else 0))
+    return pack_response(
+        state.revision, ((list(map(astuple, versions)), versions[-1].id if versions else 0, facts),)
+    )
 
 
 def backup_metadata(state: State) -> dict[str, Any]:

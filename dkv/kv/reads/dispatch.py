@@ -34,9 +34,10 @@ def execute_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byt
         if denial := state.check_access(caller, op):
             raise InvalidRequestError(Code.DENIED, denial.message())
         if name == "access":
-            state.work_us += (
-                len(state.access.principals) + len(state.access.revoked) + len(state.access.users)
-            ) // 8
+            state.budget.charge(
+                (len(state.access.principals) + len(state.access.revoked) + len(state.access.users))
+                // 8
+            )
             return pack_response(
                 state.revision,
                 (

@@ -16,7 +16,7 @@ _pack = new_packer()
 
 
 def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tuple[bytes, int]:
-    """Answer gets until `state.work_us` reaches `end_us`, but at least one. Returns the packed
+    """Answer gets until `state.budget.spent_us` reaches `end_us`, but at least one. Returns the packed
     answer, and how many of the last gets it lacks."""
     index = state.key_index
     cache = state.get_cache
@@ -29,17 +29,17 @@ def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tupl
         if denial := check(caller, op):
             why = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""
             errors.append((len(parts), int(Code.DENIED), 0, why))
-            state.work_us += _DENIAL_US + len(why) // 4
+            state.budget.charge(_DENIAL_US + len(why) // 4)
             latest = ABSENT
         packed = cache.get(key, latest)
         if packed is None:
             packed = _NIL
             if is_live(latest):
-                packed = _pack(state.version(latest_id(latest)).item()[1:])
+                packed = _pack(state.version(latest_id(latest)).to_get_result())
                 cache.put(key, latest, packed)
         parts.append(packed)
-        state.work_us += 1 + len(packed) // ANSWER_BYTES_PER_US
-        if state.work_us >= end_us:
+        state.budget.charge(1 + len(packed) // ANSWER_BYTES_PER_US)
+        if state.budget.spent_us >= end_us:
             break
     # As `pack_response`, from packed results.
     start = (

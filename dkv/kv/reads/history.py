@@ -26,17 +26,17 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     last = _last_shown(state, key, fields["token"]) if fields["token"] else None
     items: list[tuple[Any, ...]] = []
     room = MAX_LIST_BYTES
-    end_us = state.work_us + STEP_US
+    end_us = state.budget.spent_us + STEP_US
     while version_id := _next_id(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):
             token = last.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
             break
         last = state.version(version_id)
-        items.append(last.item())
+        items.append(last.to_item())
         room -= version_bytes(last)
-        if state.work_us >= end_us:
+        if state.budget.spent_us >= end_us:
             yield
-            end_us = state.work_us + STEP_US
+            end_us = state.budget.spent_us + STEP_US
     return pack_response(state.revision, ((items, token),))
 
 
@@ -53,7 +53,7 @@ def _last_shown(state: State, key: bytes, token: bytes) -> Version:
             raise InvalidRequestError(
                 Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
             )
-        for version in map(Version._make, state.store.scan(version_id - 1, through=version_id)):
+        for version in state.store.scan(version_id - 1, through=version_id):
             if version.key == key:
                 return version
     raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not of this key's history")

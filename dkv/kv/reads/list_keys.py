@@ -70,16 +70,16 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
                 created = found.created
                 count = found.version
                 is_leased = found.lease > 0
-            elif state.work_us >= end_us:
+            elif state.budget.spent_us >= end_us:
                 yield
                 end_us = _begin_step(state, through)
         if count:
             value = None if fields["keys_only"] else state.version(version_id).value
-            more = state.version(version_id).item()[5:] if is_leased or fields["full"] else ()
+            more = state.version(version_id).to_item()[5:] if is_leased or fields["full"] else ()
             items.append((key, value, version_id // MAX_SUB_REVISIONS, created, count, *more))
             room -= len(key) + len(value or b"") + 32
-        state.work_us += 2
-        if state.work_us >= end_us:
+        state.budget.charge(2)
+        if state.budget.spent_us >= end_us:
             yield
             end_us = _begin_step(state, through)
     total = len(items)
@@ -105,7 +105,7 @@ def _begin_step(state: State, through: int) -> int:
         raise InvalidRequestError(
             Code.COMPACTED, f"history begins at revision {state.compacted_revision}"
         )
-    return state.work_us + STEP_US
+    return state.budget.spent_us + STEP_US
 
 
 def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[bytes]:
@@ -113,7 +113,7 @@ def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[byte
     count = STEP_US // OPERATION_US
     while True:
         deletions = state.keys.deletions.ids  # `between` may search the recent ones
-        state.work_us += min(len(deletions) - bisect_right(deletions, through), STEP_US) // 8
+        state.budget.charge(min(len(deletions) - bisect_right(deletions, through), STEP_US) // 8)
         keys = list(islice(state.keys.between(start, end, through), count))
         yield from keys
         if len(keys) < count:
@@ -123,11 +123,11 @@ def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[byte
 
 def _count(state: State, start: bytes, end: bytes, through: int) -> Steps[int]:
     steps = state.keys.count(start, end, through)
-    state.work_us += len(state.key_index) // STEP_US
+    state.budget.charge(len(state.key_index) // STEP_US)
     try:
         while True:
             next(steps)
-            state.work_us += STEP_US
+            state.budget.charge(STEP_US)
             yield
             _begin_step(state, through)
     except StopIteration as last:

@@ -44,13 +44,13 @@ def _one(state: State, caller: Caller, lease: int, start: bytes) -> tuple[list[A
 def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
     items: list[Any] = []
     size = 0
-    end_us = state.work_us + MAX_KEYS_PER_LEASE
+    end_us = state.budget.spent_us + MAX_KEYS_PER_LEASE
     is_restricted = state.access.is_restricted(caller)
     for lease in state.leases.ids.iter_from(start):
         if is_restricted and state.leases.by_id[lease].owner != caller.name:
-            state.work_us += 1
+            state.budget.charge(1)
             continue  # before the page may end, because the token is a lease's id
-        if state.work_us >= end_us or size >= MAX_LIST_BYTES:
+        if state.budget.spent_us >= end_us or size >= MAX_LIST_BYTES:
             return items, lease.to_bytes(8)
         keys = _visible_keys(state, caller, lease)[:_SHOWN_KEYS]
         items.append(_item(state, lease, keys))
@@ -70,7 +70,7 @@ def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]
 
 
 def _item(state: State, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:
-    state.work_us += OPERATION_US + state.leased_keys.count(lease)
+    state.budget.charge(OPERATION_US + state.leased_keys.count(lease))
     ttl_ms, deadline, owner = state.leases.by_id[lease]
     return (
         lease,

@@ -36,16 +36,18 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     token = b""
     room = 2 * MAX_LIST_BYTES
     while versions := state.store.scan(after, through=through):
-        state.work_us += STEP_US
-        for version_id, key, value, *_rest in versions:
+        state.budget.charge(STEP_US)
+        for version in versions:
+            key = version.key
+            value = version.value
             if key.startswith(prefix):
                 levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
                 counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
-                is_latest = latest_id(state.key_index.get(key)) == version_id
+                is_latest = latest_id(state.key_index.get(key)) == version.id
                 is_live = is_latest and value is not None
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
-        after = versions[-1][0]
+        after = versions[-1].id
         room = room - SLICE_BYTES
         if room <= 0 or len(found) >= MAX_SPACE_NAMES:
             token = _pack_token(after, through, state.incarnation.nonce)

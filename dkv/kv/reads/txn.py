@@ -46,7 +46,7 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
     """Replace the placeholders in `outcome`, the result of a transaction, by what its reads see."""
     revision, changes = outcome[2:]
     room = MAX_TXN_READ_BYTES
-    end_us = state.work_us + STEP_US
+    end_us = state.budget.spent_us + STEP_US
     # Gets come first: a list can end early if the answer is full, a get cannot.
     for op, results, place in sorted(reads, key=lambda read: read[0][0] != "get"):
         is_get = op[0] == "get"
@@ -56,14 +56,14 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
             raise InvalidRequestError(
                 Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most"
             )
-        if state.work_us >= end_us:
+        if state.budget.spent_us >= end_us:
             yield
-            end_us = state.work_us + STEP_US
+            end_us = state.budget.spent_us + STEP_US
         version_id = id_at(revision, before) - 1 if before < changes else last_id_in(revision)
         page = yield from read_page(state, _as_list(fields) if is_get else fields, version_id, room)
         results[place] = _item_of(page) if is_get else page.result
         room = page.room
-        state.work_us += OPERATION_US
+        state.budget.charge(OPERATION_US)
     return pack_response(revision, (outcome,))
 
 
@@ -89,7 +89,7 @@ def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
 def txn_of(state: State, body: bytes) -> Txn:
     """Read a body, and count the work. Raises `InvalidRequestError`."""
     txn = read_txn(body, state.checker)
-    state.work_us += sum(OPERATION_US for _part in txn.parts())
+    state.budget.charge(sum(OPERATION_US for _part in txn.parts()))
     return txn
 
 

@@ -85,14 +85,14 @@ class WatchPoll:
         if self._has_many:
             return None
         keys = [*islice(state.keys.between(start, end, self.after), FEW + 1)]
-        state.work_us += len(keys) // 2
+        state.budget.charge(len(keys) // 2)
         if len(keys) > FEW:
             self._has_many = True
             return None
         ids = [version_id for key in keys if (version_id := latest_id(index[key])) > self.after]
-        end_us = state.work_us + MS
+        end_us = state.budget.spent_us + MS
         for version_id in ids:  # it grows meanwhile
-            if state.work_us > end_us:
+            if state.budget.spent_us > end_us:
                 self._has_many = True
                 return None
             if (previous := state.version(version_id).previous_id) > self.after:
@@ -114,7 +114,11 @@ class WatchPoll:
                 before = self._replaced(state, version)
                 size += version_bytes(before) if before else 0
                 events.append(
-                    (*version.item(), version_id % MAX_SUB_REVISIONS, before and before.item())
+                    (
+                        *version.to_item(),
+                        version_id % MAX_SUB_REVISIONS,
+                        before and before.to_item(),
+                    )
                 )
         self.after = max(self.after, through)
         return events, size

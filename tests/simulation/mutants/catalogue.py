@@ -862,7 +862,7 @@ CATALOGUE = (
         "deletion_goes_first",
         "A deletion is removed before the versions that it hides: a crash in between revives them.",
         to.HISTORY,
-        (Edit(compaction, "_round", "dead.sort(reverse=True)", "dead.sort()"),),
+        (Edit(compaction, "_purge_round", ", reverse=True", ""),),
     ),
     Mutant(
         "list_ends_short",
@@ -874,7 +874,7 @@ CATALOGUE = (
                 "read_page",
                 "    end_us = _begin_step(state, through)\n    items",
                 "    end_us, end = 0, end if through >= state.compacted_id else start + bytes(1)\n"
-                "    _begin_step = lambda state, _row: state.work_us + STEP_US\n    items",
+                "    _begin_step = lambda state, _row: state.budget.spent_us + STEP_US\n    items",
             ),
         ),
     ),
@@ -893,9 +893,9 @@ CATALOGUE = (
         (
             Edit(
                 compaction,
-                "_round",
-                "    dead.sort(",
-                "    state.purged_id = scanned\n    dead.sort(",
+                "_purge_round",
+                "    stack = ",
+                "    state.purged_id = garbage.last_scanned_id\n    stack = ",
             ),
         ),
     ),

@@ -149,7 +149,14 @@ DATA_MODEL = (
         "deletion_at_compacted_dropped",
         "Compaction deletes the tombstones of the revision where a watch may begin (etcd #18089).",
         to.WATCHES,
-        (Edit(compaction, "_find", " and version_id <= floor - MAX_SUB_REVISIONS", ""),),
+        (
+            Edit(
+                compaction,
+                "_find_garbage",
+                " and version.id <= compacted_id - MAX_SUB_REVISIONS",
+                "",
+            ),
+        ),
     ),
     Mutant(
         "through_told_before_apply",

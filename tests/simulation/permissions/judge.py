@@ -63,7 +63,7 @@ class Judge:
         """Compare all versions, so also those of writes whose answer was lost."""
         for row, version in self._world.ever.items():
             changes = self.model.changes[row // MAX_SUB_REVISIONS]
-            assert changes[row % MAX_SUB_REVISIONS] == version.item(), (
+            assert changes[row % MAX_SUB_REVISIONS] == version.to_item(), (
                 f"{version} is not in {changes}"
             )
         assert len(self._world.ever) == sum(map(len, self.model.changes)), "a version is missing"

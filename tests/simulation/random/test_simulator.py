@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.linearizability import Operation
 from tests.simulation.random import draw, run_seed
@@ -133,7 +134,7 @@ def test_a_wrong_answer_is_found(lie: str) -> None:
             history.record(Operation("put", b"k", 1, 2, value=b"x", revision=first + 9, store=9))
         case "twice":
             row, version = max(disk.ever.items())
-            disk.ever[row] = version._replace(value=b"1")
+            disk.ever[row] = replace(version, value=b"1")
         case "gone":  # although no later write has replaced it
             del disk.versions[max(disk.versions)]
         case "refused":

@@ -37,7 +37,7 @@ LOCAL = {
     # They make reads faster, or measure them.
     "get_cache",
     "changed",
-    "work_us",
+    "budget",
     # What was committed.
     "_base",
     "_unwritten",

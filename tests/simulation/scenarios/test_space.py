@@ -165,7 +165,7 @@ def check_content(directory: Path, values: dict[bytes, bytes]) -> None:
     solo = Solo(directory)
     found = solo.store.scan(0, 2**40)
     solo.stop()
-    assert {key: value for _row, key, value, *_ in found if value is not None} == values
+    assert {v.key: v.value for v in found if v.value is not None} == values
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -206,9 +206,9 @@ def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> 
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
         for first, body in file.execute("SELECT id, body FROM chunks").fetchall():
             kept, *gone = unpack_versions(body)
-            meta = meta._replace(id_sum=meta.id_sum - sum(version[0] for version in gone))
+            meta = meta._replace(id_sum=meta.id_sum - sum(version.id for version in gone))
             for version in gone:
-                del values[version[1]]
+                del values[version.key]
             thin = pack_versions([kept])
             row = (first, thin, chunk_checksum(first, thin))
             file.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", row)

@@ -55,10 +55,10 @@ def test_a_watch_of_few_keys_reads_no_other_history() -> None:
     world.outcomes("n1", ("put", b"k/b", b""), ("put", b"k/a", b""), ("delete", b"k/b"))
     do_all(world, "n1", [("put", b"other/%d" % number, b"") for number in range(300)])
     state = world.nodes["n1"].state
-    began_us = state.work_us
+    began_us = state.budget.spent_us
     told = world.reply(poll(world, "n1", revision=1, **prefix(b"k/")))
     assert keys_of(told) == [b"k/b", b"k/a", b"k/b"]
-    assert state.work_us - began_us < MS  # a slice of history takes longer
+    assert state.budget.spent_us - began_us < MS  # a slice of history takes longer
 
 
 def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:

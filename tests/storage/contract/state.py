@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from dkv.kv.store import Meta
-from dkv.kv.version import VersionTuple, id_at
+from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
@@ -22,14 +22,14 @@ _SIZES = (0, 0, 10, 10, 500, 500, 2_000, 6_000, 9_000)
 def _scanned(read: Callable[[int], list[Any]]) -> list[Any]:
     """Read everything, slice by slice."""
     found: list[Any] = []
-    while slice_ := read(found[-1][0] if found else -1):
+    while slice_ := read(found[-1].id if found else -1):
         found += slice_
     return found
 
 
-def _spanned(table: Any, after: int, through: int) -> list[VersionTuple]:
-    found: list[VersionTuple] = []
-    while slice_ := table.scan(found[-1][0] if found else after, through=through):
+def _spanned(table: Any, after: int, through: int) -> list[Version]:
+    found: list[Version] = []
+    while slice_ := table.scan(found[-1].id if found else after, through=through):
         found += slice_
     return found
 
@@ -123,7 +123,9 @@ class StatePair:
         ]
         previous = max(before, default=0)
         version_id = id_at(revision, sub)
-        version = (version_id, key, value, created, count, lease, author, tick, wall, previous)
+        version = Version(
+            version_id, key, value, created, count, lease, author, tick, wall, previous
+        )
         self.both("add", lambda table: table.add(version))
 
     def _settle(self, _dice: Random) -> None:

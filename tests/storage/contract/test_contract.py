@@ -12,7 +12,7 @@ from multiprocessing import Pool
 
 import pytest
 
-from dkv.kv.version import Version, VersionTuple
+from dkv.kv.version import Version
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -75,18 +75,18 @@ class _EarlyJournal(SqliteLogStore):
 
 
 class _LooseTable(MemoryStateStore):
-    def _add(self, version: VersionTuple) -> None:
+    def _add(self, version: Version) -> None:
         super()._add(version)
-        if version[2] == b"":
+        if version.value == b"":
             self.disk.undo_table.clear()
 
 
 class _HastyTable(SqliteStateStore):
     """Commits some versions that were only added."""
 
-    def add(self, version: VersionTuple) -> None:
+    def add(self, version: Version) -> None:
         super().add(version)
-        if version[2] is None:
+        if version.value is None:
             self.commit(self.meta(), (), ())
 
 
@@ -94,7 +94,7 @@ class _BlindTable(SqliteStateStore):
     """Cannot read versions that are not written yet."""
 
     def version(self, row: int) -> Version:
-        return Version._make(self._find(row))
+        return self._find(row)
 
 
 class _HoardingTable(SqliteStateStore):

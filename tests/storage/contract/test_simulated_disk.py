@@ -4,6 +4,7 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
@@ -95,7 +96,7 @@ def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
         table.add(VERSION)
         table.commit(Meta(7, applied_index=5), [(3, b"session")], [])
         assert not table.poll_commit()
-        table.add(VERSION._replace(id=id_at(2, 0)))
+        table.add(replace(VERSION, id=id_at(2, 0)))
         disk.lose_unsynced(Random(seed))
         table = MemoryStateStore(disk, 7)
         seen.add((table.meta().applied_index, len(disk.versions), len(list(table.records()))))
@@ -107,7 +108,7 @@ def test_a_commit_of_the_state_is_durable_when_it_has_ended() -> None:
     ends: list[Callable[[], None]] = []
     table = MemoryStateStore(disk, 7, later=ends.append)
     for revision in (1, 2):
-        table.add(VERSION._replace(id=id_at(revision, 0)))
+        table.add(replace(VERSION, id=id_at(revision, 0)))
         table.commit(Meta(7, applied_index=revision), (), ())  # waits for the one before
     ends[0]()  # it has ended already
     assert not table.poll_commit()

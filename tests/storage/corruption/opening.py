@@ -15,7 +15,7 @@ from typing import Any
 from dkv.errors import FatalError, Misconfigured
 from dkv.kv.compaction import compact
 from dkv.kv.store import Store
-from dkv.kv.version import VersionTuple
+from dkv.kv.version import Version
 from dkv.limits import NEVER_US
 from dkv.messages.address import Instant, Local, Peer
 from dkv.messages.entries import NO_CERTIFICATE, Entry, entry_position
@@ -225,9 +225,9 @@ class Node:
         raise Wrong("a log that was declared lost continues")
 
 
-def _versions(store: Store) -> list[VersionTuple]:
-    found: list[VersionTuple] = []
-    while slice_ := store.scan(found[-1][0] if found else -1):
+def _versions(store: Store) -> list[Version]:
+    found: list[Version] = []
+    while slice_ := store.scan(found[-1].id if found else -1):
         found += slice_
     return found
 

@@ -81,6 +81,6 @@ class Comparison:
         for revision in range(before + 1, model.revision + 1):
             written: list[Any] = []
             while version := replica.disk.ever.get(revision * MAX_SUB_REVISIONS + len(written)):
-                written.append(version.item())
+                written.append(version.to_item())
             changes = model.changes[revision]
             assert written == changes, f"the model writes {changes}, dkv {written}"

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.kv.version import Version
 from dkv.messages.entries import Entry
 
@@ -77,7 +79,7 @@ def _version(disk: SimDisk, dice: Random) -> str:
     field = dice.choice(
         ("key", "value", "created", "version", "author", "cluster_time_ms", "previous_id")
     )
-    damaged: Version = version._replace(**{field: _flip(getattr(version, field), dice)})
+    damaged: Version = replace(version, **{field: _flip(getattr(version, field), dice)})
     disk.versions[row] = (damaged, check)
     return f"version {row}: its {field}"
 

@@ -5,11 +5,12 @@ from functools import partial
 from itertools import islice
 from zlib import crc32
 
+from msgspec.structs import astuple
 from sortedcontainers import SortedList
 
 from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta
-from dkv.kv.version import Link, Version, VersionTuple, link_of
+from dkv.kv.version import Version
 from dkv.limits import INT_MAX
 from dkv.packing import new_packer
 from tests.support.stores.disk import STATE, Change, Shelf, SimDisk
@@ -31,8 +32,8 @@ def at_once(end: Callable[[], None]) -> None:
 _pack = new_packer()
 
 
-def _check(version: VersionTuple) -> int:
-    return crc32(_pack(version))
+def _check(version: Version) -> int:
+    return crc32(_pack(astuple(version)))
 
 
 class MemoryStateStore(Port):
@@ -69,20 +70,20 @@ class MemoryStateStore(Port):
         return sorted(self.shelf.sessions.items())
 
     # -- versions --------------------------------------------------------------------------------
-    def add(self, version: VersionTuple) -> None:
+    def add(self, version: Version) -> None:
         self.disk.step("state.add", lambda: self._add(version))
 
-    def _add(self, version: VersionTuple) -> None:
-        version_id = version[0]
+    def _add(self, version: Version) -> None:
+        version_id = version.id
         assert version_id not in self.shelf.versions, version_id
-        self.disk.ever[version_id] = Version._make(version)
+        self.disk.ever[version_id] = version
         self.shelf.versions[version_id] = (self.disk.ever[version_id], _check(version))
         self._held.add(version_id)
         self._changed("version", version_id, None)
 
     def version(self, version_id: int) -> Version:
         self.read_pages()
-        version, check = self.shelf.versions.get(version_id, ((), 0))
+        version, check = self.shelf.versions.get(version_id, (None, 0))
         if not version or _check(version) != check:
             raise self._damaged(f"version {version_id}")
         return version
@@ -139,15 +140,15 @@ class MemoryStateStore(Port):
         self.shelf.meta = meta
 
     # -- many versions ---------------------------------------------------------------------------
-    def load(self, after: int) -> list[Link]:
+    def load(self, after: int) -> list[Version]:
         self.read_pages()
         ids = sorted(version_id for version_id in self.shelf.versions if version_id > after)[
             :_SLICE
         ]
         self._held.update(ids)
-        return [link_of(self.version(version_id)) for version_id in ids]
+        return [self.version(version_id) for version_id in ids]
 
-    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[VersionTuple]:
+    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Version]:
         ids = self._held.irange(after, through, inclusive=(False, True))
         return [self.version(version_id) for version_id in islice(ids, _SLICE)]
 

@@ -11,7 +11,7 @@ from dkv.errors import Code
 from dkv.kv.leases import MAX_EXPIRED_KEYS_PER_ENTRY
 from dkv.kv.response import unpack_response
 from dkv.kv.state import State
-from dkv.kv.version import Version, VersionTuple
+from dkv.kv.version import Version
 from dkv.kv.version_cache import MAX_CACHED_ITEM_BYTES, VersionCache
 from dkv.limits import (
     INT_MAX,
@@ -50,7 +50,7 @@ class CountingStore(MemoryStateStore):
 
     reads = 0
 
-    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[VersionTuple]:
+    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Version]:
         return super().scan(after, size, through)[:1]
 
     def version(self, row: int) -> Version:
@@ -330,9 +330,9 @@ def test_a_key_that_is_put_and_deleted_again_and_again_is_in_memory_once() -> No
 def test_a_search_through_recent_deletions_counts_as_work() -> None:
     replica, _store = filled(1_000, b"")
     replica.do("delete_range", limit=1_000)
-    began_us = replica.state.work_us
+    began_us = replica.state.budget.spent_us
     assert replica.read("get", key=b"a", revision=1).result is None
-    assert replica.state.work_us - began_us > 50
+    assert replica.state.budget.spent_us - began_us > 50
 
 
 @pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])

@@ -11,7 +11,7 @@ from tests.support.replica import Replica
 
 def working(steps: list[str], name: str, count: int, state: State) -> Job:
     for _ in range(count):
-        state.work_us += TURN_WORK_US // 3
+        state.budget.charge(TURN_WORK_US // 3)
         steps.append(name)
         yield None
 

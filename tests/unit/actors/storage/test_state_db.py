@@ -8,13 +8,14 @@ from zlib import crc32
 
 import msgpack
 import pytest
+from msgspec.structs import replace
 
 from dkv.errors import ExitCode, FatalError
 from dkv.kv.key_index import unpack_latest
 from dkv.kv.keys import Keys
 from dkv.kv.steps import STEP_US, run_to_completion
 from dkv.kv.store import Meta, Store
-from dkv.kv.version import Link, Version, id_at, pack_versions, unpack_versions
+from dkv.kv.version import Version, id_at, pack_versions, unpack_versions
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.chunks import chunk_checksum
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -65,7 +66,7 @@ def commit(table: Store, *what: Any) -> None:
 def scanned(table: Store) -> list[Version]:
     found: list[Version] = []
     while slice_ := table.scan(found[-1].id if found else -1):
-        found += map(Version._make, slice_)
+        found += slice_
     return found
 
 
@@ -73,7 +74,7 @@ def loaded(table: Store) -> Store:
     """Read the table through once, as after every start."""
     row = -1
     while slice_ := table.load(row):
-        row = slice_[-1][0]
+        row = slice_[-1].id
     return table
 
 
@@ -249,7 +250,7 @@ def test_closing_drops_uncommitted_versions(table: Store, crash: Open) -> None:
 
 # -- damage (SQLite's own) -----------------------------------------------------------------------
 # With such values each version has a chunk of its own.
-CHUNKS = (*(v._replace(value=None if v.value is None else bytes(9_000)) for v in VERSIONS),)
+CHUNKS = (*(replace(v, value=None if v.value is None else bytes(9_000)) for v in VERSIONS),)
 _NOT_NULL = "UPDATE sqlite_master SET sql = replace(sql, 'NOT NULL', '')"
 
 
@@ -402,7 +403,7 @@ def test_a_damaged_meta_row_is_a_storage_fault(tmp_path: Path, statement: str) -
 class _Circle(MemoryStateStore):
     """A table whose rows lead in a circle, as in a damaged tree."""
 
-    def load(self, after: int) -> list[Link]:
+    def load(self, after: int) -> list[Version]:
         return super().load(after if after < id_at(4, 0) else -1)
 
 

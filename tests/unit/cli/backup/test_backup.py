@@ -4,6 +4,7 @@ import io
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.backup.file_format import (
     BackupError,
@@ -17,7 +18,7 @@ from dkv.backup.file_format import (
 )
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.reads.backup import backup_metadata
-from dkv.kv.version import Version, VersionTuple
+from dkv.kv.version import Version
 from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack
 from tests.support.replica import Replica
@@ -74,7 +75,7 @@ def test_a_saved_backup_can_be_read() -> None:
     versions = [v for part in reader.versions() for v in part]
     assert versions == made.state.store.scan(0, through=2**62)
     assert reader.digest == found.digest
-    assert sum(v[0] for v in versions) == found.origin.row_sum == found.row_sum
+    assert sum(v.id for v in versions) == found.origin.row_sum == found.row_sum
 
 
 def test_an_empty_store_is_saved_too() -> None:
@@ -184,23 +185,21 @@ def test_versions_that_do_not_belong_to_the_entry_are_refused() -> None:
         read(b"".join(pieces))
 
 
-def forged(
-    change: Callable[[list[VersionTuple]], list[VersionTuple]], head: dict[str, object]
-) -> bytes:
+def forged(change: Callable[[list[Version]], list[Version]], head: dict[str, object]) -> bytes:
     """A file with right checksums and false content. (`row_sum` is made to fit.)"""
     made = replica()
     versions = change(made.state.store.scan(0, through=2**62))
-    row_sum = sum(v[0] for v in versions)
+    row_sum = sum(v.id for v in versions)
     return b"".join(pack_backup(origin(made)._replace(**{"row_sum": row_sum, **head}), [versions]))
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda v: [v[1], v[0], *v[2:]], "out of order"),
+        (lambda v: [v[1], v.id, *v[2:]], "out of order"),
         (lambda v: v[1:], "does not follow"),
         (
-            lambda v: [*v[:3], Version._make(v[3])._replace(previous_id=4096), *v[4:]],
+            lambda v: [*v[:3], replace(v[3], previous_id=4096), *v[4:]],
             "does not follow",
         ),
         (lambda v: [each[:5] for each in v], "cannot be those of a store"),
@@ -209,7 +208,7 @@ def forged(
     ],
 )
 def test_impossible_versions_are_refused_although_their_checksums_fit(
-    change: Callable[[list[VersionTuple]], list[VersionTuple]], words: str
+    change: Callable[[list[Version]], list[Version]], words: str
 ) -> None:
     with pytest.raises(BackupError, match=words):
         read(forged(change, {}))
@@ -234,7 +233,7 @@ def test_a_backup_with_leased_keys_is_refused_if_its_writer_did_not_know_leases(
             return pack({k: v for k, v in unpack(super().pack()).items() if k != "leases"})
 
     made = replica()
-    versions = [Version._make(v)._replace(lease=7) for v in made.state.store.scan(0)]
+    versions = [replace(v, lease=7) for v in made.state.store.scan(0)]
     assert save_backup(io.BytesIO(), origin(made), [versions]).orphans == (b"a", b"b", b"\xff")
     with pytest.raises(BackupError, match="it lacks the leases of its keys"):
         save_backup(io.BytesIO(), OldOrigin(*origin(made)), [versions])

@@ -22,7 +22,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
-from dkv.kv.version import VersionTuple
+from dkv.kv.version import Version
 from dkv.limits import MAX_REVISION, ClusterLimits
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage import start_checks
@@ -159,7 +159,7 @@ def test_a_killed_restore_can_be_repeated_and_a_finished_one_changes_nothing(
 ) -> None:
     directory = tmp_path / "d"
 
-    def killed() -> Iterator[list[VersionTuple]]:
+    def killed() -> Iterator[list[Version]]:
         yield next(iter(reader().versions()))
         os._exit(9)
 

@@ -56,7 +56,7 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
     parts = 1
     expected = other.state.store.scan(0, through=2**62)
     while len(expected) < first["revision"]:
-        expected += other.state.store.scan(expected[-1][0], through=2**62)
+        expected += other.state.store.scan(expected[-1].id, through=2**62)
     while versions:
         for replica in (mine, other):
             fill(replica, parts * 10, parts * 10 + 30)
@@ -68,7 +68,7 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
     assert parts > 5
     assert after == 0
     assert found[:5_000] == list(map(tuple, expected[:5_000]))
-    assert found[-1][0] // 4096 == of["revision"]
+    assert found[-1].id // 4096 == of["revision"]
     assert mine.state.revision > of["revision"]
     save_backup(io.BytesIO(), origin_of(first, 0), [found])  # it compares the sums
 
@@ -142,14 +142,14 @@ def test_a_backup_can_continue_after_any_version(tmp_path: Path, committed: bool
     if committed:
         replica.state.commit()
     store: Store = replica.state.store
-    rows = [version[0] for version in store.scan(0, through=2**62)]
+    rows = [version.id for version in store.scan(0, through=2**62)]
     assert rows == sorted(set(rows))
     assert len(rows) > 300
     for place in range(0, len(rows), 7):
         end = min(place + 90, len(rows) - 1)
         found = store.scan(rows[place], through=rows[end])
-        assert [version[0] for version in found] == rows[place + 1 : end + 1]
-        assert [version[0] for version in store.scan(rows[place] - 1, through=rows[place])] == [
+        assert [version.id for version in found] == rows[place + 1 : end + 1]
+        assert [version.id for version in store.scan(rows[place] - 1, through=rows[place])] == [
             rows[place]
         ]
 

@@ -11,22 +11,17 @@ from hypothesis import strategies as st
 
 from dkv.kv.key_index import (
     ABSENT,
-    ID_SHIFT,
-    PART_BITS,
     KeyIndex,
     is_live,
     latest_id,
     mod_revision,
+    pack_latest,
     unpack_latest,
 )
 from dkv.kv.version import id_at
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 
 REVISIONS = st.integers(1, INT_MAX // MAX_SUB_REVISIONS - 1)
-
-
-def pack_latest(row: int, created: int, version: int) -> int:
-    return row << ID_SHIFT | created << PART_BITS | version
 
 
 @given(REVISIONS, st.integers(0, MAX_SUB_REVISIONS - 1), REVISIONS, REVISIONS)
