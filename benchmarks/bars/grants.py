@@ -37,7 +37,7 @@ async def send_grants(cluster: Cluster, op: str) -> None:
     async with cluster.async_client() as admin:
         for name in (*(f"name-{n}" for n in range(1, _NAMES)), _CALLER):
             prefixes = [b"apps/%b/%d/" % (name.encode(), n) for n in range(_GRANTS)]
-            await asyncio.gather(*[admin.ask(op, name, prefix, True) for prefix in prefixes])
+            await asyncio.gather(*[admin.execute(op, name, prefix, True) for prefix in prefixes])
 
 
 async def is_restricted(cluster: Cluster) -> bool:

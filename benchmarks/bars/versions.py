@@ -66,7 +66,9 @@ def upgrade(cluster: Mixed, kv: Client) -> None:
             let_work(kv)
         versions = {member: told["version"] for member, told in operator.survey().items()}
         print(f"{name} is upgraded, and each node has led: {versions}", flush=True)
-    wait_until(lambda: kv.ask("member_list")["level"] == CURRENT_RELEASE.level, "the level rises")
+    wait_until(
+        lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level, "the level rises"
+    )
     let_work(kv)
 
 
@@ -101,7 +103,7 @@ def run(commit: str) -> None:
         cluster.wait_serving()
         with cluster.client() as kv:
             kv.put("turns", "0")
-            before = kv.ask("member_list")["level"]
+            before = kv.execute("member_list")["level"]
             with load(cluster, "old", cluster.earlier) as old, load(cluster, "new", ROOT) as new:
                 upgrade(cluster, kv)
                 figures = judge(cluster, kv, old, new)

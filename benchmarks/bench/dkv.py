@@ -29,7 +29,7 @@ from dkv.bench.generator import Generator, Shape, Target
 from dkv.bench.template import bytes_of
 from dkv.client import AsyncClient
 from dkv.client.credentials import CredentialFiles
-from dkv.client.grouping import GROUP_CALLS
+from dkv.client.grouping import MAX_GROUP_CALLS
 from dkv.errors import DkvError, RequestError
 from dkv.limits import SECOND
 from tests.support.processes.cluster import Cluster
@@ -135,7 +135,7 @@ class Dkv:
             put=bytes_of("put", key(0), value=bytes(load.value_bytes)),
             get=bytes_of("get", key(0), serializable=work.level == "serializable"),
             value_bytes=load.value_bytes,
-            together=GROUP_CALLS if work.pipelined else 1,
+            together=MAX_GROUP_CALLS if work.pipelined else 1,
             ttl_ms=_TTL_MS,
         )
         target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)

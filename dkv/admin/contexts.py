@@ -6,13 +6,13 @@ from pathlib import Path
 
 from dkv.client.contexts import (
     Context,
-    config_folder,
+    config_directory,
     context_path,
     current_name,
     find_context,
     parse_context,
-    read_if_there,
-    saved_text,
+    read_context_file,
+    read_if_exists,
 )
 from dkv.client.target import VARIABLES
 from dkv.errors import Misconfigured
@@ -29,14 +29,14 @@ def save_context(context: Context) -> None:
 def use_context(name: str) -> None:
     """Make the context of that name the current one."""
     find_context(name)
-    _write(config_folder() / "current", name)
+    _write(config_directory() / "current", name)
 
 
 def delete_context(name: str) -> None:
     """Delete a context, also one whose file is damaged."""
-    saved_text(name)
+    read_context_file(name)
     if current_name() == name:
-        _delete(config_folder() / "current")
+        _delete(config_directory() / "current")
     _delete(context_path(name))
 
 
@@ -65,7 +65,7 @@ def offer_context(context: Context) -> tuple[str, str]:
     empty if all went well."""
     name = context.name
     try:
-        taken = read_if_there(context_path(name))
+        taken = read_if_exists(context_path(name))
         known = taken and parse_context(name, taken)
         if taken is not None and not (known and known.cacert == context.cacert):
             message = f"The context {name} belongs to another cluster, and was not changed"
@@ -73,7 +73,7 @@ def offer_context(context: Context) -> tuple[str, str]:
             return "", f"{message} ({free}). {_by_variables(context)}"
         save_context(context)
         current = current_name()
-        if current not in ("", name) and read_if_there(context_path(current)) is not None:
+        if current not in ("", name) and read_if_exists(context_path(current)) is not None:
             message = (
                 f"Without --context, dkvctl uses {current}, which is still the current context; "
                 f"`dkvctl context use {name}` changes that."

@@ -16,7 +16,7 @@ from zmq.backend import Socket as Backend
 from dkv.bench.latency import Latencies
 from dkv.bench.template import OperationBytes
 from dkv.client.node_socket import NodeSocket
-from dkv.client.session import SessionNumbers
+from dkv.client.session import SessionSequence
 from dkv.errors import Code, RequestError, parse_error
 from dkv.limits import MS
 from dkv.protocol.frames import Reply, pack_message, read_replies
@@ -52,7 +52,7 @@ class Flight:
     __slots__ = ("first", "is_put", "keys", "numbers", "open", "sent_us")
 
     def __init__(
-        self, is_put: bool, keys: list[bytes], numbers: SessionNumbers | None, first: int
+        self, is_put: bool, keys: list[bytes], numbers: SessionSequence | None, first: int
     ) -> None:
         self.is_put = is_put
         self.numbers = numbers
@@ -105,7 +105,7 @@ class LoadConnection:
         self._line = make_line(address)
         self._flights: dict[int, Flight] = {}  # by the message's id
         self._asked: dict[int, tuple[str, int]] = {}  # other operations, and for which session
-        self._sessions = [SessionNumbers() for _ in range(sessions)]
+        self._sessions = [SessionSequence() for _ in range(sessions)]
         self._asked_us = 0  # when sessions were requested
         self._turn = 0
         self._count = 0
@@ -184,12 +184,12 @@ class LoadConnection:
             self._paused_us = now_us() + _PAUSE_US
         return False
 
-    def _number(self, count: int) -> tuple[SessionNumbers | None, int]:
+    def _number(self, count: int) -> tuple[SessionSequence | None, int]:
         """Return the next session that has room in its window, and the sequence of the first of
         `count` writes."""
         for _ in self._sessions:
             self._turn = (self._turn + 1) % len(self._sessions)
-            first = self._sessions[self._turn].number(count, 0)
+            first = self._sessions[self._turn].allocate(count, 0)
             if first:
                 return self._sessions[self._turn], first
         return None, 0
@@ -265,7 +265,7 @@ class LoadConnection:
             return
         del self._flights[number]
         if flight.numbers is not None:
-            flight.numbers.answered(flight.first)
+            flight.numbers.release(flight.first)
 
     def _refused(self, flight: Flight, reply: Reply) -> None:
         """Handle a reply with errors: of single operations, or one of the whole message."""
@@ -285,12 +285,12 @@ class LoadConnection:
             latencies.add(now_us() - flight.sent_us, right)
         self._settle(reply.id, flight, reply.place, len(reply.results) or flight.open)
 
-    def _react(self, error: RequestError, numbers: SessionNumbers | None) -> None:
+    def _react(self, error: RequestError, numbers: SessionSequence | None) -> None:
         """Do what an error asks for: present the certificate, open a session, pause or end."""
         if error.code is Code.CERTIFICATE_NEEDED:
             self._present()
         elif error.code is Code.SESSION_LOST and numbers in self._sessions:
-            self._sessions[self._sessions.index(numbers)] = SessionNumbers()
+            self._sessions[self._sessions.index(numbers)] = SessionSequence()
             self._asked_us = 0
         elif error.retry != "never":
             self._paused_us = now_us() + _PAUSE_US
@@ -322,7 +322,7 @@ class LoadConnection:
         """End a pending message without an answer."""
         self.room += flight.open
         if flight.numbers is not None:
-            flight.numbers.answered(flight.first)
+            flight.numbers.release(flight.first)
         for key in flight.keys:
             if key is not None:
                 self._load.give_back((flight.is_put, key))
@@ -336,14 +336,14 @@ class LoadConnection:
 
     def maintain(self, at_us: int) -> None:
         """Handle changes of the connection, messages past their deadline, and missing sessions."""
-        if self._line.has_news():
+        if self._line.has_events():
             self.read()  # replies that came before it
-            for up, why in self._line.news(at_us):
+            for up, why in self._line.poll_events(at_us):
                 if up:
                     self._rise()
                 else:
                     self._fall(at_us, why)
-        self._line.renew(at_us)
+        self._line.maintain(at_us)
         limit_us = at_us - self._load.ttl_ms * MS - _GRACE_US
         self._forget([n for n, f in self._flights.items() if f.sent_us <= limit_us], Code.TIMEOUT)
         if self.up and at_us - self._asked_us > _ASK_AGAIN_US:

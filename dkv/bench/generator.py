@@ -13,7 +13,7 @@ from zmq.backend import zmq_poll
 
 from dkv.bench.connection import SESSION_OUTSTANDING, Load, LoadConnection, LoadCounts, now_us
 from dkv.bench.latency import Latencies
-from dkv.client.connections import NodeSockets, no_sockets
+from dkv.client.connections import NodeSockets, describe_socket_error
 from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.errors import Code, Misconfigured, RequestError, request_error
 from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
@@ -87,7 +87,7 @@ class Generator:
             self._connect_all(shape)
         except zmq.ZMQError as error:
             self._lines.close(linger_ms=0)
-            raise Misconfigured(no_sockets(error)) from None
+            raise Misconfigured(describe_socket_error(error)) from None
         self._asked_us = self._maintained_us = 0
         self._stopped = False
         self._moved = 0

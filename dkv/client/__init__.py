@@ -44,13 +44,13 @@ from typing import TYPE_CHECKING
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
-    Answer,
     Deleted,
     Event,
     Grant,
     Item,
     LeaseInfo,
     Page,
+    Response,
     Revocation,
     SpaceRow,
     User,
@@ -83,7 +83,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AccessList",
-    "Answer",
     "AsyncClient",
     "AsyncElection",
     "AsyncLease",
@@ -116,6 +115,7 @@ __all__ = [
     "Pipeline",
     "Rejected",
     "RequestError",
+    "Response",
     "Revocation",
     "SpaceRow",
     "Unavailable",

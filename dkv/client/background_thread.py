@@ -17,11 +17,11 @@ from typing import Any, Generic, TypeVar
 
 from dkv.client.async_client import AsyncClient
 from dkv.client.engine import closed_error
-from dkv.client.forks import keep_for_parent, tell_of_forks
+from dkv.client.forks import keep_for_parent, register_fork_handler
 from dkv.client.gevent_compat import (
-    SLEEP_S,
+    MAX_SLEEP_S,
     SharedEvent,
-    keep_hub_until,
+    keep_hub_alive_until,
     start_thread,
     thread_id,
     unpatched,
@@ -31,28 +31,30 @@ from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 
 T = TypeVar("T")
-_INTERRUPTED_S = 0.25  # an interrupted release is waited for so long, in case the program then ends
+_CLEANUP_GRACE_S = (
+    0.25  # an interrupted release is waited for so long, in case the program then ends
+)
 _IN_FINALISER = "a finaliser cannot wait for a lease, lock or watch: use it outside of `__del__`"
 
 
-class Background:
+class BackgroundRunner:
     def __init__(self, kv: AsyncClient) -> None:
         self.kv = kv
         # a signal handler may enter it again
         self._mutex = RLock()
         self._is_closed = False
         self._thread: _LoopThread | None = None
-        tell_of_forks(self)
+        register_fork_handler(self)
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         if self._thread is not None:
-            self._thread.stop.detach()
-            self._thread.ended.set()  # greenlets that wait for it outlive the fork
+            self._thread.finalizer.detach()
+            self._thread.finished.set()  # greenlets that wait for it outlive the fork
             keep_for_parent(self._thread)
         self._mutex = RLock()
         self._thread = None
 
-    def run(self, work: Callable[..., Awaitable[T]], *values: Any) -> T:
+    def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run a coroutine function and wait for its result. An interruption cancels it, and waits
         until it has cleaned up."""
         with self._mutex:
@@ -63,24 +65,24 @@ class Background:
             self.close()  # type: ignore[unreachable]
         if thread.id == thread_id():
             raise Rejected(Code.LOST, _IN_FINALISER)
-        job = _Job(thread, partial(work, *values))
+        job = _Job(thread, partial(work, *args))
         try:
-            thread.call(job.begin)
+            thread.call_soon(job.begin)
             job.wait()
         except BaseException:
-            thread.call(job.cancel)
+            thread.call_soon(job.cancel)
             job.wait()
             raise
         return job.result()
 
-    def end(self, work: Callable[[], Awaitable[None]]) -> None:
+    def run_cleanup(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run a coroutine function that releases something, unless the client is closed. An
         interruption ends only the wait for it. It may run twice.
 
         The garbage collector may leave a `with` block on the loop's thread, which cannot wait."""
         try:
             if (thread := self._thread) and thread.id == thread_id():
-                thread.call(_Job(thread, work).begin)
+                thread.call_soon(_Job(thread, work).begin)
             else:
                 self.run(work)
         except Rejected:
@@ -88,18 +90,18 @@ class Background:
         except BaseException:
             if thread := self._thread:  # it may not have got the work yet
                 job = _Job(thread, work)
-                thread.call(job.begin)
-                job.ended.wait(_INTERRUPTED_S)
+                thread.call_soon(job.begin)
+                job.finished.wait(_CLEANUP_GRACE_S)
             raise
 
     def close(self) -> None:
         with self._mutex:
             self._is_closed, thread = True, self._thread
         if thread is not None and not sys.is_finalizing():
-            thread.call(thread.stopping.set)
-            thread.stop.detach()
+            thread.call_soon(thread.stopping.set)
+            thread.finalizer.detach()
             if thread.id != thread_id():
-                thread.ended.wait()
+                thread.finished.wait()
 
 
 class _Selector(selectors.PollSelector):
@@ -109,20 +111,20 @@ class _Selector(selectors.PollSelector):
 class _LoopThread:
     """Runs a loop until `stopping` is set, or its owner is collected."""
 
-    def __init__(self, owner: Background) -> None:
+    def __init__(self, owner: BackgroundRunner) -> None:
         self._kv = owner.kv
         self.stopping = asyncio.Event()
-        self.ended = SharedEvent()
+        self.finished = SharedEvent()
         self.id = 0
         self.loop = asyncio.SelectorEventLoop(_Selector())
-        self._todo: deque[Callable[[], None]] = deque()
+        self._callbacks: deque[Callable[[], None]] = deque()
         pipe = WakePipe()  # it is closed when the loop gives it up
         self._pipe = weakref.ref(pipe)
         self.loop.add_reader(pipe.descriptor, self._work, pipe)
-        self.stop = weakref.finalize(owner, self.call, self.stopping.set)
-        self.stop.atexit = False
+        self.finalizer = weakref.finalize(owner, self.call_soon, self.stopping.set)
+        self.finalizer.atexit = False
         start_thread(self._run)
-        keep_hub_until(self.ended)
+        keep_hub_alive_until(self.finished)
 
     def _run(self) -> None:
         self.id = thread_id()
@@ -132,20 +134,20 @@ class _LoopThread:
                 self.loop.run_until_complete(self.stopping.wait())
                 self.loop.run_until_complete(self._kv.close())
         finally:
-            self.ended.set()
+            self.finished.set()
 
-    def call(self, function: Callable[[], None]) -> None:
+    def call_soon(self, function: Callable[[], None]) -> None:
         """Have the loop call a function, unless it has ended. Any thread may do this.
 
         The loop's own `call_soon_threadsafe` would swallow the `TimeoutError` of an alarm."""
         if pipe := self._pipe():
-            self._todo.append(function)
+            self._callbacks.append(function)
             pipe.wake()
 
     def _work(self, pipe: WakePipe) -> None:
         pipe.clear()
-        while self._todo:
-            self._todo.popleft()()
+        while self._callbacks:
+            self._callbacks.popleft()()
 
 
 class _Job(Generic[T]):
@@ -156,12 +158,12 @@ class _Job(Generic[T]):
         self._thread = thread
         self._work = work
         self._task: asyncio.Task[T] | None = None
-        self.ended = SharedEvent()
+        self.finished = SharedEvent()
         self._results: list[T] = []
         self._error: BaseException | None = None
 
     def wait(self) -> None:
-        while not self._thread.ended.is_set() and not self.ended.wait(SLEEP_S):
+        while not self._thread.finished.is_set() and not self.finished.wait(MAX_SLEEP_S):
             pass
 
     def result(self) -> T:
@@ -172,22 +174,22 @@ class _Job(Generic[T]):
     # -- on the loop's thread --------------------------------------------------------------------
     def begin(self) -> None:
         if self._thread.stopping.is_set():
-            self._end()
+            self._finish()
         else:
             self._task = start_task(self._work())
-            self._task.add_done_callback(self._end)
+            self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:
         """Cancel the task after its first step, in which a release begins its revoke."""
         if self._task is None:
-            self._end()
+            self._finish()
         else:
             self._thread.loop.call_soon(self._task.cancel)
 
-    def _end(self, task: asyncio.Task[T] | None = None) -> None:
+    def _finish(self, task: asyncio.Task[T] | None = None) -> None:
         """Keep only the outcome. Freeing a task runs a finaliser, which would swallow a Ctrl-C."""
         if task is not None and not task.cancelled():
             self._error = task.exception()
             self._results = [] if self._error else [task.result()]
         self._task = None
-        self.ended.set()
+        self.finished.set()

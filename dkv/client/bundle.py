@@ -23,7 +23,7 @@ from dkv.security.secrets import LABEL as KEY_LABEL
 from dkv.security.secrets import curve_pair, open_secret
 from dkv.security.trust_file import AUTHORITY_LABEL, Trust, read_trust
 
-BUNDLE_BYTES_MAX = 64 * 1024
+MAX_BUNDLE_BYTES = 64 * 1024
 _ENDPOINTS = "endpoints:"
 _LABELS = (LABEL, KEY_LABEL, AUTHORITY_LABEL)
 
@@ -104,7 +104,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
     if isinstance(path, BundleText):
         text = path.content
     else:
-        text = read_file(path, private=True, bytes_max=BUNDLE_BYTES_MAX)
+        text = read_file(path, private=True, bytes_max=MAX_BUNDLE_BYTES)
     if not is_bundle(text):
         raise Damaged(
             f"{path} is not a bundle, which has a certificate, its key and the trust file: "
@@ -120,7 +120,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
     return Bundle(path, tuple(endpoints), certificate, trust, text)
 
 
-def bundle_text(
+def format_bundle(
     certificate: Certificate, key_text: bytes, trust: Trust, endpoints: Sequence[str]
 ) -> bytes:
     """Return the text of a bundle. `key_text` is that of the key's file, locked or not."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
-from dkv.client.grouping import ACCESS, ALONE, Answer
+from dkv.client.grouping import ACCESS, ALONE, CallResult
 from dkv.client.results import (
     AccessList,
     Deleted,
@@ -21,7 +21,7 @@ from dkv.client.results import (
     SpaceRow,
     User,
     Written,
-    event_of,
+    parse_event,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
@@ -34,7 +34,7 @@ Prefixes = Key | Iterable[Key]  # one, or several
 T = TypeVar("T")
 Part = tuple[list[T], bytes]  # of a long answer, with the token for the next; b"": it was the last
 LINEARIZABLE = "linearizable"
-LEVELS = (LINEARIZABLE, "serializable")  # how current a read is
+CONSISTENCY_LEVELS = (LINEARIZABLE, "serializable")  # how current a read is
 TAIL_WAIT_MS = 1_000  # shorter than the time after which `retries.py` asks another node
 
 
@@ -62,15 +62,15 @@ class PageOptions(TypedDict, total=False):
 class ListOptions(PageOptions, total=False):
     """The options of `Client.list` and `Client.count`."""
 
-    level: str | None
+    consistency: str | None
 
 
 class CallSpec(NamedTuple, Generic[T]):
     """An operation to be sent, and how its answer is read."""
 
     op: Op
-    read: Callable[[Answer], T]
-    only: int | None = None  # the number of the endpoint to ask; None: any
+    parse: Callable[[CallResult], T]
+    endpoint: int | None = None  # the number of the endpoint to ask; None: any
     kind: str | None = None  # of the calls that may share its message; None: by its name
     wait_us: int = 0  # how long the node may hold it back; its deadline is so much later
     timeout: float | None = None  # seconds; None: the client's
@@ -117,12 +117,12 @@ def lease_error(item: Item, instead: str) -> ConditionFailed:
     return error
 
 
-def may_be_old(level: str) -> bool | None:
+def serializable_flag(consistency: str) -> bool | None:
     """Return the argument `serializable` for a read level."""
-    if level not in LEVELS:
-        message = f"the read level must be {' or '.join(LEVELS)}, not {redact(repr(level))}"
+    if consistency not in CONSISTENCY_LEVELS:
+        message = f"the read level must be {' or '.join(CONSISTENCY_LEVELS)}, not {redact(repr(consistency))}"
         raise Invalid(Code.BAD_REQUEST, message)
-    return level == "serializable" or None
+    return consistency == "serializable" or None
 
 
 # -- writes --------------------------------------------------------------------------------------
@@ -158,11 +158,11 @@ def copy(prefix: Key, to: Key, move: bool) -> CallSpec[int]:
 
 
 def grant(lease: int, ttl: float) -> CallSpec[int]:
-    return CallSpec(("grant", lease, ttl_ms(ttl)), lambda _answer: lease)
+    return CallSpec(("grant", lease, ttl_ms(ttl)), lambda _response: lease)
 
 
 def renew(lease: HasId | int) -> CallSpec[float]:
-    return CallSpec(("renew", lease_id(lease)), lambda answer: answer[0] / 1_000)
+    return CallSpec(("renew", lease_id(lease)), lambda response: response[0] / 1_000)
 
 
 def revoke(lease: HasId | int) -> CallSpec[int]:
@@ -183,43 +183,43 @@ def delete_prefix(prefix: Key) -> CallSpec[Deleted]:
 
 
 def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
-    return CallSpec(("compact", revision, keep), lambda answer: int(answer[0][0]))
+    return CallSpec(("compact", revision, keep), lambda response: int(response[0][0]))
 
 
-def _written(answer: Answer) -> Written:
-    result, revision, node = answer
+def _written(response: CallResult) -> Written:
+    result, revision, node = response
     return Written(revision, result, node)
 
 
-def _deleted(answer: Answer) -> Deleted:
-    result, revision, node = answer
+def _deleted(response: CallResult) -> Deleted:
+    result, revision, node = response
     return Deleted(revision, int(result > 0), False, node)
 
 
-def _range_deleted(answer: Answer) -> Deleted:
-    (count, more), revision, node = answer[0][:2], *answer[1:]
+def _range_deleted(response: CallResult) -> Deleted:
+    (count, more), revision, node = response[0][:2], *response[1:]
     return Deleted(revision, count, more, node)
 
 
 # -- reads ---------------------------------------------------------------------------------------
-def get(key: Key, level: str, revision: int | None = None) -> CallSpec[Item | None]:
+def get(key: Key, consistency: str, revision: int | None = None) -> CallSpec[Item | None]:
     name = as_bytes(key)
 
-    def read(answer: Answer) -> Item | None:
-        found = answer[0]
+    def read(response: CallResult) -> Item | None:
+        found = response[0]
         return None if found is None else Item(name, *found[:7])
 
-    op = "get", name, may_be_old(level)
+    op = "get", name, serializable_flag(consistency)
     return CallSpec((*op, revision) if revision else op, read)
 
 
-def page(prefix: Key | None, level: str, options: PageOptions) -> CallSpec[Page]:
+def page(prefix: Key | None, consistency: str, options: PageOptions) -> CallSpec[Page]:
     given = {k: as_bytes(v) if isinstance(v, str) else v for k, v in options.items() if v}
     if prefix is not None:
         if given.keys() & {"start", "end"}:
             raise Invalid(Code.BAD_REQUEST, "a prefix excludes `start` and `end`")
         given |= {"start": as_bytes(prefix), "end": end_of_prefix(as_bytes(prefix))}
-    return CallSpec(operation("list", serializable=may_be_old(level), **given), _page)
+    return CallSpec(operation("list", serializable=serializable_flag(consistency), **given), _page)
 
 
 def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page]:
@@ -229,19 +229,21 @@ def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page
     return page(None, LINEARIZABLE, options)
 
 
-def _page(answer: Answer) -> Page:
-    items, count, token = answer[0][:3]
-    return Page(tuple(Item(*x[:8]) for x in items), count, answer[1], token, *answer[0][3:4])
+def _page(response: CallResult) -> Page:
+    items, count, token = response[0][:3]
+    return Page(tuple(Item(*x[:8]) for x in items), count, response[1], token, *response[0][3:4])
 
 
-def history(key: Key, level: str, token: bytes) -> CallSpec[Part[Event]]:
-    op = operation("history", key=as_bytes(key), token=token, serializable=may_be_old(level))
-    return CallSpec(op, _part_of(event_of))
+def history(key: Key, consistency: str, token: bytes) -> CallSpec[Part[Event]]:
+    op = operation(
+        "history", key=as_bytes(key), token=token, serializable=serializable_flag(consistency)
+    )
+    return CallSpec(op, _part_of(parse_event))
 
 
-def leases(lease: int, level: str, token: bytes) -> CallSpec[Part[LeaseInfo]]:
+def leases(lease: int, consistency: str, token: bytes) -> CallSpec[Part[LeaseInfo]]:
     """All leases if `lease` is 0, else that one with some of its keys."""
-    return CallSpec(("leases", lease, token, may_be_old(level)), _part_of(_lease_info))
+    return CallSpec(("leases", lease, token, serializable_flag(consistency)), _part_of(_lease_info))
 
 
 def _lease_info(fields: tuple[Any, ...]) -> LeaseInfo:
@@ -249,23 +251,23 @@ def _lease_info(fields: tuple[Any, ...]) -> LeaseInfo:
     return LeaseInfo(lease, ttl_ms / 1_000, left_ms / 1_000, owner, count, keys)
 
 
-def space(prefix: Key, depth: int, level: str, token: bytes) -> CallSpec[Part[SpaceRow]]:
-    op = "space", as_bytes(prefix), depth, token, may_be_old(level)
+def space(prefix: Key, depth: int, consistency: str, token: bytes) -> CallSpec[Part[SpaceRow]]:
+    op = "space", as_bytes(prefix), depth, token, serializable_flag(consistency)
     return CallSpec(op, _part_of(lambda fields: SpaceRow(*fields[:4])))
 
 
-def _part_of(read: Callable[[Any], T]) -> Callable[[Answer], Part[T]]:
+def _part_of(read: Callable[[Any], T]) -> Callable[[CallResult], Part[T]]:
     """Return a function that reads a result of elements and a token; `read` reads an element."""
-    return lambda answer: ([read(element) for element in answer[0][0]], answer[0][1])
+    return lambda response: ([read(element) for element in response[0][0]], response[0][1])
 
 
 # -- access --------------------------------------------------------------------------------------
-def access(level: str) -> CallSpec[AccessList]:
-    return CallSpec(("access", may_be_old(level)), _access_list)
+def access(consistency: str) -> CallSpec[AccessList]:
+    return CallSpec(("access", serializable_flag(consistency)), _access_list)
 
 
-def _access_list(answer: Answer) -> AccessList:
-    facts = answer[0]
+def _access_list(response: CallResult) -> AccessList:
+    facts = response[0]
     names = {row[0]: tuple(Grant(*each[:4]) for each in row[1]) for row in facts["names"]}
     revoked = tuple(Revocation(*each[:6]) for each in facts["revoked"])
     users = tuple(User(*each[:6]) for each in facts["users"])
@@ -291,26 +293,26 @@ def members() -> CallSpec[dict[str, Any]]:
     return CallSpec(("members",), _result)
 
 
-def ask(op: str, values: tuple[Any, ...], named: dict[str, Any]) -> CallSpec[Any]:
+def execute(op: str, values: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
     """Any operation, with arguments in their order or by name."""
     if op not in TABLE:
         raise TypeError(f"there is no operation {op!r}")
     names = [each.name for each in TABLE[op].arguments[: len(values)]]
     if len(names) < len(values):
         raise TypeError(f"{op} has only {len(names)} arguments")
-    named = dict(**dict(zip(names, values, strict=True)), **named)
-    kind = ALONE if named.get("keep_value") else None
-    wait_ms = named.get("wait_ms")
+    kwargs = dict(**dict(zip(names, values, strict=True)), **kwargs)
+    kind = ALONE if kwargs.get("keep_value") else None
+    wait_ms = kwargs.get("wait_ms")
     wait_us = wait_ms * MS if op == "watch" and type(wait_ms) is int else 0
-    return CallSpec(operation(op, **named), _result, None, kind, wait_us)
+    return CallSpec(operation(op, **kwargs), _result, None, kind, wait_us)
 
 
-def state_hash(index: int, level: str) -> CallSpec[dict[str, Any]]:
-    return CallSpec(("hash", index, may_be_old(level)), _named("index", "hash"))
+def state_hash(index: int, consistency: str) -> CallSpec[dict[str, Any]]:
+    return CallSpec(("hash", index, serializable_flag(consistency)), _named("index", "hash"))
 
 
-def snapshot_part(fields: dict[str, Any], level: str) -> CallSpec[dict[str, Any]]:
-    op = operation("snapshot", serializable=may_be_old(level), **fields)
+def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[dict[str, Any]]:
+    op = operation("snapshot", serializable=serializable_flag(consistency), **fields)
     return CallSpec(op, _named("versions", "next", "of"))
 
 
@@ -325,10 +327,10 @@ def tail(fields: dict[str, Any]) -> CallSpec[dict[str, Any]]:
     return CallSpec(operation("tail", **{"committed": True, **known}), _result)
 
 
-def _result(answer: Answer) -> Any:
-    return answer[0]
+def _result(response: CallResult) -> Any:
+    return response[0]
 
 
-def _named(*names: str) -> Callable[[Answer], dict[str, Any]]:
+def _named(*names: str) -> Callable[[CallResult], dict[str, Any]]:
     """Return a function that gives the parts of a result these names."""
-    return lambda answer: dict(zip(names, answer[0], strict=False))
+    return lambda response: dict(zip(names, response[0], strict=False))

@@ -31,60 +31,60 @@ class NodeSockets(dict[int, NodeSocket]):
     def __init__(
         self,
         credentials: CurveKeys | None,
-        bytes_max: int,
+        max_reply_bytes: int,
         files: CredentialFiles | None = None,
     ) -> None:
         super().__init__()
         self._files = files
         self._credentials = credentials
-        self._bytes_max = bytes_max
+        self._max_reply_bytes = max_reply_bytes
         self._resolver = Resolver(start=start_thread)
-        self._end: weakref.finalize[[Context, NodeSockets], object] | None = None
+        self._finalizer: weakref.finalize[[Context, NodeSockets], object] | None = None
 
     def open(self, client: object, count: int) -> None:
         """Make the ZeroMQ context. `count` is the number of connections that will be made at first.
         The context is closed when `client` is collected, at the latest."""
         _check_open_files(_FILES_PER_CONTEXT + _FILES_PER_CONNECTION * count)
         self._context: Context = zmq.Context()
-        self._end = weakref.finalize(client, _drop, self._context, self)
-        self._end.atexit = False
+        self._finalizer = weakref.finalize(client, _close_leaked, self._context, self)
+        self._finalizer.atexit = False
 
-    def connect(self, number: int, address: str) -> NodeSocket:
+    def connect(self, endpoint_id: int, address: str) -> NodeSocket:
         """Make the connection with this number, and close an old one that had it."""
         connection = NodeSocket(
-            self._context, self._resolver, address, self._credentials, self._bytes_max
+            self._context, self._resolver, address, self._credentials, self._max_reply_bytes
         )
-        if number in self:
-            self[number].close()
-        self[number] = connection
+        if endpoint_id in self:
+            self[endpoint_id].close()
+        self[endpoint_id] = connection
         return connection
 
     def send(self, endpoint: int, frame: bytes) -> bool:
         return self[endpoint].send(frame)
 
-    def renew_credentials(self) -> bytes | None:
+    def reload_credentials(self) -> bytes | None:
         """Read the certificate files again. Returns the certificate to present if they have
         changed, else None. If the key has changed too, the connections are made anew."""
-        found = self._files and self._files.load_again(int(time.time()))
+        found = self._files and self._files.reload_if_changed(int(time.time()))
         if not found:
             return None
         self._credentials = found.keys
         for connection in self.values():
-            connection.adopt(found.keys)
+            connection.set_keys(found.keys)
         return found.certificate
 
     def close(self, linger_ms: int | None = None) -> None:
-        if self._end is not None and self._end.detach():
+        if self._finalizer is not None and self._finalizer.detach():
             _close(self._context, self, linger_ms)
 
     def leave_to_parent(self) -> None:
         """Give up the connections in a forked child: they belong to the parent. They must not be
         closed, as Python would do with objects that are not referenced, so they are kept."""
-        if self._end is not None and self._end.detach():
+        if self._finalizer is not None and self._finalizer.detach():
             keep_for_parent(self._context, self)
 
 
-def no_sockets(error: zmq.ZMQError) -> str:
+def describe_socket_error(error: zmq.ZMQError) -> str:
     """Return the message for an error that arose while sockets were opened."""
     return (
         f"no sockets can be opened ({error}). If too many files are open: close some, or "
@@ -122,7 +122,7 @@ def _close(context: Context, connections: NodeSockets, linger_ms: int | None) ->
     context.destroy(linger_ms)  # also closes the sockets of a connection that could not be made
 
 
-def _drop(context: Context, connections: NodeSockets) -> None:
+def _close_leaked(context: Context, connections: NodeSockets) -> None:
     """Close the connections of a client that was collected without `close`.
 
     The finaliser's arguments keep context and sockets alive until here. If they were collected

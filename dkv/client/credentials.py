@@ -20,7 +20,7 @@ from dkv.security.identity import load_identity
 FilePath = str | Path
 
 
-class Loaded(NamedTuple):
+class Credentials(NamedTuple):
     """The Curve keys, and the certificate to present. They are None and b"" without security."""
 
     keys: CurveKeys | None
@@ -64,14 +64,14 @@ class CredentialFiles:
         self.endpoints: tuple[str, ...] = ()  # those of the bundle
         self._passphrase = passphrase
         self._roles = roles
-        self._seen: list[_FileVersion] = []  # of the files in `loaded`
-        self.loaded = Loaded(None, b"")  # the last valid content
+        self._loaded_versions: list[_FileVersion] = []  # of the files in `loaded`
+        self.loaded = Credentials(None, b"")  # the last valid content
 
-    def load(self, now_s: int) -> Loaded:
+    def load(self, now_s: int) -> Credentials:
         """Read the files. Raises `Misconfigured` if they are not valid at `now_s`."""
         if not self._paths and self._text is None:
-            return Loaded(None, b"")
-        versions = self._versions()
+            return Credentials(None, b"")
+        versions = self._stat_files()
         cacert = self._text or self._paths[-1]
         if isinstance(cacert, BundleText) or len(self._paths) == 1:
             bundle = load_bundle(cacert)
@@ -82,7 +82,7 @@ class CredentialFiles:
             identity = load_identity(
                 cert, key, cacert, now_s, passphrase=self._passphrase, roles=self._roles
             )
-        servers = tuple(z85.encode(each.curve_key) for each in identity.trust.servers(now_s))
+        servers = tuple(z85.encode(entry.curve_key) for entry in identity.trust.servers(now_s))
         if not servers:
             raise Misconfigured(
                 f"{cacert}: it names no server certificate that is valid now: where authority.key "
@@ -91,26 +91,28 @@ class CredentialFiles:
         keys = CurveKeys(
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
-        self.loaded = Loaded(keys, identity.text)
+        self.loaded = Credentials(keys, identity.text)
         # The program may change its directory before the files are read again.
         self._paths = tuple(path.absolute() for path in self._paths)
-        self._seen = versions  # last, because another thread may copy this object at any time
+        self._loaded_versions = (
+            versions  # last, because another thread may copy this object at any time
+        )
         return self.loaded
 
-    def load_again(self, now_s: int) -> Loaded | None:
+    def reload_if_changed(self, now_s: int) -> Credentials | None:
         """Read the files if they have changed. Returns None if they have not, or are not valid."""
-        versions = self._versions()
+        versions = self._stat_files()
         try:
-            return self.load(now_s) if versions and versions != self._seen else None
+            return self.load(now_s) if versions and versions != self._loaded_versions else None
         except (DkvError, OSError):
             return None
 
-    def _versions(self) -> list[_FileVersion]:
+    def _stat_files(self) -> list[_FileVersion]:
         """Return the files' versions; none if a file is missing, or is a pipe that would block."""
         try:
-            found = [os.stat(path) for path in self._paths]
+            statuses = [os.stat(path) for path in self._paths]
         except OSError:
             return []
-        if not all(stat.S_ISREG(status.st_mode) for status in found):
+        if not all(stat.S_ISREG(status.st_mode) for status in statuses):
             return []
-        return [_FileVersion(each.st_ino, each.st_size, each.st_ctime_ns) for each in found]
+        return [_FileVersion(entry.st_ino, entry.st_size, entry.st_ctime_ns) for entry in statuses]

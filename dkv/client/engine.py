@@ -24,11 +24,11 @@ import zmq
 
 from dkv.client.bundle import BundleText, text_or_path
 from dkv.client.calls import CallSpec
-from dkv.client.connections import NodeSockets, no_sockets
-from dkv.client.credentials import CredentialFiles, FilePath, Loaded
-from dkv.client.grouping import Call, Done
-from dkv.client.node_socket import KEY_REFUSED, UNPROVEN, CurveKeys
-from dkv.client.retries import Core
+from dkv.client.connections import NodeSockets, describe_socket_error
+from dkv.client.credentials import CredentialFiles, Credentials, FilePath
+from dkv.client.grouping import Call, DoneCallback
+from dkv.client.node_socket import KEY_REFUSED, SERVER_KEY_MISMATCH, CurveKeys
+from dkv.client.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
@@ -36,9 +36,11 @@ from dkv.limits import MAX_MEMBERS, MIB, MS
 from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
-_REPLY_BYTES_MAX = 32 * MIB
-_LEARNED_MAX = 2 * MAX_MEMBERS  # addresses learned from nodes, of members and former members
-_CLOSE_US = 500 * MS  # the time allowed for closing the session
+_MAX_REPLY_BYTES = 32 * MIB
+_MAX_DISCOVERED_ENDPOINTS = (
+    2 * MAX_MEMBERS
+)  # addresses learned from nodes, of members and former members
+_CLOSE_TIMEOUT_US = 500 * MS  # the time allowed for closing the session
 _CLOSED = "the client is closed: make a new one"
 
 
@@ -75,7 +77,9 @@ class Engine:
         roles: tuple[str, ...] = CLIENT_ROLES,
         bundle: FilePath | bytes | BundleText | None = None,
     ) -> None:
-        if not insecure and all(given is None for given in (endpoints, cert, key, cacert, bundle)):
+        if not insecure and all(
+            argument is None for argument in (endpoints, cert, key, cacert, bundle)
+        ):
             from dkv.client.target import find_for_client  # most programs name their cluster
 
             found = find_for_client()
@@ -104,8 +108,8 @@ class Engine:
         self._pipeline = pipeline
         self.is_closed = False
         self._user = b""  # see `CallGroup.frame`
-        self._called_us = 0  # when the last call was made
-        self._begin_anew()
+        self._last_call_us = 0  # when the last call was made
+        self._reset_state()
 
     def __copy__(self) -> "Engine":
         """Return an engine for the same nodes with its own sockets."""
@@ -113,18 +117,18 @@ class Engine:
         other.__dict__ |= self.__dict__
         other._files = copy(self._files)  # each engine must notice a renewal by itself
         other.is_closed = False
-        other._begin_anew()
+        other._reset_state()
         return other
 
     def use_keys(self, keys: CurveKeys) -> None:
         """Before the first call: use a key that a node admits without a certificate."""
-        self._files.loaded = Loaded(keys, b"-")
-        self._begin_anew()
+        self._files.loaded = Credentials(keys, b"-")
+        self._reset_state()
 
     def act_for(self, name: str, serial: int, password_id: bytes) -> None:
         """Before the first call: name this user in every message."""
         self._user = pack(name) + pack(serial) + pack(password_id)
-        self._begin_anew()
+        self._reset_state()
 
     def __reduce__(self) -> str:
         raise TypeError(
@@ -133,12 +137,12 @@ class Engine:
         )
 
     # -- from the first call to the end ----------------------------------------------------------
-    def _begin_anew(self) -> None:
+    def _reset_state(self) -> None:
         """Start without sockets, session and calls."""
         keys, certificate = self._files.loaded
-        self.connections = NodeSockets(keys, _REPLY_BYTES_MAX, self._files)
-        self.is_changed = True  # the driver must register the sockets again
-        self.core = Core(
+        self.connections = NodeSockets(keys, _MAX_REPLY_BYTES, self._files)
+        self.sockets_changed = True  # the driver must register the sockets again
+        self.retries = RetryEngine(
             self._addresses,
             self.connections,
             Random(),
@@ -151,44 +155,44 @@ class Engine:
     def open(self) -> None:
         """Connect to the endpoints that the application has named."""
         self.connections.open(self, len(self._addresses))
-        for number, address in enumerate(self._addresses):
-            self._connect(number, address)
+        for endpoint_id, address in enumerate(self._addresses):
+            self._connect(endpoint_id, address)
 
-    def _connect(self, number: int, address: str) -> None:
-        self.connections.connect(number, address).renew(self.core.now_us)
-        self.is_changed = True
+    def _connect(self, endpoint_id: int, address: str) -> None:
+        self.connections.connect(endpoint_id, address).maintain(self.retries.now_us)
+        self.sockets_changed = True
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """End all calls with this error, and close the sockets. The next call opens new ones."""
-        self.core.end(why)
+        self.retries.fail_all(reason)
         self.connections.close(linger_ms=0)
-        self._begin_anew()
+        self._reset_state()
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Begin anew in a forked child process."""
         self.connections.leave_to_parent()
-        self._begin_anew()
+        self._reset_state()
 
-    def end(self) -> None:
+    def shut_down(self) -> None:
         """Close the client: present and later calls end with an error that says so."""
         self.is_closed = True
-        self.core.end(_CLOSED, for_good=True)
+        self.retries.fail_all(_CLOSED, permanent=True)
 
-    def leave(self, done: Done) -> None:
+    def close_session(self, done: DoneCallback) -> None:
         """Close the session. `done` is called within half a second; call `release` then."""
-        self.core.now_us = _now_us()
-        if not self.connections or not self.core.close_session(done, _CLOSE_US):
+        self.retries.now_us = _now_us()
+        if not self.connections or not self.retries.close_session(done, _CLOSE_TIMEOUT_US):
             done(None, None)
 
     def release(self) -> None:
         """Close the sockets."""
         self.connections.close()
-        self._begin_anew()
+        self._reset_state()
 
     # -- calls -----------------------------------------------------------------------------------
-    def call(self, request: CallSpec[Any], timeout_s: float, done: Done) -> Call:
+    def call(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> Call:
         """Make a call without beginning it. Any thread may do this at any time."""
-        self._called_us = now_us = _now_us()
+        self._last_call_us = now_us = _now_us()
         return Call(
             request.op,
             done,
@@ -204,93 +208,99 @@ class Engine:
             return
         if not self.connections:
             # The garbage collector may have closed them before a finaliser makes this call.
-            self._begin_anew()
-        self.core.now_us = self._called_us
-        self.core.begin(call)
+            self._reset_state()
+        self.retries.now_us = self._last_call_us
+        self.retries.begin(call)
         if not self.connections:
             try:
                 self.open()
             except zmq.ZMQError as error:
-                self.fail(no_sockets(error))
+                self.fail(describe_socket_error(error))
 
     def cancel(self, call: Call) -> None:
         """Forget a call. If it was sent it may still be executed."""
-        self.core.now_us = _now_us()
-        self.core.cancel(call)
+        self.retries.now_us = _now_us()
+        self.retries.cancel(call)
 
     # -- for the driver --------------------------------------------------------------------------
     def flush(self) -> None:
         """Send what is ready. Sending may clear the signal that a socket has replies, so the
         sockets used are read too."""
-        for number in self.core.flush():
-            self.read(number)
+        for endpoint_id in self.retries.flush():
+            self.read(endpoint_id)
 
-    def read(self, number: int) -> None:
+    def read(self, endpoint_id: int) -> None:
         """Read all replies from the socket of this connection, if it still exists."""
-        core = self.core
-        connection = self.connections.get(number)
-        core.now_us = _now_us()
+        retries = self.retries
+        connection = self.connections.get(endpoint_id)
+        retries.now_us = _now_us()
         if connection is not None:
             for frame in connection.replies():
-                core.received(number, frame)
+                retries.received(endpoint_id, frame)
 
-    def read_monitor(self, number: int) -> None:
+    def read_monitor(self, endpoint_id: int) -> None:
         """Read the events of this connection's monitor, after the replies that came before them."""
-        self.read(number)
-        connection = self.connections.get(number)
-        for up, why in connection.news(self.core.now_us) if connection is not None else ():
+        self.read(endpoint_id)
+        connection = self.connections.get(endpoint_id)
+        for up, reason in (
+            connection.poll_events(self.retries.now_us) if connection is not None else ()
+        ):
             if up:
-                self.core.connected(number)
+                self.retries.connected(endpoint_id)
             else:
-                self.core.disconnected(number, why)
-                if why in (UNPROVEN, KEY_REFUSED):
-                    self.core.renew_certificate()
+                self.retries.disconnected(endpoint_id, reason)
+                if reason in (SERVER_KEY_MISMATCH, KEY_REFUSED):
+                    self.retries.reload_certificate()
 
-    def tick(self) -> None:
+    def run_timers(self) -> None:
         """Do what is due by now: timers of calls, and reconnecting."""
-        now_us = self.core.now_us = _now_us()
-        self.core.tick()
-        for number, connection in self.connections.items():
-            if connection.renew_at_us is not None and connection.renew_at_us <= now_us:
-                self.is_changed |= connection.renew(now_us)
-                self.read_monitor(number)
+        now_us = self.retries.now_us = _now_us()
+        self.retries.run_timers()
+        for endpoint_id, connection in self.connections.items():
+            if connection.reconnect_at_us is not None and connection.reconnect_at_us <= now_us:
+                self.sockets_changed |= connection.maintain(now_us)
+                self.read_monitor(endpoint_id)
         self.discover()
 
     def discover(self) -> None:
         """Connect to new members that a node has told of, and drop former members that fail."""
-        found = self.core.found
-        self.core.found = []
+        found = self.retries.discovered_addresses
+        self.retries.discovered_addresses = []
         if not found or self._pin:
             return
-        members = dict.fromkeys(_readable(found))
-        gone = [
-            number
-            for number, connection in self.connections.items()
-            if number >= len(self._addresses)
+        members = dict.fromkeys(_valid_addresses(found))
+        stale_ids = [
+            endpoint_id
+            for endpoint_id, connection in self.connections.items()
+            if endpoint_id >= len(self._addresses)
             and connection.address not in members
             and connection.has_failed
         ]
-        for number in gone:
-            self.connections.pop(number).close()
-            self.core.forget_endpoint(number)
-            self.is_changed = True
-        known = {connection.address for connection in self.connections.values()}
-        new = [address for address in members if address not in known]
-        for address in new[: len(self._addresses) + _LEARNED_MAX - len(self.connections)]:
-            number = self.core.add_endpoint(address)
+        for endpoint_id in stale_ids:
+            self.connections.pop(endpoint_id).close()
+            self.retries.remove_endpoint(endpoint_id)
+            self.sockets_changed = True
+        known_addresses = {connection.address for connection in self.connections.values()}
+        new_addresses = [address for address in members if address not in known_addresses]
+        for address in new_addresses[
+            : len(self._addresses) + _MAX_DISCOVERED_ENDPOINTS - len(self.connections)
+        ]:
+            endpoint_id = self.retries.add_endpoint(address)
             try:
-                self._connect(number, address)
+                self._connect(endpoint_id, address)
             except zmq.ZMQError:
-                self.core.forget_endpoint(number)  # the next list of members will bring it back
+                self.retries.remove_endpoint(
+                    endpoint_id
+                )  # the next list of members will bring it back
 
     def wake_us(self) -> int | None:
-        """Return when `tick` must be called at the latest, or None if nothing is under way."""
-        wake_us = self.core.wake_us
+        """Return when `run_timers` must be called at the latest, or None if nothing is under way."""
+        wake_us = self.retries.wake_us
         for connection in self.connections.values():
-            if connection.renew_at_us is not None and (
-                wake_us is None or connection.renew_at_us < wake_us
+            if connection.reconnect_at_us is not None and (
+                wake_us is None or connection.reconnect_at_us < wake_us
             ):
-                wake_us = connection.renew_at_us
+                wake_us = connection.reconnect_at_us
         return wake_us
 
     def time_until(self, wake_us: int) -> int:
@@ -298,7 +308,7 @@ class Engine:
         return max(wake_us - _now_us(), 0)
 
 
-def _readable(addresses: Iterable[str]) -> Iterator[str]:
+def _valid_addresses(addresses: Iterable[str]) -> Iterator[str]:
     """Yield the valid addresses. A cluster may have invalid ones, which an earlier version
     accepted. The client then uses other nodes than that member."""
     for text in addresses:

@@ -5,13 +5,13 @@ import weakref
 from typing import Protocol
 
 
-class Forked(Protocol):
-    def forked(self) -> None:
+class ForkHandler(Protocol):
+    def after_fork(self) -> None:
         """Called in the child before anything else runs there. Locks, threads and sockets are
         copies of the parent's, and must not be used."""
 
 
-_alive: "weakref.WeakSet[Forked]" = weakref.WeakSet()
+_alive: "weakref.WeakSet[ForkHandler]" = weakref.WeakSet()
 _of_parents: list[object] = []
 
 
@@ -20,14 +20,14 @@ def keep_for_parent(*inherited: object) -> None:
     _of_parents.append(inherited)
 
 
-def tell_of_forks(client: Forked) -> None:
+def register_fork_handler(client: ForkHandler) -> None:
     """Call `client.forked()` in every forked child, as long as the client exists."""
     _alive.add(client)
 
 
 def _tell() -> None:
     for client in list(_alive):
-        client.forked()
+        client.after_fork()
 
 
 os.register_at_fork(after_in_child=_tell)

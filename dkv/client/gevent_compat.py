@@ -20,7 +20,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-SLEEP_S = 1.0  # a waiting thread checks its state this often, even if no other thread wakes it
+MAX_SLEEP_S = 1.0  # a waiting thread checks its state this often, even if no other thread wakes it
 
 
 def _gevent() -> Any:
@@ -40,7 +40,7 @@ def unpatched(module: str, name: str) -> Any:
 thread_id: Callable[[], int] = unpatched("_thread", "get_ident")
 
 
-def caller() -> object:
+def current_thread_or_greenlet() -> object:
     """Return what identifies the present greenlet, or without gevent the present thread."""
     gevent = _gevent()
     return gevent.getcurrent() if gevent else thread_id()
@@ -52,14 +52,14 @@ def is_hub() -> bool:
     return gevent is not None and gevent.getcurrent() is gevent.get_hub()
 
 
-def kind_of_poll() -> "Callable[[], select.poll]":
+def get_poll_factory() -> "Callable[[], select.poll]":
     """Return the `select.poll` with which the caller should wait for descriptors."""
     if _gevent() is None:
         return select.poll
-    kind: Callable[[], select.poll] = (
+    factory: Callable[[], select.poll] = (
         unpatched("select", "poll") if is_hub() else import_module("gevent.select").poll
     )
-    return kind
+    return factory
 
 
 # -- starting ------------------------------------------------------------------------------------
@@ -68,12 +68,12 @@ def start_thread(work: Callable[[], object]) -> None:
     unpatched("_thread", "start_new_thread")(work, ())
 
 
-def keep_hub_until(ended: "SharedEvent") -> None:
+def keep_hub_alive_until(event: "SharedEvent") -> None:
     """Tell gevent that a real thread may start a callback until then. Otherwise a program that
     waits only for that callback would get a `LoopExit`."""
     gevent = _gevent()
     if gevent and gevent.get_hub().main_hub:
-        gevent.spawn(ended.wait)
+        gevent.spawn(event.wait)
 
 
 def callback_starter() -> Callable[[Callable[[], object]], object]:
@@ -93,33 +93,33 @@ def _start_callback(work: Callable[[], object]) -> None:
 
 
 # -- waiting -------------------------------------------------------------------------------------
-class Bell:
+class Wakeup:
     """The thread or greenlet that has made it sleeps on it, and any other one wakes it.
 
     They share no lock. A signal handler may interrupt the sleeper anywhere, and a lock that it held
     then would block the client's event loop and all renewals."""
 
-    __slots__ = ("_hub", "_rings")
+    __slots__ = ("_hub", "_notifications")
 
     def __init__(self) -> None:
         gevent = _gevent()
         self._hub = gevent.get_hub() if gevent and not is_hub() else None
-        self._rings: Any
+        self._notifications: Any
         if self._hub is None:
-            self._rings = _queue.SimpleQueue()
+            self._notifications = _queue.SimpleQueue()
         else:
-            self._rings = import_module("gevent.queue").Queue()
+            self._notifications = import_module("gevent.queue").Queue()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         if self._hub is None:
-            self._rings.put(None)
+            self._notifications.put(None)
         elif loop := self._hub.loop:  # else its thread has ended
-            loop.run_callback_threadsafe(self._rings.put, None)
+            loop.run_callback_threadsafe(self._notifications.put, None)
 
-    def sleep(self, seconds: float = SLEEP_S) -> None:
+    def sleep(self, seconds: float = MAX_SLEEP_S) -> None:
         """Sleep until it is rung, unless it was rung before."""
         with suppress(_queue.Empty):
-            self._rings.get(timeout=seconds)
+            self._notifications.get(timeout=seconds)
 
 
 if TYPE_CHECKING:
@@ -133,31 +133,31 @@ class SharedEvent(_Event):
 
     def __init__(self) -> None:
         self._flag = False
-        self._sets = 0  # a waiter also returns if the event is cleared before it wakes
-        self._bells: list[Bell] = []
+        self._set_count = 0  # a waiter also returns if the event is cleared before it wakes
+        self._waiters: list[Wakeup] = []
 
     def is_set(self) -> bool:
         return self._flag
 
     def set(self) -> None:
         self._flag = True
-        self._sets += 1
-        for bell in self._bells.copy():
-            bell.ring()
+        self._set_count += 1
+        for wakeup in self._waiters.copy():
+            wakeup.notify()
 
     def clear(self) -> None:
         self._flag = False
 
     def wait(self, timeout: float | None = None) -> bool:
-        end = time.monotonic() + (float("inf") if timeout is None else timeout)
-        sets = self._sets
-        bell = Bell()
-        self._bells.append(bell)
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        set_count = self._set_count
+        wakeup = Wakeup()
+        self._waiters.append(wakeup)
         try:
-            while not self._flag and self._sets == sets:
-                if (left := end - time.monotonic()) <= 0:
+            while not self._flag and self._set_count == set_count:
+                if (remaining := deadline - time.monotonic()) <= 0:
                     return False
-                bell.sleep(min(left, SLEEP_S))
+                wakeup.sleep(min(remaining, MAX_SLEEP_S))
             return True
         finally:
-            self._bells.remove(bell)
+            self._waiters.remove(wakeup)

@@ -13,14 +13,14 @@ from typing import Any, Self
 
 from dkv.client import calls
 from dkv.client.loop_client import LoopClient
-from dkv.client.txn import Do, Outcome, draw_lease
-from dkv.client.watch import RETRY_S
+from dkv.client.txn import Do, Outcome, generate_lease_id
+from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError
 
-_TRUSTED = 0.9
-_RENEWALS = 3  # per TTL
-_REVOKE_LOST_S = 0.5  # a lost lease expires soon anyway, and probably no node answers
-_SLEEP_S_MAX = 1.0  # the loop's timers stand still while the machine is suspended
+_SAFE_TTL_FRACTION = 0.9
+_RENEWALS_PER_TTL = 3  # per TTL
+_LOST_REVOKE_TIMEOUT_S = 0.5  # a lost lease expires soon anyway, and probably no node answers
+_MAX_SLEEP_S = 1.0  # the loop's timers stand still while the machine is suspended
 
 HeldLeases = dict["AsyncLease", None]  # those that a client renews, and loses when it is closed
 
@@ -39,33 +39,37 @@ class AsyncLease:
     ) -> None:
         calls.ttl_ms(ttl)
         calls.check_on_lost(on_lost)
-        self.id = lease or draw_lease(kv._rng)
+        self.id = lease or generate_lease_id(kv._rng)
         self.ttl = ttl
         self.lost = asyncio.Event()
         self._kv = kv
-        self._held = held
+        self._held_leases = held
         self._on_lost = on_lost
         self._exists = bool(lease)
-        self._is_own = not lease
-        self._process = os.getpid()
-        self._sent = 0.0  # when the last confirmed renewal was sent
+        self._is_owner = not lease
+        self._pid = os.getpid()
+        self._renewed_at = 0.0  # when the last confirmed renewal was sent
         self._tasks: list[asyncio.Task[None]] = []  # while it is held
-        self._why_not = "it was not granted yet: await it"
-        self._key = b""  # a lock's: it is deleted at the end, even if a put has taken its lease
-        self._ending: list[asyncio.Future[Any]] = []  # the calls that end it
+        self._not_held_reason = "it was not granted yet: await it"
+        self._lock_key = (
+            b""  # a lock's: it is deleted at the end, even if a put has taken its lease
+        )
+        self._cleanups: list[asyncio.Future[Any]] = []  # the calls that end it
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """Seconds for which the lease certainly does not expire; 0 if it is not held."""
-        if not self._tasks or self._process != os.getpid():
+        if not self._tasks or self._pid != os.getpid():
             return 0.0
-        return max(self._sent + _TRUSTED * self.ttl - self._kv._clock(), 0.0)
+        return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._kv._clock(), 0.0)
 
     def check(self) -> None:
         """Raise `LeaseLost` unless the lease is held."""
-        if not self.left:
-            why = self._why_not if self._process == os.getpid() else "it is the parent process's"
-            raise LeaseLost(f"lease {self.id:x} is not held: {why}")
+        if not self.remaining:
+            reason = (
+                self._not_held_reason if self._pid == os.getpid() else "it is the parent process's"
+            )
+            raise LeaseLost(f"lease {self.id:x} is not held: {reason}")
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -75,11 +79,11 @@ class AsyncLease:
             try:
                 await self._grant()
             except asyncio.CancelledError:
-                self._end()
-                self.id = draw_lease(self._kv._rng)  # an id is never used again
+                self._start_revoke()
+                self.id = generate_lease_id(self._kv._rng)  # an id is never used again
                 raise
         elif not self._tasks and not self.lost.is_set():
-            await self._keep(float("-inf"))
+            await self._start_renewing(float("-inf"))
         self.check()
         return self
 
@@ -89,104 +93,108 @@ class AsyncLease:
     async def revoke(self) -> None:
         """End the lease and delete its keys. If no node answers, it expires after its TTL. The
         client goes on with this if the caller is cancelled."""
-        self._end()
-        await self._ended()
+        self._start_revoke()
+        await self._wait_for_revoke()
 
-    async def _undo(self) -> None:
+    async def _abandon(self) -> None:
         """Revoke the lease if this object has granted it; else only stop the renewals."""
-        if self._is_own:
+        if self._is_owner:
             await self.revoke()
         else:
             self._stop("it was given up")
 
-    def _end(self) -> None:
+    def _start_revoke(self) -> None:
         """Stop the renewals, and have the client revoke the lease, unless it is doing so."""
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             return
         self._stop("it was revoked")
-        if not self._under_way():
+        if not self._pending_cleanups():
             with suppress(RequestError):
-                self._ending = [self._kv._clean_up(calls.revoke(self.id))]
-                if self._key:
-                    self._ending.append(self._kv._clean_up(calls.delete(self._key, None)))
+                self._cleanups = [self._kv._start_cleanup(calls.revoke(self.id))]
+                if self._lock_key:
+                    self._cleanups.append(
+                        self._kv._start_cleanup(calls.delete(self._lock_key, None))
+                    )
 
-    def _under_way(self) -> list[asyncio.Future[Any]]:
+    def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
-        begun = self._kv._clean_ups
-        return [each for each in self._ending if each in begun and each.get_loop() is loop]
+        begun = self._kv._cleanups
+        return [each for each in self._cleanups if each in begun and each.get_loop() is loop]
 
-    async def _ended(self, timeout: float | None = None) -> None:
-        """Wait for what `_end` has begun."""
-        if ending := self._under_way():
-            await asyncio.wait(ending, timeout=_REVOKE_LOST_S if self.lost.is_set() else timeout)
+    async def _wait_for_revoke(self, timeout: float | None = None) -> None:
+        """Wait for what `_start_revoke` has begun."""
+        if ending := self._pending_cleanups():
+            await asyncio.wait(
+                ending, timeout=_LOST_REVOKE_TIMEOUT_S if self.lost.is_set() else timeout
+            )
 
     async def _grant(self, *then: Do) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
-        sent = self._kv._clock()
+        sent_at = self._kv._clock()
         outcome = await self._kv.txn(then=[Do.grant(self.id, self.ttl), *then])
         self.ttl = outcome.results[0]
         self._exists = True
-        await self._keep(sent)
+        await self._start_renewing(sent_at)
         return outcome
 
-    async def _keep(self, sent: float) -> None:
+    async def _start_renewing(self, sent_at: float) -> None:
         """Begin to renew. If the grant took long, renew first, so that the holder has time."""
         clock = self._kv._clock
-        while clock() - sent > self.ttl / 2:
-            sent = clock()
+        while clock() - sent_at > self.ttl / 2:
+            sent_at = clock()
             ttl = await self._kv.renew(self.id)
             if not ttl:
                 raise LeaseLost(f"lease {self.id:x} has ended, or never existed")
             self.ttl = ttl
-        self._sent = sent
-        self._why_not = "it was not renewed in time"
-        self._held[self] = None
+        self._renewed_at = sent_at
+        self._not_held_reason = "it was not renewed in time"
+        self._held_leases[self] = None
         self._run_while_held(self._renew())
-        self._run_while_held(self._count_down())
+        self._run_while_held(self._wait_for_expiry())
 
     def _run_while_held(self, work: Any) -> None:
         """Start a task. When it ends, for whatever reason, the lease is lost."""
         task = asyncio.create_task(work)
-        task.add_done_callback(lambda _task: self._lose(self._why_not))
+        task.add_done_callback(lambda _task: self._mark_lost(self._not_held_reason))
         self._tasks.append(task)
 
     async def _renew(self) -> None:
         clock = self._kv._clock
         while True:
             # At multiples of the period, so that the leases of a client share a message.
-            period = self.ttl / _RENEWALS
-            due = ((self._sent + RETRY_S) // period + 1) * period
-            await asyncio.sleep(min(max(due - clock(), RETRY_S), _SLEEP_S_MAX))
-            sent = clock()
-            if not self.left:
+            period = self.ttl / _RENEWALS_PER_TTL
+            due = ((self._renewed_at + RETRY_DELAY_S) // period + 1) * period
+            await asyncio.sleep(min(max(due - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))
+            sent_at = clock()
+            if not self.remaining:
                 return
-            if sent < due - RETRY_S:
+            if sent_at < due - RETRY_DELAY_S:
                 continue
             try:
                 if not await self._kv.renew(self.id):
-                    self._lose("it was revoked, or has expired")
-                elif self.left:  # once `left` was 0, it stays 0
-                    self._sent = sent
+                    self._mark_lost("it was revoked, or has expired")
+                elif self.remaining:  # once `remaining` was 0, it stays 0
+                    self._renewed_at = sent_at
             except RequestError as error:
-                self._why_not = f"it was not renewed in time ({error})"
+                self._not_held_reason = f"it was not renewed in time ({error})"
                 if error.code is Code.DENIED:
-                    self._lose(f"its renewal was denied ({error})")
+                    self._mark_lost(f"its renewal was denied ({error})")
 
-    async def _count_down(self) -> None:
-        while left := self.left:
-            await asyncio.sleep(min(left + 0.001, _SLEEP_S_MAX))
+    async def _wait_for_expiry(self) -> None:
+        while remaining := self.remaining:
+            await asyncio.sleep(min(remaining + 0.001, _MAX_SLEEP_S))
 
-    def _lose(self, why: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         if self._tasks:
-            self._stop(why)
+            self._stop(reason)
             self.lost.set()
             if self._on_lost is not None:
                 asyncio.get_running_loop().call_soon(self._on_lost, self)
 
-    def _stop(self, why: str) -> None:
+    def _stop(self, reason: str) -> None:
         tasks = self._tasks
         self._tasks = []
-        self._held.pop(self, None)
+        self._held_leases.pop(self, None)
         for task in tasks:
-            self._why_not = why
+            self._not_held_reason = reason
             task.cancel()

@@ -14,11 +14,11 @@ from typing import Any
 from dkv.client import calls
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.lease import AsyncLease, HeldLeases
-from dkv.client.lock_contenders import QueuePlace, key_of, queue_of
+from dkv.client.lock_contenders import QueuePosition, contender_key, sort_contenders
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import Item, Page
 from dkv.client.txn import Compare, Do
-from dkv.client.watch import RETRY_S, AsyncWatch, SharedPolls, start_task
+from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import (
     Code,
     Compacted,
@@ -29,10 +29,10 @@ from dkv.errors import (
     Uncertain,
 )
 
-_WITHDRAW_S = 1.0  # a failed attempt waits so long for its revoke
-_LIST_S = 600.0  # a waiter reads the queue again after this time at the latest
-_GUARD_S = 0.25  # a lock that is held for longer watches its own key
-_OUTAGE: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
+_REVOKE_TIMEOUT_S = 1.0  # a failed attempt waits so long for its revoke
+_QUEUE_REFRESH_S = 600.0  # a waiter reads the queue again after this time at the latest
+_GUARD_DELAY_S = 0.25  # a lock that is held for longer watches its own key
+_OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
 _OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
 _NOT_FIRST = "an older contender is back in the queue, as after a restore"
 
@@ -63,72 +63,77 @@ class _Contender:
         self._polls = polls
         self._prefix = self._name + b"/"
         self._lease: AsyncLease | None = None  # from acquiring to releasing
-        self._released: AsyncLease | None = None  # its revoke may still be under way
-        self._place: QueuePlace | None = None  # with which it was last held
+        self._released_lease: AsyncLease | None = None  # its revoke may still be under way
+        self._position: QueuePosition | None = None  # with which it was last held
         self._loop: asyncio.AbstractEventLoop | None = None  # in which it was last acquired
-        self._waiting = 0  # the process that waits to acquire it
+        self._waiting_pid = 0  # the process that waits to acquire it
         # One `proclaim` or read of the own key at a time: the fence allows only one unknown put.
-        self._turn = asyncio.Lock()
+        self._version_lock = asyncio.Lock()
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """Seconds for which it certainly does not expire; 0 if it is not held."""
         lease = self._lease
-        return lease.left if lease else 0.0
+        return lease.remaining if lease else 0.0
 
     @property
     def token(self) -> int:
         """The fencing token; 0 if it is not held."""
-        return self._place.token if self.left and self._place is not None else 0
+        return self._position.token if self.remaining and self._position is not None else 0
 
     @property
     def held(self) -> Compare:
         """The compare that holds while this holder has it. Raises `LeaseLost` if it is not
         acquired."""
-        self._acquired()
-        assert self._place is not None
-        return self._place
+        self._require_lease()
+        assert self._position is not None
+        return self._position
 
     def check(self) -> None:
         """Raise `LeaseLost` unless it is held."""
-        self._acquired().check()
+        self._require_lease().check()
 
-    def _acquired(self) -> AsyncLease:
+    def _require_lease(self) -> AsyncLease:
         if (lease := self._lease) is None:
             raise LeaseLost("it is not held: it was not acquired, or was released")
         return lease
 
     async def _read_queue(
-        self, page: Page | None = None, own: QueuePlace | None = None
+        self, page: Page | None = None, own_position: QueuePosition | None = None
     ) -> tuple[list[Item], int]:
         """Return the contenders and the revision. `page` is the first one, if it was read. With
-        `own`, confirm that place, or raise `LeaseLost`."""
+        `own_position`, confirm that place, or raise `LeaseLost`."""
         kv = self._kv
         prefix = self._prefix
         if page is None:
-            when = [] if own is None else [own]
-            outcome = await kv.txn(when, [Do.list(prefix, full=True)], level=LINEARIZABLE)
+            when = [] if own_position is None else [own_position]
+            outcome = await kv.txn(when, [Do.list(prefix, full=True)], consistency=LINEARIZABLE)
             if not outcome:
                 raise LeaseLost(_OUT_OF_QUEUE)
             page = outcome.results[0]
         items = [*page.items]
         if page.token:
             items += [
-                x async for x in kv.list(prefix, full=True, token=page.token, level=LINEARIZABLE)
+                item
+                async for item in kv.list(
+                    prefix, full=True, token=page.token, consistency=LINEARIZABLE
+                )
             ]
-        if own is not None:  # after a restore, the version may be lower than the known one
-            own.version = next(x.version for x in items if x.key == own.key)
-            own.revision = page.revision
-        return queue_of(self._name, items), page.revision
+        if own_position is not None:  # after a restore, the version may be lower than the known one
+            own_position.version = next(
+                item.version for item in items if item.key == own_position.key
+            )
+            own_position.revision = page.revision
+        return sort_contenders(self._name, items), page.revision
 
-    async def _follow(self, place: QueuePlace) -> None:
+    async def _wait_until_dequeued(self, position: QueuePosition) -> None:
         """Return when a contender has left the queue."""
-        events = AsyncWatch(self._kv, self._polls, place.key, revision=place.revision + 1)
+        events = AsyncWatch(self._kv, self._polls, position.key, revision=position.revision + 1)
         async with events:
             async for event in events:
-                if not place.outlasts(event):
+                if not position.survives(event):
                     return
-                place.confirm(event.version, event.revision)
+                position.confirm(event.version, event.revision)
 
     # -- acquiring -------------------------------------------------------------------------------
     async def _acquire(self, value: Key, timeout: float | None) -> int:
@@ -138,15 +143,15 @@ class _Contender:
             raise Invalid(
                 Code.BAD_REQUEST, message
             )  # `threading.Lock` waits for ever with True, -1
-        if self.left or self._waiting == os.getpid():
+        if self.remaining or self._waiting_pid == os.getpid():
             message = (
                 "this object is in use: release it first, and make one for each thread or task"
             )
             raise Invalid(Code.BAD_REQUEST, message)
         clock = self._kv._clock
         value = as_bytes(value)
-        end = clock() + seconds
-        self._waiting = os.getpid()
+        deadline = clock() + seconds
+        self._waiting_pid = os.getpid()
         try:
             await self._release()  # one that was lost may still be first in the queue
             self._clear_lost()
@@ -154,97 +159,101 @@ class _Contender:
                 return 0
             # A cluster that this object has never reached is an error. Later outages are waited
             # out, also the one in which it has just lost the lock.
-            passing = (LeaseLost, Uncertain) if self._place is None else _OUTAGE
+            transient_errors = (LeaseLost, Uncertain) if self._position is None else _OUTAGE_ERRORS
             while True:
-                with suppress(*passing):
-                    return await self._attempt(value, end)
-                if clock() >= end:
+                with suppress(*transient_errors):
+                    return await self._attempt(value, deadline)
+                if clock() >= deadline:
                     return 0
-                passing = _OUTAGE
-                await asyncio.sleep(RETRY_S)
+                transient_errors = _OUTAGE_ERRORS
+                await asyncio.sleep(RETRY_DELAY_S)
         finally:
-            self._waiting = 0
+            self._waiting_pid = 0
 
     def _clear_lost(self) -> None:
         before = self._loop
         self._loop = asyncio.get_running_loop()
         if before not in (None, self._loop):  # these belong to one loop
             self.lost = asyncio.Event()
-            self._turn = asyncio.Lock()
+            self._version_lock = asyncio.Lock()
         self.lost.clear()
 
-    async def _attempt(self, value: Key, end: float) -> int:
+    async def _attempt(self, value: Key, deadline: float) -> int:
         """Queue with a new lease. If that fails in any way, the lease is not renewed any more, so
         no key stays in the queue."""
-        lease = AsyncLease(self._kv, self._leases, self._ttl, self._lose)
-        lease._key = key = key_of(self._name, lease.id)
+        lease = AsyncLease(self._kv, self._leases, self._ttl, self._mark_lost)
+        lease._lock_key = key = contender_key(self._name, lease.id)
         try:
             put = Do.put(key, value, lease=lease)
             outcome = await lease._grant(put, Do.list(self._prefix, full=True))
             token = outcome.revision
-            place = QueuePlace(Item(key, None, token, token, version=1, lease=lease.id), token)
-            if not await self._wait_for_turn(lease, place, outcome.results[2], end):
+            position = QueuePosition(
+                Item(key, None, token, token, version=1, lease=lease.id), token
+            )
+            if not await self._wait_for_turn(lease, position, outcome.results[2], deadline):
                 return 0
             # in this order for other threads
-            self._place = place
+            self._position = position
             self._lease = lease
-            lease._run_while_held(self._guard(lease, place))
+            lease._run_while_held(self._guard(lease, position))
             return token
         finally:
             if self._lease is not lease:
-                lease._end()
-                await lease._ended(_WITHDRAW_S)
+                lease._start_revoke()
+                await lease._wait_for_revoke(_REVOKE_TIMEOUT_S)
 
     async def _wait_for_turn(
-        self, lease: AsyncLease, place: QueuePlace, page: Page | None, end: float
+        self, lease: AsyncLease, position: QueuePosition, page: Page | None, deadline: float
     ) -> bool:
         """Return whether this place became the first in time. Raises `LeaseLost`."""
         clock = self._kv._clock
         while True:
             try:
-                queue, revision = await self._read_queue(page, place)
+                queue, revision = await self._read_queue(page, position)
                 lease.check()
-                ahead = [item for item in queue if item.created < place.token]
+                ahead = [item for item in queue if item.created < position.token]
                 if not ahead:
                     return True
                 # That it leaves proves nothing: it may have been a waiter that gave up.
-                before = QueuePlace(ahead[-1], revision)
-                if clock() < end:
-                    await _first_of(end - clock(), self._follow(before), lease.lost.wait())
+                before = QueuePosition(ahead[-1], revision)
+                if clock() < deadline:
+                    await _wait_for_first(
+                        deadline - clock(), self._wait_until_dequeued(before), lease.lost.wait()
+                    )
             except (Unavailable, Compacted):
-                await asyncio.sleep(RETRY_S)
-            if clock() >= end:
+                await asyncio.sleep(RETRY_DELAY_S)
+            if clock() >= deadline:
                 return False
             page = None
 
     # -- holding ---------------------------------------------------------------------------------
-    async def _guard(self, lease: AsyncLease, place: QueuePlace) -> None:
+    async def _guard(self, lease: AsyncLease, position: QueuePosition) -> None:
         """Give up when the key leaves the queue, for example by an operator's delete or put; or
         when this client may no longer read the key, because it would not notice that."""
-        await asyncio.sleep(_GUARD_S)
-        why = _OUT_OF_QUEUE
+        await asyncio.sleep(_GUARD_DELAY_S)
+        reason = _OUT_OF_QUEUE
         with suppress(LeaseLost):
             while True:
                 try:
                     with suppress(Compacted):
-                        await self._follow(place)
+                        await self._wait_until_dequeued(position)
                         break
-                    async with self._turn:
-                        queue, _revision = await self._read_queue(own=place)
-                    if any(item.created < place.token for item in queue):
-                        why = _NOT_FIRST
+                    async with self._version_lock:
+                        queue, _revision = await self._read_queue(own_position=position)
+                    if any(item.created < position.token for item in queue):
+                        reason = _NOT_FIRST
                         break
                 except RequestError as error:
                     if error.code is Code.DENIED:
-                        why = str(error)
+                        reason = str(error)
                         break
-                    await asyncio.sleep(_GUARD_S)
-        lease._lose(why)
-        lease._end()  # so that no put brings the key back into the queue
+                    await asyncio.sleep(_GUARD_DELAY_S)
+        lease._mark_lost(reason)
+        lease._start_revoke()  # so that no put brings the key back into the queue
 
-    def _lose(self, lease: AsyncLease) -> None:
+    def _mark_lost(self, lease: AsyncLease) -> None:
         if lease is not self._lease:
-            lease._end()  # a waiter leaves the queue, also if its client is being closed
+            lease._start_revoke()  # a waiter leaves the queue, also if its client is being closed
             return
         self.lost.set()
         if self._on_lost is not None:
@@ -252,24 +261,24 @@ class _Contender:
 
     async def _release(self) -> None:
         if (lease := self._lease) is not None:
-            lease._end()
+            lease._start_revoke()
             self._lease = None
-            self._released = lease
-        if self._released is not None:
-            await self._released._ended()
+            self._released_lease = lease
+        if self._released_lease is not None:
+            await self._released_lease._wait_for_revoke()
 
 
-async def _first_of(seconds: float, *works: Any) -> None:
+async def _wait_for_first(seconds: float, *coroutines: Any) -> None:
     """Wait until one of some coroutines ends, or the time is over."""
-    tasks = [start_task(work) for work in works]
+    tasks = [start_task(coroutine) for coroutine in coroutines]
     try:
-        ended, _rest = await asyncio.wait(
-            tasks, timeout=min(seconds, _LIST_S), return_when=asyncio.FIRST_COMPLETED
+        done, _pending = await asyncio.wait(
+            tasks, timeout=min(seconds, _QUEUE_REFRESH_S), return_when=asyncio.FIRST_COMPLETED
         )
     finally:
         for task in tasks:
             task.cancel()
-    for task in ended:
+    for task in done:
         task.result()
 
 
@@ -316,20 +325,22 @@ class AsyncElection(_Contender):
 
     async def proclaim(self, value: Key) -> None:
         """Publish another value. Raises `LeaseLost` unless this candidate leads."""
-        lease = self._acquired()
-        place = self._place
-        assert place is not None
-        put = Do.put(place.key, as_bytes(value), lease=lease)
+        lease = self._require_lease()
+        position = self._position
+        assert position is not None
+        put = Do.put(position.key, as_bytes(value), lease=lease)
         lease.check()  # in a forked child the turn may be the parent's
         while True:
-            async with self._turn:
+            async with self._version_lock:
                 lease.check()
-                version = place.version
-                if await self._kv.txn([place], [put]):
-                    place.confirm(version + 1)
+                version = position.version
+                if await self._kv.txn([position], [put]):
+                    position.confirm(version + 1)
                     return
-            while lease.left and place.version == version:  # the guard finds out what has happened
-                await asyncio.sleep(RETRY_S)
+            while (
+                lease.remaining and position.version == version
+            ):  # the guard finds out what has happened
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def leader(self) -> Item | None:
         """Return the leader's `value`, with its token as `created`; None if nobody leads."""
@@ -340,7 +351,7 @@ class AsyncElection(_Contender):
     async def observe(self) -> AsyncIterator[Item | None]:
         """Yield what `leader` returns: at once, and after each change."""
         items: dict[bytes, Item] = {}
-        yielded: list[Item] | None = None
+        last_head: list[Item] | None = None
         events = AsyncWatch(self._kv, self._polls, prefix=self._prefix, initial=True, progress=True)
         async with events:
             async for event in events:
@@ -350,6 +361,9 @@ class AsyncElection(_Contender):
                     items[event.key] = Item(*event[1:9])
                 elif event.kind == "delete":
                     del items[event.key]
-                if event.last and (first := queue_of(self._name, items.values())[:1]) != yielded:
-                    yielded = first
-                    yield first[0] if first else None
+                if (
+                    event.last
+                    and (head := sort_contenders(self._name, items.values())[:1]) != last_head
+                ):
+                    last_head = head
+                    yield head[0] if head else None

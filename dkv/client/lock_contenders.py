@@ -15,24 +15,24 @@ from dkv.client.txn import Compare
 from dkv.protocol.frames import Op
 
 
-def key_of(name: bytes, lease: int) -> bytes:
+def contender_key(name: bytes, lease: int) -> bytes:
     return b"%b/%x" % (name, lease)
 
 
-def lock_of(key: bytes, lease: int) -> bytes:
+def parse_lock_name(key: bytes, lease: int) -> bytes:
     """Return the name of the lock for which a key with this lease contends; empty if for none."""
     name = key.rpartition(b"/")[0]
-    return name if lease and key == key_of(name, lease) else b""
+    return name if lease and key == contender_key(name, lease) else b""
 
 
-def queue_of(name: bytes, items: Iterable[Item]) -> list[Item]:
+def sort_contenders(name: bytes, items: Iterable[Item]) -> list[Item]:
     """Return the contenders, the oldest first. Other keys with the prefix do not count, such as
     those of a lock with a longer name."""
-    found = [item for item in items if lock_of(item.key, item.lease) == name]
+    found = [item for item in items if parse_lock_name(item.key, item.lease) == name]
     return sorted(found, key=lambda item: (item.created, item.key))
 
 
-class QueuePlace(Compare):
+class QueuePosition(Compare):
     """A contender's place in the queue, and the compare that holds only while it has had no break.
 
     It is known to have had none up to `revision`, and up to the key's `version`. The next put is
@@ -57,6 +57,6 @@ class QueuePlace(Compare):
         """Note that there was no break up to this version, and this revision."""
         self.version, self.revision = max(self.version, version), max(self.revision, revision)
 
-    def outlasts(self, event: Event) -> bool:
+    def survives(self, event: Event) -> bool:
         """Whether the key is still a contender after its next change."""
-        return event.kind == "put" and bool(lock_of(event.key, event.lease))
+        return event.kind == "put" and bool(parse_lock_name(event.key, event.lease))

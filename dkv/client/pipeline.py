@@ -5,31 +5,33 @@ from typing import Any, Generic, Self, TypeVar
 
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
-from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS, Answer, Done
+from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
 from dkv.client.results import Deleted, Item, Written
 from dkv.client.txn import Compare, Do, Outcome, transact
 from dkv.errors import RequestError
 
 T = TypeVar("T")
-_UNDER_WAY_MAX = 4_096  # a node accepts 32,768 requests at a time, from all its clients
+_MAX_IN_FLIGHT = 4_096  # a node accepts 32,768 requests at a time, from all its clients
 
-Begin = Callable[[CallSpec[Any], Done], int]  # returns the bytes of the call
-Run = Callable[[Callable[[], bool]], None]  # sends the collected calls; returns when that is true
+BeginCall = Callable[[CallSpec[Any], DoneCallback], int]  # returns the bytes of the call
+RunUntil = Callable[
+    [Callable[[], bool]], None
+]  # sends the collected calls; returns when that is true
 
 
 class PendingResult(Generic[T]):
     """The result or error of one call of a pipeline, which may not be known yet."""
 
-    def __init__(self, request: CallSpec[T], run: Run) -> None:
-        self._read = request.read
+    def __init__(self, request: CallSpec[T], run: RunUntil) -> None:
+        self._parse = request.parse
         self._run = run
-        self._answer: Answer | None = None
+        self._response: CallResult | None = None
         self._error: RequestError | None = None
 
     @property
     def is_known(self) -> bool:
         """Whether `result` returns or raises without waiting."""
-        return self._answer is not None or self._error is not None
+        return self._response is not None or self._error is not None
 
     def result(self) -> T:
         """Wait for the call. Returns or raises what the same method of `Client` would."""
@@ -37,11 +39,11 @@ class PendingResult(Generic[T]):
             self._run(lambda: self.is_known)
         if self._error is not None:
             raise self._error
-        assert self._answer is not None
-        return self._read(self._answer)
+        assert self._response is not None
+        return self._parse(self._response)
 
-    def _settle(self, answer: Answer | None, error: RequestError | None) -> None:
-        self._answer = answer
+    def _complete(self, response: CallResult | None, error: RequestError | None) -> None:
+        self._response = response
         self._error = error
 
 
@@ -65,29 +67,31 @@ class Pipeline:
     Only one thread may use a pipeline. Other threads may use the client meanwhile.
     """
 
-    def __init__(self, begin: Begin, run: Run, read_level: str) -> None:
+    def __init__(self, begin: BeginCall, run: RunUntil, consistency: str) -> None:
         self._begin = begin
         self._run = run
-        self._read_level = read_level
+        self._consistency = consistency
         self._results: list[PendingResult[Any]] = []
-        self._known = 0  # how many are known; written only by the thread that drives the engine
-        self._calls_held = 0
-        self._bytes_held = 0
+        self._completed_count = (
+            0  # how many are known; written only by the thread that drives the engine
+        )
+        self._buffered_calls = 0
+        self._buffered_bytes = 0
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        if kind is None:
+    def __exit__(self, exc_type: type[BaseException] | None, *_error: object) -> None:
+        if exc_type is None:
             self.wait()
 
     def put(self, key: Key, value: Key, *, expected: int | None = None) -> PendingResult[Written]:
         """Start a `Client.put`."""
         return self._start(calls.put(key, value, expected))
 
-    def get(self, key: Key, *, level: str | None = None) -> PendingResult[Item | None]:
+    def get(self, key: Key, *, consistency: str | None = None) -> PendingResult[Item | None]:
         """Start a `Client.get`."""
-        return self._start(calls.get(key, level or self._read_level))
+        return self._start(calls.get(key, consistency or self._consistency))
 
     def delete(self, key: Key, *, expected: int | None = None) -> PendingResult[Deleted]:
         """Start a `Client.delete`."""
@@ -107,7 +111,7 @@ class Pipeline:
         self, when: Iterable[Compare] = (), then: Iterable[Do] = (), otherwise: Iterable[Do] = ()
     ) -> PendingResult[Outcome]:
         """Start a `Client.txn`."""
-        return self._start(transact(Do.txn(when, then, otherwise), self._read_level))
+        return self._start(transact(Do.txn(when, then, otherwise), self._consistency))
 
     def wait(self) -> None:
         """Wait until every call has a result or error."""
@@ -122,18 +126,18 @@ class Pipeline:
     def _start(self, request: CallSpec[T]) -> PendingResult[T]:
         pending = PendingResult(request, self._run)
 
-        def done(answer: Answer | None, error: RequestError | None) -> None:
+        def done(response: CallResult | None, error: RequestError | None) -> None:
             if not pending.is_known:
-                self._known += 1
-                pending._settle(answer, error)
+                self._completed_count += 1
+                pending._complete(response, error)
 
-        self._bytes_held += self._begin(request, done)
+        self._buffered_bytes += self._begin(request, done)
         self._results.append(pending)
-        self._calls_held += 1
-        if self._calls_held >= GROUP_CALLS or self._bytes_held >= GROUP_BYTES:
-            self._send(_UNDER_WAY_MAX)
+        self._buffered_calls += 1
+        if self._buffered_calls >= MAX_GROUP_CALLS or self._buffered_bytes >= MAX_GROUP_BYTES:
+            self._send(_MAX_IN_FLIGHT)
         return pending
 
-    def _send(self, under_way_max: int) -> None:
-        self._calls_held = self._bytes_held = 0
-        self._run(lambda: len(self._results) - self._known <= under_way_max)
+    def _send(self, max_in_flight: int) -> None:
+        self._buffered_calls = self._buffered_bytes = 0
+        self._run(lambda: len(self._results) - self._completed_count <= max_in_flight)

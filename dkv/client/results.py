@@ -114,7 +114,7 @@ class User(NamedTuple):
     wall: int
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """The result of an operation as docs/protocol.md describes it, and the store's revision when it
     was answered. That may be the revision of a later write in the same message."""
 
@@ -160,6 +160,6 @@ class Event(NamedTuple):
     last: bool = True
 
 
-def event_of(item: tuple[Any, ...], previous: Item | None = None, last: bool = True) -> Event:
+def parse_event(item: tuple[Any, ...], previous: Item | None = None, last: bool = True) -> Event:
     """Make an event of the fields of an `Item`."""
     return Event._make(("delete" if item[1] is None else "put", *item[:8], previous, last))

@@ -11,7 +11,7 @@ from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
 from dkv.client.credentials import FilePath
 from dkv.client.engine import Engine, closed_error
-from dkv.client.grouping import Done
+from dkv.client.grouping import DoneCallback
 from dkv.client.pipeline import Pipeline
 from dkv.client.shared_engine import SharedEngine
 from dkv.client.sync_methods import SyncMethods
@@ -19,7 +19,7 @@ from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.security.certificate import CLIENT_ROLES
 
 if TYPE_CHECKING:
-    from dkv.client.background_thread import Background
+    from dkv.client.background_thread import BackgroundRunner
 
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ class Client(SyncMethods):
     - `passphrase`: that of a locked key, also in a bundle.
     - `insecure`: connect without certificates, to a cluster that runs without security.
     - `timeout`: the deadline of each call, in seconds.
-    - `read_level`: "linearizable", or "serializable": any node answers reads from its own state,
+    - `consistency`: "linearizable", or "serializable": any node answers reads from its own state,
       which may be older.
     - `pin`: use only the nodes in `endpoints`. Otherwise the client finds the others, sends writes
       and lone linearizable gets to the leader, and spreads other reads over all nodes.
@@ -62,20 +62,22 @@ class Client(SyncMethods):
         cacert: FilePath | None = None,
         insecure: bool = False,
         timeout: float = 5.0,
-        read_level: str = "linearizable",
+        consistency: str = "linearizable",
         pin: bool = False,
         passphrase: str | None = None,
         pipeline: bool = True,
         role: str = "",
     ) -> None:
         self.timeout = calls.as_seconds("timeout", timeout)
-        self.read_level = read_level
+        self.consistency = consistency
         roles = (role,) if role else CLIENT_ROLES
         self._engine = Engine(
             endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles, bundle
         )
         self._driver = SharedEngine(self._engine)
-        self._backgrounds: list[Background] = []  # if threads race to make it, the first one counts
+        self._backgrounds: list[
+            BackgroundRunner
+        ] = []  # if threads race to make it, the first one counts
 
     def __enter__(self) -> Self:
         return self
@@ -85,7 +87,7 @@ class Client(SyncMethods):
 
     def pipeline(self) -> Pipeline:
         """Return a `Pipeline`, for many calls at once."""
-        return Pipeline(self._begin, self._driver.runner(), self.read_level)
+        return Pipeline(self._begin, self._driver.runner(), self.consistency)
 
     def watch(
         self,
@@ -136,7 +138,9 @@ class Client(SyncMethods):
         `existing`: renew the lease with this id instead. Raises `LeaseLost` if it has ended."""
         kv = self._background.kv
         return Lease(
-            self._background, lambda lose: kv.lease(ttl, on_lost=lose, existing=existing), on_lost
+            self._background,
+            lambda callback: kv.lease(ttl, on_lost=callback, existing=existing),
+            on_lost,
         )._begin()
 
     def lock(
@@ -145,7 +149,9 @@ class Client(SyncMethods):
         """Return a lock, not acquired yet. If its holder dies, it is free after `ttl` seconds.
         `on_lost` is as for `lease`."""
         kv = self._background.kv
-        return Lock(self._background, lambda lose: kv.lock(name, ttl=ttl, on_lost=lose), on_lost)
+        return Lock(
+            self._background, lambda callback: kv.lock(name, ttl=ttl, on_lost=callback), on_lost
+        )
 
     def election(
         self, name: Key, *, ttl: float = 10.0, on_lost: Callable[[Election], object] | None = None
@@ -154,7 +160,7 @@ class Client(SyncMethods):
         `lock`."""
         kv = self._background.kv
         return Election(
-            self._background, lambda lose: kv.election(name, ttl=ttl, on_lost=lose), on_lost
+            self._background, lambda callback: kv.election(name, ttl=ttl, on_lost=callback), on_lost
         )
 
     def close(self) -> None:
@@ -168,27 +174,27 @@ class Client(SyncMethods):
                 background.close()
 
     @property
-    def _background(self) -> "Background":
+    def _background(self) -> "BackgroundRunner":
         if not self._backgrounds:
             # Not at the top, because asyncio takes longer to load than all the rest.
             from dkv.client.async_client import AsyncClient
-            from dkv.client.background_thread import Background
+            from dkv.client.background_thread import BackgroundRunner
 
-            self._backgrounds.append(Background(AsyncClient._of(copy(self._engine))))
+            self._backgrounds.append(BackgroundRunner(AsyncClient._from_engine(copy(self._engine))))
         if self._engine.is_closed:
             raise closed_error()
         background = self._backgrounds[0]
         background.kv.timeout = self.timeout
-        background.kv.read_level = self.read_level
+        background.kv.consistency = self.consistency
         return background
 
-    def _do(self, request: CallSpec[T]) -> T:
-        return request.read(self._driver.do(request, self.timeout))
+    def _call(self, request: CallSpec[T]) -> T:
+        return request.parse(self._driver.call(request, self.timeout))
 
-    def _do_together(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
-        with self.pipeline() as many:
-            pending = [many._start(request) for request in requests]
-        return [each.result() for each in pending]
+    def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+        with self.pipeline() as pipeline:
+            pending = [pipeline._start(request) for request in requests]
+        return [result.result() for result in pending]
 
-    def _begin(self, request: CallSpec[Any], done: Done) -> int:
+    def _begin(self, request: CallSpec[Any], done: DoneCallback) -> int:
         return self._driver.begin(request, self.timeout, done)

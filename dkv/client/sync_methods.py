@@ -24,7 +24,7 @@ from dkv.client.calls import (
 )
 from dkv.client.results import (
     AccessList,
-    Answer,
+    Response,
     Deleted,
     Difference,
     Event,
@@ -46,7 +46,7 @@ class SyncMethods(ABC):
     """Keys, transactions, history, leases, access and the cluster. A subclass makes the calls."""
 
     timeout: float
-    read_level: str
+    consistency: str
     _rng: Random = SystemRandom()  # draws the ids of leases; a forked child draws others
 
     # -- keys ------------------------------------------------------------------------------------
@@ -66,37 +66,41 @@ class SyncMethods(ABC):
         With `lease`, the key is deleted when that lease ends. With `ttl`, it gets a new lease of so
         many seconds, which nobody renews. A put without these removes the key's lease, unless it
         has `keep_lease`."""
-        return self._do(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
+        return self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
 
     def get(
-        self, key: Key, *, level: str | None = None, revision: int | None = None
+        self, key: Key, *, consistency: str | None = None, revision: int | None = None
     ) -> Item | None:
         """Return the key's value with its revisions, or None if it does not exist. `revision`: as
         it was then; raises `Compacted` if that is too long ago."""
-        return self._do(calls.get(key, level or self.read_level, revision))
+        return self._call(calls.get(key, consistency or self.consistency, revision))
 
     def delete(self, key: Key, *, expected: int | None = None) -> Deleted:
         """Delete a key if it exists. With `expected`, only if it is at that revision; otherwise it
         raises `ConditionFailed`."""
-        return self._do(calls.delete(key, expected))
+        return self._call(calls.delete(key, expected))
 
     def delete_range(self, start: Key, end: Key = b"", *, limit: int | None = None) -> Deleted:
         """Delete the keys from `start` to before `end`, in one revision. If there are more than
         `limit`, only the first are deleted, and the result has `more`."""
-        return self._do(calls.delete_range(start, end, limit))
+        return self._call(calls.delete_range(start, end, limit))
 
     def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys with this prefix, in several steps. Returns their number."""
         count = 0
         more = True
         while more:
-            deleted = self._do(calls.delete_prefix(prefix))
+            deleted = self._call(calls.delete_prefix(prefix))
             count = count + deleted.count
             more = deleted.more
         return count
 
     def page(
-        self, prefix: Key | None = None, *, level: str | None = None, **options: Unpack[PageOptions]
+        self,
+        prefix: Key | None = None,
+        *,
+        consistency: str | None = None,
+        **options: Unpack[PageOptions],
     ) -> Page:
         """Return one page of the keys with a prefix or in a range. The options are:
 
@@ -105,7 +109,7 @@ class SyncMethods(ABC):
         - `revision`: read as of this one; raises `Compacted` if that is too long ago.
         - `keys_only`: no values. `count_only`: no items.
         - `full`: see `Item`. `total`: see `Page`."""
-        return self._do(calls.page(prefix, level or self.read_level, options))
+        return self._call(calls.page(prefix, consistency or self.consistency, options))
 
     def list(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> Iterator[Item]:
         """Yield all keys with a prefix or in a range, as of the first page's revision. Options are
@@ -131,19 +135,21 @@ class SyncMethods(ABC):
         then: Iterable[Do] = (),
         otherwise: Iterable[Do] = (),
         *,
-        level: str | None = None,
+        consistency: str | None = None,
     ) -> Outcome:
         """Execute `then` if all compares in `when` hold, else `otherwise`: atomically, and in one
         revision.
 
         Each list has at most 128 elements. Raises `Invalid` if a key would be changed twice, or
-        more than 4,096 keys would be. `level` counts only if neither branch writes."""
-        return self._do(txn.transact(Do.txn(when, then, otherwise), level or self.read_level))
+        more than 4,096 keys would be. `consistency` counts only if neither branch writes."""
+        return self._call(
+            txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency)
+        )
 
     def add(self, key: Key, by: int = 1) -> int:
         """Add to a value that is a decimal integer, and return the sum. An absent key counts as 0.
         Raises `ConditionFailed` if the value or the sum is no integer of 64 bits."""
-        return self._do(calls.add(key, by))
+        return self._call(calls.add(key, by))
 
     def copy(self, prefix: Key, to: Key, *, move: bool = False) -> int:
         """Copy or move all keys with a prefix in one revision, and return their number. Only a move
@@ -157,17 +163,17 @@ class SyncMethods(ABC):
         leases: dict[bytes, int] = {}  # that the copies will have
         page = None
         while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
-            page = self._do(calls.keys_after(page, prefix, end_of_prefix(prefix)))
+            page = self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)))
             leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
         page = None
         while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
             end = end_of_prefix(max(leases))  # no longer than a key may be
-            page = self._do(calls.keys_after(page, min(leases), end))
+            page = self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
                     instead = "use the transaction's `copy`, which overwrites it"
                     raise calls.lease_error(item, instead)
-        return self._do(request)
+        return self._call(request)
 
     def update(
         self, key: Key, change: Callable[[bytes | None], Key | None], *, tries: int = 100
@@ -176,25 +182,25 @@ class SyncMethods(ABC):
         client was faster, `change` is called again. Raises `ConditionFailed` after `tries`
         times."""
         for _ in range(tries):
-            item = self.get(key, level=LINEARIZABLE)
+            item = self.get(key, consistency=LINEARIZABLE)
             value, lease = (item.value, item.lease) if item else (None, 0)
-            if written := self._do(txn.replace(key, item, change(value), lease)):
+            if written := self._call(txn.replace(key, item, change(value), lease)):
                 return written
         message = f"other clients changed the key during each of {tries} tries"
         raise ConditionFailed(Code.CONDITION_FAILED, f"{message}: allow more, or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
-    def history(self, key: Key, *, level: str | None = None) -> Iterator[Event]:
+    def history(self, key: Key, *, consistency: str | None = None) -> Iterator[Event]:
         """Yield the puts and deletes of a key, the newest first, as far as they are not
         compacted."""
-        return self._all_parts(partial(calls.history, key, level or self.read_level))
+        return self._all_parts(partial(calls.history, key, consistency or self.consistency))
 
     def diff(self, prefix: Key, first: int, second: int = 0) -> Iterator[Difference]:
         """Yield (`Item` at revision `first`, `Item` at `second`) for each key with a prefix whose
         value or lease differs. None: the key was absent. `second` 0 is now. Raises `Compacted`."""
-        return self._diff(prefix, first, second, self.read_level)
+        return self._diff(prefix, first, second, self.consistency)
 
-    def _diff(self, prefix: Key, first: int, second: int, level: str) -> Iterator[Difference]:
+    def _diff(self, prefix: Key, first: int, second: int, consistency: str) -> Iterator[Difference]:
         """Merge two lists, with one page of each in memory."""
         calls.check_revision(first)
         sides: tuple[deque[Item], ...] = deque(), deque()
@@ -203,7 +209,7 @@ class SyncMethods(ABC):
             for side, items in enumerate(sides):
                 while side in following and not items:
                     options = following.pop(side) | {"full": True}
-                    page = self.page(prefix, level=level, **options)
+                    page = self.page(prefix, consistency=consistency, **options)
                     items.extend(page.items)
                     if page.token:
                         following[side] = {"token": page.token}
@@ -219,12 +225,12 @@ class SyncMethods(ABC):
         `Rejected` if the key had a lease then that has ended since, or `ConditionFailed` if the put
         would take the key from the lease that it has now."""
         calls.check_revision(revision)
-        old = self.get(key, level=LINEARIZABLE, revision=revision)
-        item = self.get(key, level=LINEARIZABLE)
+        old = self.get(key, consistency=LINEARIZABLE, revision=revision)
+        item = self.get(key, consistency=LINEARIZABLE)
         value, lease = (old.value, old.lease) if old else (None, 0)
         if old and item and item.lease not in (0, lease):
             raise calls.lease_error(item, f"put the value that it had at revision {revision}")
-        if written := self._do(txn.replace(key, item, value, lease)):
+        if written := self._call(txn.replace(key, item, value, lease)):
             return written
         raise ConditionFailed(Code.CONDITION_FAILED, "the key has just changed: look at it again")
 
@@ -237,7 +243,7 @@ class SyncMethods(ABC):
         done = 0
         while done < len(changed):
             request, count = txn.revert(changed, done)
-            if not self._do(request):
+            if not self._call(request):
                 message = (
                     f"a key has just changed; {done} of {len(changed)} were reverted. Try again"
                 )
@@ -248,20 +254,20 @@ class SyncMethods(ABC):
     # -- leases by their ids ----------------------------------------------------------------------
     def grant(self, ttl: float) -> int:
         """Grant a lease for `ttl` seconds (at least 2) that nobody renews, and return its id."""
-        return self._do(calls.grant(txn.draw_lease(self._rng), ttl))
+        return self._call(calls.grant(txn.generate_lease_id(self._rng), ttl))
 
     def renew(self, lease: HasId | int) -> float:
         """Renew a lease once. Returns its TTL in seconds, or 0 if it has ended."""
-        return self._do(calls.renew(lease))
+        return self._call(calls.renew(lease))
 
     def revoke(self, lease: HasId | int) -> int:
         """End a lease, and return the number of keys that were deleted. Raises `Rejected` with the
         code `NO_SUCH_LEASE` if it has ended before."""
-        return self._do(calls.revoke(lease))
+        return self._call(calls.revoke(lease))
 
     def leases(self) -> Iterator[LeaseInfo]:
         """Yield all leases, each with its first four keys."""
-        return self._all_parts(partial(calls.leases, 0, self.read_level))
+        return self._all_parts(partial(calls.leases, 0, self.consistency))
 
     def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
         """Return a lease with all its keys, or None if it has ended."""
@@ -269,7 +275,7 @@ class SyncMethods(ABC):
         token = b""
         keys: tuple[bytes, ...] = ()
         while lease:  # 0 would ask for all leases
-            found, token = self._do(calls.leases(lease, self.read_level, token))
+            found, token = self._call(calls.leases(lease, self.consistency, token))
             if not found:
                 break
             keys += found[0].keys
@@ -281,14 +287,14 @@ class SyncMethods(ABC):
     def compact(self, revision: int | None = None, *, keep: int | None = None) -> int:
         """Delete history before `revision`, or all but the newest `keep` revisions (default 0).
         Returns the first revision that can still be read. Needs the role admin."""
-        return self._do(calls.compact(revision, keep))
+        return self._call(calls.compact(revision, keep))
 
     def space(
-        self, prefix: Key = b"", *, depth: int = 1, level: str | None = None
+        self, prefix: Key = b"", *, depth: int = 1, consistency: str | None = None
     ) -> tuple[SpaceRow, ...]:
         """Return the number and bytes of keys, by the first `depth` levels of their names after
         `prefix`."""
-        rows = self._all_parts(partial(calls.space, prefix, depth, level or self.read_level))
+        rows = self._all_parts(partial(calls.space, prefix, depth, consistency or self.consistency))
         totals: dict[bytes, SpaceRow] = {}
         for row in rows:  # every part may have the same names again
             before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
@@ -296,9 +302,9 @@ class SyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
-    def access(self, *, level: str | None = None) -> AccessList:
+    def access(self, *, consistency: str | None = None) -> AccessList:
         """Return the grants and revocations: all for an admin, else those of the own name."""
-        return self._do(calls.access(level or self.read_level))
+        return self._call(calls.access(consistency or self.consistency))
 
     def access_grant(self, name: str, *, read: Prefixes = (), write: Prefixes = ()) -> bool:
         """Let a certificate name read, or read and write, the keys with these prefixes ("": all
@@ -310,7 +316,7 @@ class SyncMethods(ABC):
         changes = calls.change_grants("access_grant", name, read, write)
         if not changes:
             raise Invalid(Code.BAD_REQUEST, "a grant needs a prefix in `read` or `write`")
-        return any(self._do_together(changes))
+        return any(self._call_batch(changes))
 
     def access_remove(
         self, name: str, *, read: Prefixes | None = None, write: Prefixes | None = None
@@ -318,18 +324,18 @@ class SyncMethods(ABC):
         """Remove exactly these grants of a name; without `read` and `write`, all. A name whose last
         grant is removed may do nothing."""
         if read is None and write is None:
-            return self._do(calls.change_access("access_remove", name))
+            return self._call(calls.change_access("access_remove", name))
         read, write = (() if given is None else given for given in (read, write))
-        return any(self._do_together(calls.change_grants("access_remove", name, read, write)))
+        return any(self._call_batch(calls.change_grants("access_remove", name, read, write)))
 
     def access_forget(self, name: str) -> bool:
         """Remove a name and its grants. It has what its role gives again, unless grants are
         required. Its revocations stay."""
-        return self._do(calls.change_access("access_forget", name))
+        return self._call(calls.change_access("access_forget", name))
 
     def access_require(self, on: bool) -> bool:
         """Set whether a name without grants has nothing (True), or what its role gives."""
-        return self._do(calls.change_access("access_require", on))
+        return self._call(calls.change_access("access_require", on))
 
     def access_revoke(
         self, name: str, *, serial: int, until: int, key: bytes | None = None
@@ -339,47 +345,49 @@ class SyncMethods(ABC):
         seconds). It needs no session, so after a retry it may return False.
 
         Prefer `dkvctl certs revoke`: it also keeps the authority from renewing the key."""
-        return self._do(calls.change_access("access_revoke", name, serial, until, key))
+        return self._call(calls.change_access("access_revoke", name, serial, until, key))
 
     def access_user(self, name: str, role: str, password_hash: str | None = None) -> bool:
         """Let a name use the etcd port with a role: admin, writer or reader. The role "" removes
         the user. `password_hash` is what `nacl.pwhash.argon2id.str` makes; "" takes the password
         away, and None leaves it as it is."""
-        return self._do(calls.change_access("access_user", name, role, password_hash))
+        return self._call(calls.change_access("access_user", name, role, password_hash))
 
     # -- the cluster -----------------------------------------------------------------------------
     def members(self) -> dict[str, Any]:
         """Return the members, leader, term and limits, as the node that answers knows them."""
-        return self._do(calls.members())
+        return self._call(calls.members())
 
     def status(self, endpoint: int | None = None) -> dict[str, Any]:
         """Return the status of a node: of any node, or of the endpoint with this number (from 0, in
         the order of `endpoints`)."""
-        return self._do(calls.status(endpoint))
+        return self._call(calls.status(endpoint))
 
-    def ask(self, op: str, *values: Any, **named: Any) -> Any:
+    def execute(self, op: str, *values: Any, **kwargs: Any) -> Any:
         """Send any operation of docs/protocol.md, such as `member_list`, and return its result as
         that page describes it. Arguments are given in their order or by name:
         `ask("member_add", "n4", learner=True)`."""
-        return self._do(calls.ask(op, values, named))
+        return self._call(calls.execute(op, values, kwargs))
 
-    def request(self, op: str, timeout: float | None = None, **named: Any) -> Answer:
-        """As `ask`, but return the store's revision too. `timeout` (seconds) replaces the client's
+    def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
+        """As `execute`, but return the store's revision too. `timeout` (seconds) replaces the client's
         for this call. The `body` of a transaction may be a `dkv.protocol.txn.Txn`."""
-        return self._do(txn.request(op, timeout, named))
+        return self._call(txn.request(op, timeout, kwargs))
 
-    def state_hash(self, index: int = 0, *, level: str | None = None) -> dict[str, Any]:
+    def state_hash(self, index: int = 0, *, consistency: str | None = None) -> dict[str, Any]:
         """Return `index` and `hash`: the state hash of the node that answers, after a log entry (0:
         the last one applied). It must be the same on all nodes."""
-        return self._do(calls.state_hash(index, level or self.read_level))
+        return self._call(calls.state_hash(index, consistency or self.consistency))
 
-    def snapshot_part(self, *, level: str | None = None, **fields: int | bytes) -> dict[str, Any]:
+    def snapshot_part(
+        self, *, consistency: str | None = None, **fields: int | bytes
+    ) -> dict[str, Any]:
         """Return a part of a backup. Needs the role admin. The fields are those of op `snapshot` in
         docs/protocol.md.
 
         With a linearizable read, any node can give the next part. With a serializable one, a node
         that has not applied the backup's entry yet refuses."""
-        return self._do(calls.snapshot_part(fields, level or self.read_level))
+        return self._call(calls.snapshot_part(fields, consistency or self.consistency))
 
     def tail(self, **fields: Any) -> dict[str, Any]:
         """Return entries that the answering node applied last. Needs the role admin. The
@@ -387,7 +395,7 @@ class SyncMethods(ABC):
 
         To follow one node, use a client with one endpoint and `pin`. `wait_ms` should be at most
         1,000, because the client asks again after 1.5 s without an answer."""
-        return self._do(calls.tail(fields))
+        return self._call(calls.tail(fields))
 
     def tails(self, **fields: Any) -> Iterator[dict[str, Any]]:
         """Yield the results of `tail` one after the other, each continuing after the last one. If
@@ -405,16 +413,16 @@ class SyncMethods(ABC):
         """Yield the elements of an answer that comes in parts. `part_after` gets a token."""
         token = b""
         while True:
-            elements, token = self._do(part_after(token))
+            elements, token = self._call(part_after(token))
             for element in elements:
                 yield element
             if not token:
                 return
 
-    def _do_together(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+    def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
         """Make several calls, and return their results. A subclass lets them share a message."""
-        return [self._do(request) for request in requests]
+        return [self._call(request) for request in requests]
 
     @abstractmethod
-    def _do(self, request: CallSpec[T]) -> T:
+    def _call(self, request: CallSpec[T]) -> T:
         """Make one call, and return its result."""

@@ -16,13 +16,13 @@ from dkv.client.txn import Compare
 from dkv.errors import DkvError
 
 if TYPE_CHECKING:
-    from dkv.client.background_thread import Background
+    from dkv.client.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch
 
-Held = TypeVar("Held", bound="AsyncLease | AsyncLock | AsyncElection")
-Contender = TypeVar("Contender", bound="AsyncLock | AsyncElection")
+InnerT = TypeVar("Held", bound="AsyncLease | AsyncLock | AsyncElection")
+ContenderT = TypeVar("Contender", bound="AsyncLock | AsyncElection")
 
 
 class Watch:
@@ -30,9 +30,9 @@ class Watch:
 
     Raises `Compacted` if changes that it has not told are deleted, unless it has `initial`."""
 
-    def __init__(self, background: "Background", inner: "AsyncWatch") -> None:
+    def __init__(self, background: "BackgroundRunner", inner: "AsyncWatch") -> None:
         self._run = background.run
-        self._end = background.end
+        self._run_cleanup = background.run_cleanup
         self._inner = background.run(inner.__aenter__)
 
     @property
@@ -67,7 +67,7 @@ class Watch:
 
     def close(self) -> None:
         """End the iteration, also of another thread, and free the watch's place at the node."""
-        self._end(self._inner.close)
+        self._run_cleanup(self._inner.close)
 
     def __enter__(self) -> Self:
         return self
@@ -76,47 +76,47 @@ class Watch:
         self.close()
 
 
-class _Holder(Generic[Held]):
-    """`make` gets the function to call at a loss, and returns the asynchronous counterpart."""
+class _Holder(Generic[InnerT]):
+    """`create_inner` gets the function to call at a loss, and returns the asynchronous counterpart."""
 
     def __init__(
         self,
-        background: "Background",
-        make: Callable[[Callable[[Any], None]], Held],
+        background: "BackgroundRunner",
+        create_inner: Callable[[Callable[[Any], None]], InnerT],
         on_lost: Callable[[Any], object] | None,
     ) -> None:
         check_on_lost(on_lost)
         self.lost: threading.Event = SharedEvent()
         self._run = background.run
-        self._end = background.end
+        self._run_cleanup = background.run_cleanup
         self._on_lost = on_lost
-        self._inner = make(self._lose)
+        self._inner = create_inner(self._mark_lost)
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """Seconds for which it certainly does not expire; 0 if it is not held."""
-        return self._inner.left
+        return self._inner.remaining
 
     def check(self) -> None:
         """Raise `LeaseLost` unless it is held. This asks no node."""
         self._inner.check()
 
-    def _lose(self, _inner: object) -> None:
+    def _mark_lost(self, _inner: object) -> None:
         self.lost.set()
         if self._on_lost is not None:  # it may block, or use the client
-            self._start(partial(self._on_lost, self))
+            self._start_callback(partial(self._on_lost, self))
 
     @contextmanager
-    def _taking(self, end: Callable[[], Awaitable[None]]) -> Iterator[None]:
+    def _undo_on_interrupt(self, end: Callable[[], Awaitable[None]]) -> Iterator[None]:
         """Surround the call that takes it. Ctrl-C may come just after the other thread has
         succeeded, which would renew for ever; then `end` undoes that."""
-        self._start = callback_starter()
+        self._start_callback = callback_starter()
         try:
             yield
         except DkvError:
             raise
         except BaseException:
-            self._end(end)
+            self._run_cleanup(end)
             raise
 
 
@@ -127,7 +127,7 @@ class Lease(_Holder["AsyncLease"]):
     confirmed renewal was sent, or when the cluster says that the lease has ended."""
 
     def _begin(self) -> Self:
-        with self._taking(self._inner._undo):
+        with self._undo_on_interrupt(self._inner._abandon):
             self._run(self._inner.__aenter__)
         return self
 
@@ -143,7 +143,7 @@ class Lease(_Holder["AsyncLease"]):
 
     def revoke(self) -> None:
         """End the lease and delete its keys. If no node answers, it expires after its TTL."""
-        self._end(self._inner.revoke)
+        self._run_cleanup(self._inner.revoke)
 
     def __enter__(self) -> Self:
         return self
@@ -152,7 +152,7 @@ class Lease(_Holder["AsyncLease"]):
         self.revoke()
 
 
-class _Contender(_Holder[Contender]):
+class _Contender(_Holder[ContenderT]):
     @property
     def token(self) -> int:
         """The fencing token, which is higher than those of all earlier holders; 0 if not held."""
@@ -169,7 +169,7 @@ class _Contender(_Holder[Contender]):
             self.lost.clear()  # on the thread that sets it, so no earlier loss comes afterwards
             return await self._inner._acquire(value, timeout)
 
-        with self._taking(self._inner._release):
+        with self._undo_on_interrupt(self._inner._release):
             return self._run(acquire)
 
 
@@ -188,7 +188,7 @@ class Lock(_Contender["AsyncLock"]):
 
     def release(self) -> None:
         """Release the lock, if it was acquired. If no node answers, it expires after its TTL."""
-        self._end(self._inner.release)
+        self._run_cleanup(self._inner.release)
 
     def __enter__(self) -> int:
         return self.acquire()
@@ -215,7 +215,7 @@ class Election(_Contender["AsyncElection"]):
 
     def resign(self) -> None:
         """Stop leading; like `Lock.release`."""
-        self._end(self._inner.resign)
+        self._run_cleanup(self._inner.resign)
 
     def proclaim(self, value: Key) -> None:
         """Publish another value. Raises `LeaseLost` unless this candidate leads."""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, NoReturn, Unpack
 
 from dkv.client import calls, results
 from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, lease_id
-from dkv.client.grouping import ALONE, PUTS, WRITES, Answer
+from dkv.client.grouping import ALONE, PUTS, WRITES, CallResult
 from dkv.client.results import Difference, Item, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
@@ -146,7 +146,9 @@ class If:
 class Do:
     """An operation of a transaction. Each method makes one, and says what its result is."""
 
-    def __init__(self, op: Op, read: Callable[[Answer], Any] = lambda answer: answer[0]) -> None:
+    def __init__(
+        self, op: Op, read: Callable[[CallResult], Any] = lambda response: response[0]
+    ) -> None:
         self._op = op
         self._read = read
 
@@ -196,7 +198,7 @@ class Do:
     @staticmethod
     def grant(lease: int, ttl: float) -> "Do":
         """Grant a lease with this id, which should be random; the result is its TTL in seconds."""
-        return Do(calls.grant(lease, ttl).op, lambda answer: answer[0] / 1_000)
+        return Do(calls.grant(lease, ttl).op, lambda response: response[0] / 1_000)
 
     @staticmethod
     def revoke(lease: HasId | int) -> "Do":
@@ -222,8 +224,8 @@ class Do:
         compares = tuple(x for each in _listed(when, Compare, "when") for x in each._parts())
         branches = _listed(then, Do, "then"), _listed(otherwise, Do, "otherwise")
 
-        def read(answer: Answer) -> Outcome:
-            (succeeded, results, *_more), revision, node = answer
+        def read(response: CallResult) -> Outcome:
+            (succeeded, results, *_more), revision, node = response
             pairs = zip(branches[not succeeded], results, strict=True)
             return Outcome(
                 succeeded, tuple(do._read((x, revision, node)) for do, x in pairs), revision
@@ -240,18 +242,18 @@ def _listed(given: Any, kind: type, name: str) -> tuple[Any, ...]:
     return found
 
 
-def transact(do: Do, level: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
+def transact(do: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
     """The call for what `Do.txn` has made. Without writes it is a read, which needs no log
     entry."""
     traits = traits_of(do._op[1])
     body = pack_txn(do._op[1])
 
-    def read(answer: Answer) -> Outcome:
-        outcome: Outcome = do._read((answer[0], answer[0][2], answer[2]))
+    def read(response: CallResult) -> Outcome:
+        outcome: Outcome = do._read((response[0], response[0][2], response[2]))
         return outcome
 
     if not traits.writes:
-        return CallSpec(("read", body, calls.may_be_old(level)), read)
+        return CallSpec(("read", body, calls.serializable_flag(consistency)), read)
     return CallSpec(("txn", body), read, kind=_kind_of(traits))
 
 
@@ -259,22 +261,22 @@ def _kind_of(traits: Traits) -> str:
     return ALONE if traits.is_alone else PUTS if traits.grows else WRITES
 
 
-def request(op: str, timeout: float | None, named: dict[str, Any]) -> CallSpec[results.Answer]:
+def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[results.Response]:
     """The call for any operation. Its `body` may be a `Txn`."""
-    body = named.get("body")
+    body = kwargs.get("body")
     if isinstance(body, Txn):
-        named["body"] = pack_txn(body)
-    sent, _read, only, kind, wait_us, _timeout = calls.ask(op, (), named)
+        kwargs["body"] = pack_txn(body)
+    sent, _read, only, kind, wait_us, _timeout = calls.execute(op, (), kwargs)
     if op == "txn" and isinstance(body, Txn):
         kind = _kind_of(traits_of(body))
     return CallSpec(sent, _whole, only, kind, wait_us, timeout)
 
 
-def _whole(answer: Answer) -> results.Answer:
-    return results.Answer(answer[0], answer[1])
+def _whole(response: CallResult) -> results.Response:
+    return results.Response(response[0], response[1])
 
 
-def draw_lease(rng: Random) -> int:
+def generate_lease_id(rng: Random) -> int:
     """Return an id for a new lease."""
     return rng.randint(1, MAX_LEASE_ID)
 
@@ -296,9 +298,11 @@ def put(
         raise Invalid(Code.BAD_REQUEST, "give only one of `lease`, `ttl` and `keep_lease`")
     if ttl is None:
         return plain._replace(op=(*plain.op[:3], expected, lease_id(lease or 0), keep_lease))
-    lease = draw_lease(rng)
+    lease = generate_lease_id(rng)
     both = transact(Do.txn(then=[Do.grant(lease, ttl), Do((*plain.op[:3], expected, lease))]))
-    return CallSpec(both.op, lambda answer: Written(answer[1], answer[0][2], answer[2]), kind=PUTS)
+    return CallSpec(
+        both.op, lambda response: Written(response[1], response[0][2], response[2]), kind=PUTS
+    )
 
 
 def replace(key: Key, item: Item | None, value: Key | None, lease: int) -> CallSpec[Written | None]:
@@ -306,9 +310,9 @@ def replace(key: Key, item: Item | None, value: Key | None, lease: int) -> CallS
     do = Do.delete(key) if value is None else Do.put(key, value, lease=lease)
     request = transact(Do.txn([If.revision(key) == (item.key_revision if item else 0)], [do]))
 
-    def read(answer: Any) -> Written | None:
-        outcome = request.read(answer)
-        return Written(answer[1], outcome.revision, answer[2]) if outcome else None
+    def read(response: Any) -> Written | None:
+        outcome = request.parse(response)
+        return Written(response[1], outcome.revision, response[2]) if outcome else None
 
     return CallSpec(request.op, read, kind=request.kind)
 

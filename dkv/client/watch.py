@@ -13,22 +13,24 @@ from typing import Any, NamedTuple, Self
 from dkv.client.async_methods import AsyncMethods
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.forks import keep_for_parent
-from dkv.client.results import Event, Item, event_of
+from dkv.client.results import Event, Item, parse_event
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.operations import end_of_prefix
 
-RETRY_S = 0.1  # after a call that no node has answered
+RETRY_DELAY_S = 0.1  # after a call that no node has answered
 _WAIT_MS = 20_000
-_WAIT_MS_PROGRESS = 5_000
-_WAIT_MS_REST = 10
-_SHARED_IDS = 1_000 * MAX_SUB_REVISIONS  # a watch joins a poll that began at most so much earlier
+_PROGRESS_WAIT_MS = 5_000
+_PARTIAL_WAIT_MS = 10
+_MAX_SHARED_POLL_LAG = (
+    1_000 * MAX_SUB_REVISIONS
+)  # a watch joins a poll that began at most so much earlier
 # It is of no cluster, so every node answers `compacted`, and the watch begins with a reset.
 RESET_CURSOR = Cursor(b"reset", MAX_SUB_REVISIONS - 1).pack()
 
 
-class Watched(NamedTuple):
+class WatchSpec(NamedTuple):
     """The arguments of `watch` that are the same in all polls."""
 
     start: bytes
@@ -43,59 +45,59 @@ _Polled = tuple[list[tuple[int, Event]], Cursor]
 
 
 class _Fetch:
-    """A task that fetches events for its `watches`. If they may share it, it is a poll from
-    `cursor`, and `forget` is called when it has ended.
+    """A task that fetches events for its `watch_count`. If they may share it, it is a poll from
+    `cursor`, and `unshare` is called when it has ended.
 
     Each event passes here, so waiting makes no further task, and few turns of the event loop."""
 
     def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
         self.task = asyncio.create_task(work)
-        self.task.add_done_callback(self._ended)
+        self.task.add_done_callback(self._on_done)
         self.cursor: Cursor | None = None
-        self.forget: Callable[[_Fetch], None] | None = None
-        self.watches = 0
-        self.sleepers: dict[asyncio.Future[None], AsyncWatch] = {}  # by what wakes each
+        self.unshare: Callable[[_Fetch], None] | None = None
+        self.watch_count = 0
+        self.waiters: dict[asyncio.Future[None], AsyncWatch] = {}  # by what wakes each
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
             task.exception()  # so that it is not logged if nobody waits for it any more
-        if self.forget is not None:
-            self.forget(self)
-        for bell in self.sleepers:
-            _ring(bell)
+        if self.unshare is not None:
+            self.unshare(self)
+        for wakeup in self.waiters:
+            _wake(wakeup)
 
 
 class SharedPolls:
     """A client's polls that are under way. Its watches of the same keys share them."""
 
     def __init__(self) -> None:
-        self._polls: dict[Watched, list[_Fetch]] = {}
+        self._polls: dict[WatchSpec, list[_Fetch]] = {}
 
-    def find(self, watched: Watched, position: Cursor) -> _Fetch | None:
+    def find(self, spec: WatchSpec, position: Cursor) -> _Fetch | None:
         """Return a running poll that began at this position or shortly before it."""
-        lowest = position.cluster, position.version_id - _SHARED_IDS
-        for poll in self._polls.get(watched, ()):
+        lowest = position.cluster, position.version_id - _MAX_SHARED_POLL_LAG
+        for poll in self._polls.get(spec, ()):
             is_near = poll.cursor is not None and lowest <= poll.cursor <= position
             is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
-            if is_near and poll.watches and is_running:
+            if is_near and poll.watch_count and is_running:
                 return poll
         return None
 
-    def add(self, watched: Watched, position: Cursor, poll: _Fetch) -> None:
+    def add(self, spec: WatchSpec, position: Cursor, poll: _Fetch) -> None:
         """Share a poll from this position until it ends."""
         poll.cursor = position
-        poll.forget = partial(_forget, self._polls, watched)
-        self._polls.setdefault(watched, []).append(poll)
+        poll.unshare = partial(_unshare, self._polls, spec)
+        self._polls.setdefault(spec, []).append(poll)
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         keep_for_parent(self._polls)
         self._polls = {}
 
 
-def _forget(polls: dict[Watched, list[_Fetch]], watched: Watched, poll: _Fetch) -> None:
-    polls[watched].remove(poll)
-    if not polls[watched]:
-        del polls[watched]
+def _unshare(polls: dict[WatchSpec, list[_Fetch]], spec: WatchSpec, poll: _Fetch) -> None:
+    polls[spec].remove(poll)
+    if not polls[spec]:
+        del polls[spec]
 
 
 class AsyncWatch:
@@ -125,21 +127,21 @@ class AsyncWatch:
             raise TypeError(f"`cursor` must be the bytes of a `watch.cursor`, not {cursor!r}")
         start = next(as_bytes(given) for given in (key, prefix) if given is not None)
         end = end_of_prefix(start) if key is None else start + b"\0"
-        self._watched = Watched(
-            start, end, only, previous, _WAIT_MS_PROGRESS if progress else _WAIT_MS
+        self._spec = WatchSpec(
+            start, end, only, previous, _PROGRESS_WAIT_MS if progress else _WAIT_MS
         )
         self._kv = kv
         self._polls = polls
         self._revision = revision
         self._initial = initial
         self._progress = progress
-        self._given = cursor
+        self._start_cursor = cursor
         self._has_delivered = False  # the application may know keys: to begin anew needs a reset
         self._position: Cursor | None = None  # of the next poll; None: it has not begun
         self._partial: list[tuple[int, Event]] = []  # of a revision whose rest has not come yet
         # Each with the version id before it; 0 for the initial keys, where no watch can continue.
         self._events: deque[tuple[int, Event]] = deque()
-        self._fetching: _Fetch | None = None
+        self._fetch: _Fetch | None = None
         self._is_closed = False
 
     @property
@@ -147,7 +149,7 @@ class AsyncWatch:
         """Where another watch continues, after the last event that this one has returned."""
         position = self._position  # read first: another thread may be adding events
         if position is None:
-            return self._given
+            return self._start_cursor
         after = next((after for after, _event in self._partial[:1]), position.version_id)
         after = self._events[0][0] if self._events else after
         if not after:
@@ -189,12 +191,12 @@ class AsyncWatch:
     async def close(self) -> None:
         """End the iteration, also of another task, and free the watch's place at the node."""
         self._is_closed = True
-        fetch = self._fetching
+        fetch = self._fetch
         if fetch is not None and fetch.task.get_loop() is asyncio.get_running_loop():
             self._leave(fetch)
-            for bell, watch in fetch.sleepers.items():
+            for wakeup, watch in fetch.waiters.items():
                 if watch is self:
-                    _ring(bell)
+                    _wake(wakeup)
 
     def _pop(self) -> Event | None:
         if not self._events or self._is_closed:
@@ -214,24 +216,24 @@ class AsyncWatch:
         loop = asyncio.get_running_loop()
         end = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
-            fetch = self._fetching
+            fetch = self._fetch
             if fetch is None or fetch.task.get_loop() is not loop:
                 fetch = self._join(self._next_fetch())
             if not fetch.task.done():
-                bell = loop.create_future()
-                fetch.sleepers[bell] = self
-                timer = None if end is None else loop.call_at(end, _ring, bell)
+                wakeup = loop.create_future()
+                fetch.waiters[wakeup] = self
+                timer = None if end is None else loop.call_at(end, _wake, wakeup)
                 try:
-                    await bell
+                    await wakeup
                 finally:
-                    del fetch.sleepers[bell]
+                    del fetch.waiters[wakeup]
                     if timer is not None:
                         timer.cancel()
                 if not fetch.task.done():
                     return
-            if self._fetching is fetch:  # else another task has taken its result
+            if self._fetch is fetch:  # else another task has taken its result
                 self._leave(fetch)
-                self._use(fetch)
+                self._handle_fetch_result(fetch)
 
     # -- polls -----------------------------------------------------------------------------------
     def _next_fetch(self) -> _Fetch:
@@ -240,28 +242,28 @@ class AsyncWatch:
         if position is None:
             return _Fetch(self._start())
         if self._partial:
-            return _Fetch(self._poll(wait_ms=_WAIT_MS_REST, cursor=position.pack()))
-        if poll := self._polls.find(self._watched, position):
+            return _Fetch(self._poll(wait_ms=_PARTIAL_WAIT_MS, cursor=position.pack()))
+        if poll := self._polls.find(self._spec, position):
             return poll
         # Watches that began together must not all poll again at the same moment.
-        wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))
+        wait_ms = int(self._spec.wait_ms * self._kv._rng.uniform(0.6, 1))
         poll = _Fetch(self._poll(cursor=position.pack(), wait_ms=wait_ms))
-        self._polls.add(self._watched, position, poll)
+        self._polls.add(self._spec, position, poll)
         return poll
 
     def _join(self, fetch: _Fetch) -> _Fetch:
-        self._fetching = fetch
-        fetch.watches += 1
+        self._fetch = fetch
+        fetch.watch_count += 1
         return fetch
 
     def _leave(self, fetch: _Fetch) -> None:
         """The last watch that leaves a poll withdraws it."""
-        self._fetching = None
-        fetch.watches -= 1
-        if not fetch.watches:
+        self._fetch = None
+        fetch.watch_count -= 1
+        if not fetch.watch_count:
             fetch.task.cancel()
 
-    def _use(self, fetch: _Fetch) -> None:
+    def _handle_fetch_result(self, fetch: _Fetch) -> None:
         """Take the outcome of an ended task. Only the first poll fails if no node answers."""
         position = self._position
         if fetch.task.cancelled():
@@ -277,16 +279,18 @@ class AsyncWatch:
         except Unavailable:
             if position is None:
                 raise
-            self._join(_Fetch(asyncio.sleep(RETRY_S)))
+            self._join(_Fetch(asyncio.sleep(RETRY_DELAY_S)))
         else:
             if polled and position and polled[1].version_id >= position.version_id:
                 self._add([each for each in polled[0] if each[0] >= position.version_id], polled[1])
 
     async def _start(self) -> None:
-        if self._initial and not self._given:
-            return await self._read_present([])
+        if self._initial and not self._start_cursor:
+            return await self._read_initial_keys([])
         try:
-            self._add(*await self._poll(wait_ms=0, revision=self._revision, cursor=self._given))
+            self._add(
+                *await self._poll(wait_ms=0, revision=self._revision, cursor=self._start_cursor)
+            )
         except Compacted:
             if not self._initial:
                 raise
@@ -295,10 +299,10 @@ class AsyncWatch:
 
     async def _reset(self) -> None:
         self._has_delivered = True
-        await self._read_present([Event("reset", last=False)])
+        await self._read_initial_keys([Event("reset", last=False)])
 
     async def _poll(self, **fields: Any) -> _Polled:
-        changes, cursor, *_more = await self._kv.ask("watch", **self._watched._asdict() | fields)
+        changes, cursor, *_more = await self._kv.execute("watch", **self._spec._asdict() | fields)
         events = []
         for place, change in enumerate(changes, 1):
             revision = change[2]
@@ -306,7 +310,7 @@ class AsyncWatch:
             previous = change[9] and Item(*change[9][:8])
             is_last = place == len(changes) or changes[place][2] != revision
             events.append(
-                (revision * MAX_SUB_REVISIONS + sub - 1, event_of(change, previous, is_last))
+                (revision * MAX_SUB_REVISIONS + sub - 1, parse_event(change, previous, is_last))
             )
         return events, read_cursor(cursor)
 
@@ -323,13 +327,15 @@ class AsyncWatch:
         self._partial = [each for each in events if each[1].revision > through]
         self._position = cursor
 
-    async def _read_present(self, events: list[Event]) -> None:
+    async def _read_initial_keys(self, events: list[Event]) -> None:
         """Pass on `events` and the keys as of one revision, and continue after that revision."""
         while True:
             _none, cursor = await self._poll(wait_ms=0)
             try:
                 if cursor.through:  # else the store is empty, and revision 0 would mean "now"
-                    events += [event_of(x, last=False) for x in await self._items(cursor.through)]
+                    events += [
+                        parse_event(x, last=False) for x in await self._read_items(cursor.through)
+                    ]
                 break
             except Rejected as error:  # the revision is in the future if the cluster is a new one
                 if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
@@ -342,21 +348,23 @@ class AsyncWatch:
         self._partial = []
         self._add([], cursor)
 
-    async def _items(self, revision: int) -> list[Item]:
+    async def _read_items(self, revision: int) -> list[Item]:
         """Return the watched keys as of a revision."""
         kv = self._kv
-        start = self._watched.start
-        end = self._watched.end
+        start = self._spec.start
+        end = self._spec.end
         if start and end == start + b"\0":  # after the longest key, `list` refuses this `end`
-            item = await kv.get(start, revision=revision, level=LINEARIZABLE)
+            item = await kv.get(start, revision=revision, consistency=LINEARIZABLE)
             return [item] if item else []
-        found = kv.list(start=start, end=end, revision=revision, full=True, level=LINEARIZABLE)
+        found = kv.list(
+            start=start, end=end, revision=revision, full=True, consistency=LINEARIZABLE
+        )
         return [item async for item in found]
 
 
-def _ring(bell: asyncio.Future[None]) -> None:
-    if not bell.done():
-        bell.set_result(None)
+def _wake(wakeup: asyncio.Future[None]) -> None:
+    if not wakeup.done():
+        wakeup.set_result(None)
 
 
 def start_task(work: Any) -> asyncio.Task[Any]:

@@ -26,7 +26,7 @@ async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
 async def read_access(kv: AsyncClient) -> JsonObject:
     """Return what pages are told: the grants and users by name, and the newest revocations."""
     try:
-        facts = await kv.ask("access")
+        facts = await kv.execute("access")
     except Invalid:  # a cluster below feature level 3 has no grants
         return {}
     except RequestError as error:

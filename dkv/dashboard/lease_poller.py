@@ -9,7 +9,7 @@ import asyncio
 from typing import Any
 
 from dkv.client import AsyncClient, Denied, Item, Page, RequestError
-from dkv.client.lock_contenders import lock_of, queue_of
+from dkv.client.lock_contenders import parse_lock_name, sort_contenders
 from dkv.dashboard.model import ClusterModel
 from dkv.formatting.json_values import JsonObject, to_json_value
 from dkv.formatting.text import format_lease_id
@@ -60,14 +60,16 @@ class LeasePoller:
 
     async def _read_leases(self) -> Any:
         """Note the names of locks. Returns the first page."""
-        rows, token, *_more = await self._kv.ask("leases")
+        rows, token, *_more = await self._kv.execute("leases")
         further = ()
         self._has_pages = bool(token)
         if token:
-            further, self._token, *_more = await self._kv.ask("leases", token=self._token or token)
+            further, self._token, *_more = await self._kv.execute(
+                "leases", token=self._token or token
+            )
         for row in (*rows, *further):
             for key in row[5]:
-                if len(self._locks) < LOCKS_SHOWN and (name := lock_of(key, row[0])):
+                if len(self._locks) < LOCKS_SHOWN and (name := parse_lock_name(key, row[0])):
                     self._locks.setdefault(name, None)
         return rows
 
@@ -90,7 +92,7 @@ class LeasePoller:
 
 def _lock(name: bytes, page: Page) -> JsonObject | None:
     """None if the lock is free. Its `queue` is empty if the holder may be beyond this page."""
-    queue = queue_of(name, page.items)
+    queue = sort_contenders(name, page.items)
     first = [] if page.token else queue[: 1 + WAITERS_SHOWN]
     lock = {"name": to_json_value(name), "queue": [*map(_contender, first)], "count": len(queue)}
     return lock if queue else None

@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from dkv.client import AsyncClient, Item
-from dkv.client.results import Event, event_of
+from dkv.client.results import Event, parse_event
 from dkv.dashboard.auth import Auth, NotServed
 from dkv.dashboard.feed import Feed
 from dkv.dashboard.listener import Handler, admit
@@ -247,7 +247,7 @@ class Routes:
         """A lease's id; and its owner and TTL, unless it has ended or may not be seen."""
         facts = {"id": format_lease_id(lease)}
         with suppress(Denied):
-            rows, *_more = await self._cluster.ask("leases", lease)
+            rows, *_more = await self._cluster.execute("leases", lease)
             for _id, ttl_ms, _left_ms, owner, *_keys in rows:
                 return facts | {"ttl_ms": ttl_ms, "owner": owner}
         return facts
@@ -256,9 +256,9 @@ class Routes:
         """Some versions of a key, the newest first, without their values."""
         key = _bytes(request.query.get("key"))
         token = _bytes(request.query.get("token", ""))
-        rows, token, *_more = await self._cluster.ask("history", key, _VERSIONS, token)
+        rows, token, *_more = await self._cluster.execute("history", key, _VERSIONS, token)
         return {
-            "versions": [_version(event_of(row)) for row in rows],
+            "versions": [_version(parse_event(row)) for row in rows],
             "token": b64encode(token).decode(),
         }
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dkv.client import Answer, AsyncClient
+from dkv.client import AsyncClient, Response
 from dkv.etcd.budgets import Account, Budgets, Window, Work, size_in_memory
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import Message, NodeView
@@ -55,7 +55,7 @@ class Call:
         self.connection: Connection | None = None
         self._has_asked = False
 
-    async def ask(self, op: str, **arguments: Any) -> Answer:
+    async def ask(self, op: str, **arguments: Any) -> Response:
         """Send an operation of docs/protocol.md as the user. Raises `EtcdError` at once if it needs
         a leader and there is none, and `RequestError`."""
         node = self.node

@@ -19,7 +19,7 @@ from typing import Any
 from dkv.client import calls
 from dkv.client.async_client import AsyncClient
 from dkv.client.calls import CallSpec
-from dkv.client.grouping import Answer
+from dkv.client.grouping import CallResult
 from dkv.client.sync_client import Client
 from dkv.errors import ConditionFailed, Rejected, RequestError
 from dkv.linearizability.operation import Operation
@@ -30,10 +30,10 @@ class _Attempt:
 
     def __init__(self, operation: Operation, ask: CallSpec[Any]) -> None:
         self.operation = operation._replace(call=time.monotonic_ns())
-        self.ask: CallSpec[Answer] = CallSpec(ask.op, lambda answer: answer)
+        self.ask: CallSpec[CallResult] = CallSpec(ask.op, lambda answer: answer)
         self.found: Operation | None = None  # what there is to record
 
-    def answered(self, answer: Answer) -> None:
+    def answered(self, answer: CallResult) -> None:
         o, (result, revision, node) = self.operation, answer
         fields: dict[str, Any] = {"store": revision, "node": node}
         if o.op == "get":
@@ -116,7 +116,7 @@ class Recorder(_Book):
 
     def _run(self, attempt: _Attempt) -> Operation | None:
         with self._recording(attempt):
-            attempt.answered(self._client._do(attempt.ask))
+            attempt.answered(self._client._call(attempt.ask))
         return attempt.found
 
 
@@ -138,7 +138,7 @@ class AsyncRecorder(_Book):
 
     async def _run(self, attempt: _Attempt) -> Operation | None:
         with self._recording(attempt):
-            attempt.answered(await self._client._do(attempt.ask))
+            attempt.answered(await self._client._call(attempt.ask))
         return attempt.found
 
 

@@ -26,8 +26,8 @@ def send_probe_write(kv: Client, options: dict[str, Any]) -> None:
     if identity is not None and identity.certificate.role == "reader":
         return
     with suppress(RequestError):
-        session = kv.ask("open_session")[0]
-        kv.ask("close_session", session=session)
+        session = kv.execute("open_session")[0]
+        kv.execute("close_session", session=session)
 
 
 def probe_members(kv: Client, options: dict[str, Any]) -> dict[str, Any]:
@@ -36,9 +36,9 @@ def probe_members(kv: Client, options: dict[str, Any]) -> dict[str, Any]:
     Raises:
         RequestError: No leader answered.
     """
-    kv.ask("member_list")  # without a leader, fail after one timeout instead of two
+    kv.execute("member_list")  # without a leader, fail after one timeout instead of two
     send_probe_write(kv, options)
-    return poll_member_list(lambda: kv.ask("member_list"), options["timeout"])
+    return poll_member_list(lambda: kv.execute("member_list"), options["timeout"])
 
 
 def poll_member_list(

@@ -79,7 +79,7 @@ async def find_unreachable(
 async def survey_of(kv: AsyncClient) -> dict[str, dict[str, Any]]:
     """The members by name, as the leader sees them; empty if no leader answers."""
     with suppress(RequestError):
-        return {member["name"]: member for member in (await kv.ask("member_list"))["members"]}
+        return {member["name"]: member for member in (await kv.execute("member_list"))["members"]}
     return {}
 
 

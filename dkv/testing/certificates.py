@@ -51,7 +51,7 @@ class Certificates:
         return "access_revoke", name, self._serial, EVERYBODY.not_after
 
 
-def grants_of(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[Op]:
+def build_grants(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[Op]:
     """Return the operations that grant these prefixes. Raises `Misconfigured`."""
     if read is None and write is None:
         return []

@@ -19,7 +19,7 @@ from dkv.limits import MS
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL, RequestMessage, Unanswerable, read_message, read_replies
-from dkv.testing.certificates import grants_of
+from dkv.testing.certificates import build_grants
 from dkv.testing.node import MemoryNode
 from dkv_actors.gateway import replies
 
@@ -37,7 +37,7 @@ class ClientOptions(TypedDict, total=False):
     read: Iterable[str | bytes]
     write: Iterable[str | bytes]
     timeout: float
-    read_level: str
+    consistency: str
     pin: bool
     pipeline: bool
 
@@ -112,12 +112,12 @@ class MemoryCluster:
                 each for each in chain(*held.values()) if each.id not in node.state.leases.by_id
             ]
         for lease in ended:  # the holder's own clock would tell it by now
-            lease._sent = float("-inf")
+            lease._renewed_at = float("-inf")
             for task in lease._tasks[:1]:
-                task.get_loop().call_soon_threadsafe(lease._lose, "it has expired")
+                task.get_loop().call_soon_threadsafe(lease._mark_lost, "it has expired")
         for client in [*self._clients]:
             for background in client._backgrounds if ended and isinstance(client, Client) else ():
-                background.end(partial(asyncio.sleep, 0))  # returns after the calls above
+                background.run_cleanup(partial(asyncio.sleep, 0))  # returns after the calls above
 
     def disconnect(self, client: Client | AsyncClient) -> None:
         """Cut a client off, as if its process or network had died. Its calls time out."""
@@ -131,7 +131,7 @@ class MemoryCluster:
             self._node.replies += self._held_back
             self._held_back.clear()
 
-    def lose_answers(self, count: int) -> None:
+    def lose_responses(self, count: int) -> None:
         """Execute the next `count` messages with writes, but tell their clients that the outcome is
         unknown. Clients retry; if that lasts until a call's timeout, it raises `Uncertain`."""
         if not isinstance(count, int) or count < 0:
@@ -163,7 +163,7 @@ class MemoryCluster:
         name, role, read, write = (rest.pop(each, None) for each in _IDENTITY)
         with self._mutex:
             user = self._node.certificates.issue(name, role)
-            grants = grants_of(self._node.certificates.owners[user], read, write)
+            grants = build_grants(self._node.certificates.owners[user], read, write)
             client = kind(self._listen(user), insecure=True, **rest)
             if grants:
                 self._node.write(*grants, user=INSECURE_PRINCIPAL)

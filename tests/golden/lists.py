@@ -112,7 +112,7 @@ def python_client() -> Iterator[str]:
             if name in ("Client", "AsyncClient"):  # nobody else makes the others
                 yield from _signature(name, found)
             for method, value in inspect.getmembers(found):
-                if not method.startswith("_") and method != "forked":  # called by the library
+                if not method.startswith("_") and method != "after_fork":  # called by the library
                     yield f"{name}.{method}"
                     yield from _signature(f"{name}.{method}", value) if callable(value) else ()
     error = dkv.client.RequestError(Code.BUSY, "")

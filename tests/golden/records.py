@@ -108,7 +108,7 @@ def _results(cluster: Cluster, node: str) -> Iterator[str]:
     """Yield the fields of those operations whose results are maps."""
     with cluster.client(node) as kv:
         for name in ("member_list", "members"):
-            yield from fields(kv.ask(name), f"operation {name} ")
+            yield from fields(kv.execute(name), f"operation {name} ")
 
 
 def fields(value: Any, path: str) -> Iterator[str]:

@@ -3,8 +3,8 @@
 from random import Random
 from typing import Any
 
-from dkv.client.grouping import Answer, Call
-from dkv.client.retries import Core
+from dkv.client.grouping import Call, CallResult
+from dkv.client.retries import RetryEngine
 from dkv.errors import RULES, Applied, Code, RequestError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.packing import pack
@@ -55,12 +55,14 @@ class ClientHarness:
         self.full = self.held = False
         self.leader = ""
         self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
-        self.outcomes: list[tuple[Answer | None, RequestError | None]] = []
+        self.outcomes: list[tuple[CallResult | None, RequestError | None]] = []
         self._silent = silent
         self._checker = Checker(ClusterLimits(), CURRENT_RELEASE.level)
         self._asked: list[Sent] = []  # questions for the members
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
-        self.core = Core(addresses, self, Random(1), certificate=certificate, pipeline=pipeline)
+        self.retries = RetryEngine(
+            addresses, self, Random(1), certificate=certificate, pipeline=pipeline
+        )
         for endpoint in range(nodes):
             self.connect(endpoint)
 
@@ -79,7 +81,7 @@ class ClientHarness:
             self.sent += sent
         return True
 
-    def renew_credentials(self) -> bytes | None:
+    def reload_credentials(self) -> bytes | None:
         renewed = self.renewed
         self.renewed = None
         return renewed
@@ -89,20 +91,20 @@ class ClientHarness:
         self._end_turn()
 
     def _end_turn(self) -> None:
-        while not self.held and self.core.ready:
-            self.core.flush()
+        while not self.held and self.retries.ready:
+            self.retries.flush()
             asked = self._asked
             self._asked = []
             for sent in asked:
                 told = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
-                self.core.received(sent.endpoint, packed(reply(sent, told)))
+                self.retries.received(sent.endpoint, packed(reply(sent, told)))
 
     # -- the application -------------------------------------------------------------------------
     def start(
         self, op: str, timeout_us: int = 5 * SECOND, only: int | None = None, value: bytes = b"v"
     ) -> Call:
         whole = ("put", b"k", value) if op == "put" else _OPERATIONS.get(op, (op,))
-        call = self.core.start(whole, self._done, timeout_us, only)
+        call = self.retries.start(whole, self._done, timeout_us, only)
         self._end_turn()
         return call
 
@@ -115,7 +117,7 @@ class ClientHarness:
         self.flush()
         return self.sent[before:]
 
-    def _done(self, answer: Answer | None, error: RequestError | None) -> None:
+    def _done(self, answer: CallResult | None, error: RequestError | None) -> None:
         self.outcomes.append((answer, error))
 
     @property
@@ -127,11 +129,11 @@ class ClientHarness:
 
     # -- the nodes -------------------------------------------------------------------------------
     def connect(self, endpoint: int) -> None:
-        self.core.connected(endpoint)
+        self.retries.connected(endpoint)
         self._end_turn()
 
     def disconnect(self, endpoint: int, why: str = "gone") -> None:
-        self.core.disconnected(endpoint, why)
+        self.retries.disconnected(endpoint, why)
         self._end_turn()
 
     def take(self, name: str = "") -> Sent:
@@ -141,7 +143,7 @@ class ClientHarness:
         return sent
 
     def answer(self, sent: Sent, *results: Any) -> None:
-        """Answer an operation and those after it in its message; by default one, with 1. A `Code`
+        """Response an operation and those after it in its message; by default one, with 1. A `Code`
         refuses its operation."""
         self.frame(sent.endpoint, reply(sent, *(results or (1,))))
 
@@ -154,20 +156,20 @@ class ClientHarness:
         self.bytes(endpoint, packed(*replies))
 
     def bytes(self, endpoint: int, frame: bytes) -> None:
-        self.core.received(endpoint, frame)
+        self.retries.received(endpoint, frame)
         self._end_turn()
 
     def wait(self, us: int) -> None:
         """Let time pass. The core is woken when it asked to be."""
-        end = self.core.now_us + us
-        while self.core.wake_us is not None and self.core.wake_us <= end:
-            self.core.now_us = max(self.core.now_us, self.core.wake_us)
-            self.core.tick()
+        end = self.retries.now_us + us
+        while self.retries.wake_us is not None and self.retries.wake_us <= end:
+            self.retries.now_us = max(self.retries.now_us, self.retries.wake_us)
+            self.retries.run_timers()
             self._end_turn()
-        self.core.now_us = end
+        self.retries.now_us = end
 
     def open(self, session: int = 7) -> None:
-        """Answer the request for a session."""
+        """Response the request for a session."""
         self.answer(self.take("open_session"), (session, 600_000))
 
     def put(self) -> Sent:

@@ -5,7 +5,7 @@
         token = anna.run(lock.acquire())      # the world runs until it returns
         anna.loop.suspend(30 * SECOND)
 
-Only the engine's sockets and the clocks are simulated. `AsyncClient`, `Core`, watches, leases and
+Only the engine's sockets and the clocks are simulated. `AsyncClient`, `RetryEngine`, watches, leases and
 locks are the real ones.
 """
 
@@ -16,10 +16,10 @@ from random import Random
 from typing import Any, Self, TypeVar
 
 from dkv.client import AsyncClient
-from dkv.client.calls import LEVELS, CallSpec
+from dkv.client.calls import CONSISTENCY_LEVELS, CallSpec
 from dkv.client.engine import closed_error
-from dkv.client.grouping import Call, Done
-from dkv.client.retries import Core
+from dkv.client.grouping import Call, DoneCallback
+from dkv.client.retries import RetryEngine
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
@@ -37,7 +37,7 @@ class SimulatedEngine:
     frame ends when both are true again. `request_us` and `reply_us` are the times that they
     travel."""
 
-    is_changed = is_closed = False
+    sockets_changed = is_closed = False
     connections = True
 
     def __init__(self, world: World, loop: VirtualLoop, name: str, certificate: bytes) -> None:
@@ -45,7 +45,7 @@ class SimulatedEngine:
         self._loop = loop
         self._name = name
         rng = Random(f"core {world.seed} {name}")
-        self.core = Core([*world.names], self, rng, certificate=certificate)
+        self.retries = RetryEngine([*world.names], self, rng, certificate=certificate)
         self.sends = self.hears = True
         self.request_us = self.reply_us = 200
         self.on_news: Any = None  # tells the driver that the core may have something to send
@@ -55,42 +55,42 @@ class SimulatedEngine:
         world.at(0, self._look)
 
     # -- for the driver --------------------------------------------------------------------------
-    def call(self, request: CallSpec[Any], timeout_s: float, done: Done) -> Call:
-        self.core.now_us = self._loop.now_us
-        return Call(request.op, done, self.core.now_us + int(timeout_s * SECOND), *request[2:5])
+    def call(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> Call:
+        self.retries.now_us = self._loop.now_us
+        return Call(request.op, done, self.retries.now_us + int(timeout_s * SECOND), *request[2:5])
 
     def begin(self, call: Call) -> None:
         if not self.is_closed:
-            self.core.begin(call)
+            self.retries.begin(call)
         elif call.done is not None:
             call.done(None, closed_error())
 
     def cancel(self, call: Call) -> None:
-        self.core.cancel(call)
+        self.retries.cancel(call)
 
     def flush(self) -> None:
-        self.core.flush()
+        self.retries.flush()
 
-    def tick(self) -> None:
-        self.core.now_us = self._loop.now_us
-        self.core.found = []
-        self.core.tick()
+    def run_timers(self) -> None:
+        self.retries.now_us = self._loop.now_us
+        self.retries.discovered_addresses = []
+        self.retries.run_timers()
 
     def wake_us(self) -> int | None:
-        return self.core.wake_us
+        return self.retries.wake_us
 
     def time_until(self, wake_us: int) -> int:
         return max(wake_us - self._loop.now_us, 0)
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         pass
 
-    def end(self) -> None:
+    def shut_down(self) -> None:
         self.is_closed = True
-        self.core.end("the client is closed", for_good=True)
+        self.retries.fail_all("the client is closed", permanent=True)
 
-    def leave(self, done: Done) -> None:
-        if not self.core.close_session(done, 500 * MS):
+    def close_session(self, done: DoneCallback) -> None:
+        if not self.retries.close_session(done, 500 * MS):
             done(None, None)
 
     def release(self) -> None:
@@ -106,7 +106,7 @@ class SimulatedEngine:
             self._world.at(arrival_us, self._deliver, endpoint, self._lives[endpoint], frame)
         return True
 
-    def renew_credentials(self) -> None:
+    def reload_credentials(self) -> None:
         return None
 
     def _arrival(self, endpoint: int, *, is_reply: bool) -> int:
@@ -128,12 +128,12 @@ class SimulatedEngine:
             self._broken.add(endpoint)
         else:
             arrival_us = self._arrival(endpoint, is_reply=True)
-            self._world.at(arrival_us, self._tell, self.core.received, endpoint, frame)
+            self._world.at(arrival_us, self._tell, self.retries.received, endpoint, frame)
 
     def _look(self) -> None:
         for endpoint, name in enumerate(self._world.names):
-            if endpoint not in self.core.nodes.endpoints:
-                self.core.add_endpoint(name)
+            if endpoint not in self.retries.nodes.endpoints:
+                self.retries.add_endpoint(name)
             node = self._world.nodes[name]
             life = node.life if node.actors else 0
             before = self._lives.get(endpoint, 0)
@@ -141,9 +141,9 @@ class SimulatedEngine:
                 self._broken.discard(endpoint)
                 self._lives[endpoint] = life
                 if before:
-                    self._tell(self.core.disconnected, endpoint, "the connection has ended")
+                    self._tell(self.retries.disconnected, endpoint, "the connection has ended")
                 if life:
-                    self._tell(self.core.connected, endpoint)
+                    self._tell(self.retries.connected, endpoint)
         if not self._loop.is_closed():
             self._world.after(_LOOK_US, self._look)
 
@@ -151,7 +151,7 @@ class SimulatedEngine:
         """Call a method of the core when the process runs."""
 
         def tell() -> None:
-            self.core.now_us = self._loop.now_us
+            self.retries.now_us = self._loop.now_us
             method(*values)
             self.on_news()
 
@@ -174,9 +174,9 @@ class ClientProcess:
         self._world = world
         self.loop = VirtualLoop(world)
         self.engine = SimulatedEngine(world, self.loop, name, certificate)
-        self.kv: Any = kind._of(self.engine)  # type: ignore[arg-type]
+        self.kv: Any = kind._from_engine(self.engine)  # type: ignore[arg-type]
         self.kv.timeout = 5.0
-        self.kv.read_level = LEVELS[0]
+        self.kv.consistency = CONSISTENCY_LEVELS[0]
         self.kv._rng = Random(f"leases {world.seed} {name}")
         self.kv._clock = lambda: world.now_us * clock_rate / SECOND
         self.engine.on_news = self.kv._flush_soon

@@ -22,7 +22,7 @@ from dkv.bench.generator import Generator, Shape, Target, within_window
 from dkv.bench.template import KEYS_MAX, bytes_of, key_of
 from dkv.client import Client, Denied, RequestError
 from dkv.client.credentials import CredentialFiles
-from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS
+from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
 from dkv.errors import Misconfigured
 from dkv.formatting.text import escape
 from dkv.limits import KIB, MAX_REQUESTS_IN_FLIGHT, MIB, SECOND
@@ -153,7 +153,7 @@ def bench(
         measured = work.run()
     finally:
         work.clean_up(keep)
-    record = report.record(chosen._asdict() | {"read_level": options["read_level"]}, measured)
+    record = report.record(chosen._asdict() | {"read_level": options["consistency"]}, measured)
     print_result(
         global_options.output_format, record, report.as_text(record, measured, stages=stages)
     )
@@ -307,10 +307,10 @@ class _Bench:
         value = self._rng.randbytes(plan.value_size)
         put = bytes_of("put", key, value=value)
         get = bytes_of("get", key)
-        if self._options["read_level"] == "serializable":
+        if self._options["consistency"] == "serializable":
             get = bytes_of("get", key, serializable=True)
         size = len(key) + len(value)
-        together = 1 if single else min(max(GROUP_BYTES // size, 1), GROUP_CALLS)
+        together = 1 if single else min(max(MAX_GROUP_BYTES // size, 1), MAX_GROUP_CALLS)
         return Load(draw, give_back, put, get, plan.value_size, together, ttl_ms)
 
     @contextmanager

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from dkv.client.bundle import BUNDLE_BYTES_MAX, Bundle, bundle_text, is_bundle, load_bundle
-from dkv.client.target import Named, authority_of, find_target, parse_endpoints
+from dkv.client.bundle import MAX_BUNDLE_BYTES, Bundle, format_bundle, is_bundle, load_bundle
+from dkv.client.target import TargetOptions, find_target, parse_endpoints, read_authority
 from dkv.errors import Misconfigured
 from dkv.host.output_files import is_stream
 from dkv.security.certificate import CLIENT_ROLES
@@ -14,7 +14,7 @@ from dkv.security.trust_file import Trust, load_trust
 from dkv_cli.certs.writing import replace_file
 
 
-def write_bundle(path: Path, directory: Path, name: str, typed: Named) -> str:
+def write_bundle(path: Path, directory: Path, name: str, typed: TargetOptions) -> str:
     """Write the bundle of a client in the folder, or replace an older one of that client. Returns
     in words what was done, and what is in it. Raises `Misconfigured`."""
     trust = load_trust(directory / "trust")
@@ -30,7 +30,7 @@ def write_bundle(path: Path, directory: Path, name: str, typed: Named) -> str:
     certificate = load_certificate(directory / f"{name}.cert", trust, None, CLIENT_ROLES)
     old = _older(path, name, trust)
     endpoints, words = _endpoints(typed, old, trust)
-    text = bundle_text(certificate, read_file(key, private=True), trust, endpoints)
+    text = format_bundle(certificate, read_file(key, private=True), trust, endpoints)
     if old is not None and old.text == text:
         news = "unchanged"
     else:
@@ -44,7 +44,7 @@ def _older(path: Path, name: str, trust: Trust) -> Bundle | None:
     if is_stream(path) or not path.is_file():
         return None
     advice = "give another name, or move it away"
-    if not is_bundle(read_file(path, bytes_max=BUNDLE_BYTES_MAX)):
+    if not is_bundle(read_file(path, bytes_max=MAX_BUNDLE_BYTES)):
         raise CertificateError(f"{path} exists already, and is not a bundle: {advice}")
     old = load_bundle(path)
     if old.trust.authority != trust.authority:
@@ -54,7 +54,9 @@ def _older(path: Path, name: str, trust: Trust) -> Bundle | None:
     return old
 
 
-def _endpoints(typed: Named, old: Bundle | None, trust: Trust) -> tuple[tuple[str, ...], str]:
+def _endpoints(
+    typed: TargetOptions, old: Bundle | None, trust: Trust
+) -> tuple[tuple[str, ...], str]:
     """Return the endpoints for a bundle, and words that name them and their origin."""
     if typed.endpoint:
         endpoints = parse_endpoints(typed.endpoint, "--endpoint")
@@ -67,7 +69,7 @@ def _endpoints(typed: Named, old: Bundle | None, trust: Trust) -> tuple[tuple[st
             target = find_target(typed)
         except Misconfigured as error:
             return (), f"no endpoints ({error}); --endpoint adds them"
-        if not target.endpoints or authority_of(target) != trust.authority:
+        if not target.endpoints or read_authority(target) != trust.authority:
             return (), "no endpoints (dkvctl does not use this cluster now); --endpoint adds them"
         endpoints = target.endpoints
         origin = " (those that dkvctl uses now)"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dkv.client.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
+from dkv.client.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.host.output_files import is_stdout
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.dates import day, end_in_words
@@ -401,7 +401,7 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
     now_s = int(time.time())
     for path in files:
         # A pipe can be read only once, and is taken for a certificate.
-        if path.is_file() and is_bundle(read_file(path, bytes_max=BUNDLE_BYTES_MAX)):
+        if path.is_file() and is_bundle(read_file(path, bytes_max=MAX_BUNDLE_BYTES)):
             certificate, key = _verify_bundle(path, cacert, now_s)
         else:
             trust = load_trust(cacert or _trust_beside(path))
@@ -495,7 +495,7 @@ def _sentence(certificate: Certificate) -> str:
 
 
 def _describe(path: Path) -> list[str]:
-    text = read_file(path, bytes_max=BUNDLE_BYTES_MAX)
+    text = read_file(path, bytes_max=MAX_BUNDLE_BYTES)
     if is_bundle(text):
         bundle = load_bundle(path)
         return [

@@ -76,4 +76,4 @@ def _as_recorded(revocation: Revocation) -> Revoked:
 
 def _delete(kv: Client, revocations: Sequence[Revocation]) -> None:
     for each in revocations:
-        kv.ask("access_unrevoke", each.name, each.serial, each.author, each.key or None)
+        kv.execute("access_unrevoke", each.name, each.serial, each.author, each.key or None)

@@ -182,7 +182,9 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
     if not _is_authority(directory, own.authority):
         raise click.UsageError("name the authority's folder with --dir")
     with Client(**options) as kv:
-        found = Comparison(kv.access(level="linearizable").revoked, read_revoked(directory), name)
+        found = Comparison(
+            kv.access(consistency="linearizable").revoked, read_revoked(directory), name
+        )
         if not found.is_author_revoked:
             raise CommandError(
                 f"first type `dkvctl certs revoke {name} --dir {directory}`", Exit.UNMET
@@ -217,8 +219,8 @@ def _admin(own: CallerIdentity | None) -> CallerIdentity:
 
 def _status_of(kv: Client, name: str) -> _Status:
     """Raises `RequestError` unless the cluster has a leader and knows revocations."""
-    users = {user.name: user for user in kv.access(level="linearizable").users}
-    listed = kv.ask("member_list")
+    users = {user.name: user for user in kv.access(consistency="linearizable").users}
+    listed = kv.execute("member_list")
     roles = {member["name"]: member["role"] for member in listed["members"]}
     return _Status(
         is_node=name in roles or name in listed["removed"],

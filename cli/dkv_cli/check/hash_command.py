@@ -92,7 +92,7 @@ async def _ask_all(addresses: list[str], options: dict[str, Any]) -> HashAnswer:
 
 
 async def _ask_at_one_entry(addresses: list[str], options: dict[str, Any]) -> HashAnswer:
-    linearizable = {**options, "read_level": "linearizable"}
+    linearizable = {**options, "consistency": "linearizable"}
     async with AsyncClient(**linearizable) as kv:
         index = (await kv.state_hash())["index"]
 

@@ -121,7 +121,7 @@ def _attempt(do: Callable[..., T], *arguments: Any) -> T | RequestError:
 
 
 class MemberSetter:
-    """`ask` is `Client.ask`. `timeout_s` holds for `plan`, and again for `carry_out`. `waits`:
+    """`ask` is `Client.execute`. `timeout_s` holds for `plan`, and again for `carry_out`. `waits`:
     whether the wanted members must vote, or only be invited. `say` gets a line for each change, and
     for each new reason to wait. `now_s` and `sleep` are the clock."""
 

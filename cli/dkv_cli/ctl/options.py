@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from dkv.client import AsyncClient, Client
     from dkv.client.bundle import BundleText
     from dkv.client.contexts import Context
-    from dkv.client.target import Named
 
 LEVELS = ("linearizable", "serializable")
 _TIMEOUT_S = 5.0
@@ -50,17 +49,17 @@ class GlobalOptions:
         self.sources: dict[str, ParameterSource | None] = {}
         self._lasting = cache(_lasting)  # a pipe can be read only once
 
-    def typed(self) -> "Named":
+    def typed(self) -> "TargetOptions":
         """The cluster and credentials that options name, without those of variables."""
-        from dkv.client.target import Named
+        from dkv.client.target import TargetOptions
 
         given: dict[str, Any] = {
             name: str(value) if isinstance(value, Path) else value
-            for name in Named._fields
+            for name in TargetOptions._fields
             if (value := getattr(self, name))
             and self.sources.get(name) is not ParameterSource.ENVIRONMENT
         }
-        return Named(**given)
+        return TargetOptions(**given)
 
     def target(self) -> "Context":
         """The cluster and credentials to use, from options, variables and saved contexts."""
@@ -97,7 +96,7 @@ class GlobalOptions:
             "endpoints": list(target.endpoints),
             **self._credentials(target),
             "timeout": self.timeout or _TIMEOUT_S,
-            "read_level": self.read_level or LEVELS[0],
+            "consistency": self.read_level or LEVELS[0],
             "pin": bool(self.pin),
         }
 

@@ -99,7 +99,7 @@ class Joiner:
             security = {"cert": files.peer_cert, "key": files.peer_key, "cacert": files.trust}
         try:
             with Client(endpoints, timeout=_TIMEOUT_S, role="node", **security) as client:
-                return client.ask(op, **fields)
+                return client.execute(op, **fields)
         except RequestError as error:
             if error.code is Code.NO_SUCH_MEMBER:  # its name is invited, but its disk was removed
                 raise EvictedError(ExitCode.REMOVED, str(error)) from error

@@ -21,7 +21,7 @@ import click
 from dkv.admin.contexts import offer_context
 from dkv.client import Client
 from dkv.client.contexts import Context
-from dkv.client.target import Named
+from dkv.client.target import TargetOptions
 from dkv.errors import DkvError, ExitCode, FatalError
 from dkv.ids import check_name
 from dkv.security.errors import CertificateError
@@ -242,7 +242,7 @@ class _Cluster:
             return False
         certs = self._directory / "certs"
         try:
-            write_bundle(certs / "admin.dkvkey", certs, "admin", Named(context.endpoints))
+            write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
         except DkvError as error:
             click.echo(f"The admin's bundle was not written: {error}")
         options, remark = offer_context(context)

@@ -118,7 +118,9 @@ class Users:
         if user.name not in self._access.token_keys:
             public_key = bytes(key.verify_key)
             try:
-                await self._node.kv.ask("access_token_key", user.name, user.password_id, public_key)
+                await self._node.kv.execute(
+                    "access_token_key", user.name, user.password_id, public_key
+                )
             except RequestError as error:
                 if error.code is Code.CONDITION_FAILED:
                     return None
@@ -289,7 +291,7 @@ class Users:
         return version, next_cursor
 
     async def _read(self) -> None:
-        facts = await self._node.kv.ask("access", serializable=True)
+        facts = await self._node.kv.execute("access", serializable=True)
         self._access = access_from_dict(facts)
         self._version = facts["version"]
         self._level = facts["level"]

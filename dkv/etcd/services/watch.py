@@ -12,7 +12,7 @@ from itertools import groupby
 from time import monotonic
 from typing import Any
 
-from dkv.client import Answer, Compacted, Denied, Invalid, RequestError
+from dkv.client import Compacted, Denied, Invalid, RequestError, Response
 from dkv.etcd.budgets import Work, size_in_memory
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, too_many_requests
@@ -365,7 +365,7 @@ class _Stream:
         if self.feed.join(watch):
             del self._behind[watch.id]
 
-    async def _ask_and_charge(self, op: str, **arguments: Any) -> Answer:
+    async def _ask_and_charge(self, op: str, **arguments: Any) -> Response:
         answer = await self.call.ask(op, **arguments)
         self.call.collect(size_in_memory(answer.result))
         return answer

@@ -3,13 +3,13 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from dkv.client import Answer
+from dkv.client import Response
 from dkv.etcd.call import Message
 from dkv.etcd.services.ranges import pair_of
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 
-Ask = Callable[..., Awaitable[Answer]]  # `Call.ask`, or `AsyncClient.request`
+Ask = Callable[..., Awaitable[Response]]  # `Call.ask`, or `AsyncClient.request`
 UNKNOWN_ACCESS = 1  # no version of the rights has this number
 OBJECT_BYTES = 400  # what an event, a pair or a message counts beside keys and values
 _DELETE = 1  # of etcd's `EventType`

@@ -2,7 +2,7 @@
 
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
-from dkv.client.lock_contenders import QueuePlace
+from dkv.client.lock_contenders import QueuePosition
 from dkv.kv import compaction
 from dkv.kv.apply import Applier
 from dkv.kv.leases import LeasedKeys, Leases
@@ -122,7 +122,7 @@ DATA_MODEL = (
         "left_counted_from_the_answer",
         "A holder counts the TTL from the answer to a renewal, not from the moment of sending it.",
         to.LEASES,
-        (Edit(AsyncLease, "_renew", "self._sent = sent", "self._sent = clock()"),),
+        (Edit(AsyncLease, "_renew", "self._renewed_at = sent_at", "self._renewed_at = clock()"),),
     ),
     Mutant(
         "lease_page_cuts_the_keys",
@@ -194,7 +194,7 @@ DATA_MODEL = (
                 _Contender,
                 "_wait_for_turn",
                 "        except (Unavailable, Compacted):",
-                "                lease.check()\n                return clock() < end\n"
+                "                lease.check()\n                return clock() < deadline\n"
                 "        except (Unavailable, Compacted):",
             ),
         ),
@@ -203,25 +203,29 @@ DATA_MODEL = (
         "fence_ignores_the_lease",
         "The fence of a holder whose key a put has taken from its lease still holds.",
         to.MEDDLING,
-        (Edit(QueuePlace, "_parts", '("lease", "=", self.lease, self.key),', ""),),
+        (Edit(QueuePosition, "_parts", '("lease", "=", self.lease, self.key),', ""),),
     ),
     Mutant(
         "fence_comes_back",
         "The fence of a former holder holds again when its key gets its lease back.",
         to.MEDDLING,
-        (Edit(QueuePlace, "_parts", '("version", "<", self.version + 2, self.key),', ""),),
+        (Edit(QueuePosition, "_parts", '("version", "<", self.version + 2, self.key),', ""),),
     ),
     Mutant(
         "holder_hears_only_deletes",
         "A holder is not told that a put has taken its key from its lease.",
         to.MEDDLING,
-        (Edit(QueuePlace, "outlasts", " and bool(lock_of(event.key, event.lease))", ""),),
+        (
+            Edit(
+                QueuePosition, "survives", " and bool(parse_lock_name(event.key, event.lease))", ""
+            ),
+        ),
     ),
     Mutant(
         "holder_is_not_told",
         "A holder whose key has left the queue goes on renewing its lease.",
         to.MEDDLING,
-        (Edit(_Contender, "_guard", "lease._lose(why)", "await lease.lost.wait()"),),
+        (Edit(_Contender, "_guard", "lease._mark_lost(reason)", "await lease.lost.wait()"),),
     ),
     Mutant(
         "waiter_hears_only_deletes",
@@ -231,7 +235,7 @@ DATA_MODEL = (
             Edit(
                 _Contender,
                 "_wait_for_turn",
-                "self._follow(before)",
+                "self._wait_until_dequeued(before)",
                 "AsyncWatch(self._kv, self._polls, before.key, revision=revision + 1, "
                 'only="deletes").next()',
             ),

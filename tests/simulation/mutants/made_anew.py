@@ -43,6 +43,6 @@ MADE_ANEW = (
     _mutant(
         "lease_ids_repeat",
         "Clients begin with the same lease id, so an old fence holds for a new holder's lock.",
-        Edit(txn, "draw_lease", "return ", "return MAX_LEASE_ID or "),
+        Edit(txn, "generate_lease_id", "return ", "return MAX_LEASE_ID or "),
     ),
 )

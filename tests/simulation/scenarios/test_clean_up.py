@@ -56,10 +56,10 @@ def test_nothing_is_left_whenever_a_task_is_cancelled(
     world.serve()
     with ClientProcess(world, "ben") as ben:
         ben.run(ben.kv.lock("taken", ttl=600).acquire())
-        before = ben.run(ben.kv.ask("leases"))[0][0][0]
+        before = ben.run(ben.kv.execute("leases"))[0][0][0]
         for after_us in range(100, SECOND, 700):
             if use is _revoke:
-                ben.run(ben.kv.ask("grant", 7, 600_000))
+                ben.run(ben.kv.execute("grant", 7, 600_000))
             with ClientProcess(world, f"anna {after_us}") as anna:
                 anna.run(anna.kv.put("session", "opened"))
                 task = anna.start(use(anna.kv))
@@ -69,7 +69,7 @@ def test_nothing_is_left_whenever_a_task_is_cancelled(
                 world.run(MS)
                 anna.heal()
                 world.run(600 * MS)
-                assert [row[0] for row in ben.run(ben.kv.ask("leases"))[0]] == [before]
+                assert [row[0] for row in ben.run(ben.kv.execute("leases"))[0]] == [before]
                 assert anna.engine.connections is (use is not _close)
             if not task.cancelled():
                 return task.result()

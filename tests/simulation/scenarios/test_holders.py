@@ -123,7 +123,7 @@ def test_attack_22_a_holder_that_was_suspended_knows_at_once_that_it_has_lost(sc
     successor = ben.start(ben.kv.lock("job").acquire())
     world.run(12 * SECOND)
     assert successor.result() > token
-    assert (lock.left, lock.token) == (0, 0)
+    assert (lock.remaining, lock.token) == (0, 0)
     with pytest.raises(LeaseLost):
         lock.check()
     world.run(1_100 * MS)  # her timers still have most of the TTL to go
@@ -159,4 +159,4 @@ def test_attack_25_a_blocked_loop_loses_its_lease_and_says_so(
     assert lease.lost.is_set()
     world.run(2 * SECOND)
     assert ben.run(ben.kv.get("service")) is None
-    assert (lost, lease.left) == ([lease], 0)
+    assert (lost, lease.remaining) == ([lease], 0)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dkv.client import Do, If
-from dkv.client.grouping import GROUP_BYTES
+from dkv.client.grouping import MAX_GROUP_BYTES
 from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
@@ -98,7 +98,7 @@ def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) ->
     assert all(told.ok for told in world.outcomes(node, *deletes, first=1, **place))
 
 
-@pytest.mark.parametrize(("count", "size"), [(256, 150), (2, GROUP_BYTES - 100)])
+@pytest.mark.parametrize(("count", "size"), [(256, 150), (2, MAX_GROUP_BYTES - 100)])
 def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
     count: int, size: int
 ) -> None:

@@ -38,7 +38,7 @@ def raise_level_with_0_4(cluster: Mixed) -> None:
     cluster.old = frozenset(cluster.names)
     cluster.start()
     with cluster.client() as kv:
-        wait_until(lambda: kv.ask("member_list")["level"] == 3, "level 3")
+        wait_until(lambda: kv.execute("member_list")["level"] == 3, "level 3")
     cluster.wait_serving()
     assert set(cluster.stop().values()) == {0}
     cluster.old = frozenset()
@@ -93,7 +93,7 @@ def test_a_new_member_never_replays_entries_of_level_2(cluster: Mixed) -> None:
     def add_member(name: str) -> None:
         cluster.newcomer(name)
         with cluster.client("n1") as kv:
-            kv.ask("member_add", name=name, learner=True)
+            kv.execute("member_add", name=name, learner=True)
         cluster.start(name)
 
     cluster.old = frozenset(cluster.names)

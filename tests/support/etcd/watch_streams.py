@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from functools import wraps
 from typing import Any, cast
 
-from dkv.client import Answer
+from dkv.client import Response
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call, Message
 from dkv.etcd.node_view import NodeView
@@ -22,7 +22,7 @@ WAIT_TIMEOUT_S = 20  # only a test that fails waits so long
 class CountingCall(Call):
     asked = 0
 
-    async def ask(self, op: str, **arguments: Any) -> Answer:
+    async def ask(self, op: str, **arguments: Any) -> Response:
         self.asked += 1
         return await super().ask(op, **arguments)
 

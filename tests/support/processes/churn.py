@@ -40,7 +40,7 @@ class Operator:
         while True:
             with self.client() as kv:
                 try:
-                    return {m["name"]: m for m in kv.ask("member_list")["members"]}
+                    return {m["name"]: m for m in kv.execute("member_list")["members"]}
                 except RequestError:
                     if time.monotonic() > give_up:
                         raise
@@ -54,7 +54,7 @@ class Operator:
         while True:
             with self.client() as kv:
                 try:
-                    kv.ask(op, **fields)
+                    kv.execute(op, **fields)
                     return
                 except RequestError as error:
                     if error.code == _DONE.get(op):

@@ -122,7 +122,7 @@ def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
         Client(cluster.endpoints("n1"), role="node", cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
         pytest.raises(RequestError) as refused,
     ):
-        kv.ask("introduce")
+        kv.execute("introduce")
     assert refused.value.code is Code.NOT_INVITED
 
 

@@ -12,7 +12,7 @@ from tests.support.processes.cluster import Cluster, issue
 
 def members(cluster: Cluster) -> dict[str, Any]:
     with cluster.client() as kv:
-        return {m["name"]: m for m in kv.ask("member_list")["members"]}
+        return {m["name"]: m for m in kv.execute("member_list")["members"]}
 
 
 def test_a_replaced_key_does_not_take_the_members_place_back(cluster: Cluster) -> None:

@@ -37,7 +37,7 @@ def test_one_of_three_directories_is_enough_for_a_new_cluster_with_all_its_data(
         for number in range(200):
             kv.put(b"key/%d" % (number % 90), b"%d" % number)
         expected = items(kv)
-    with cluster.client("n3", read_level="serializable") as kv:
+    with cluster.client("n3", consistency="serializable") as kv:
         _wait(lambda: items(kv) == expected)  # the acknowledged writes are in its log too
     for name in cluster.names:
         cluster.kill(name)

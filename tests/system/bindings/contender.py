@@ -45,7 +45,7 @@ async def take_turn(kv: AsyncClient, lock: AsyncLock, name: str, key: str) -> No
         await asyncio.sleep(_WORK_S)
         await write(f"leave:{name}:{token}")
         until = time.monotonic_ns()
-        print(f"held {token} {since} {until}" if lock.left else f"lost {token}", flush=True)
+        print(f"held {token} {since} {until}" if lock.remaining else f"lost {token}", flush=True)
 
 
 async def main(name: str, lock_name: str, prefix: str, after: str, ttl_s: str) -> None:

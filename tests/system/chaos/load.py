@@ -155,7 +155,7 @@ class Load:
         self._seen[line["key"]] = done.key_revision
 
     async def _delete(self, client: AsyncClient, line: Line) -> None:
-        revision = await client.ask("delete", line["key"].encode())
+        revision = await client.execute("delete", line["key"].encode())
         line["found"] = revision > 0
         if revision:
             line["revision"] = revision

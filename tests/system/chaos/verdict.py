@@ -32,7 +32,7 @@ def rows_of(lab: Lab, name: str) -> Rows:
     """The items that a node holds itself, after it has served a linearizable read."""
     with lab.client(name, timeout=_TRY_S) as kv:
         kv.count(b"")
-        items = kv.list("", level="serializable")
+        items = kv.list("", consistency="serializable")
         return [(i.key, i.value or b"", i.key_revision, i.created, i.version) for i in items]
 
 

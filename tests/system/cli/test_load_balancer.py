@@ -60,7 +60,7 @@ def inner(cluster: Cluster) -> Iterator[dict[str, str]]:
 
 def knows(kv: Client, addresses: dict[str, str]) -> bool:
     """Whether both this node and the leader name these addresses."""
-    views = kv.members(), kv.ask("member_list")
+    views = kv.members(), kv.execute("member_list")
     return all({m["name"]: m["client_address"] for m in v["members"]} == addresses for v in views)
 
 

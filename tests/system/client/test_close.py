@@ -67,8 +67,8 @@ kv, outcomes = client(timeout=600), []
 kv.put("k", "v")
 
 def are_sent():
-    groups = [each for each in gc.get_objects() if type(each) is CallGroup and each.at >= 0]
-    return {call.name for each in groups for call in each.open_calls()} >= {"get", "put"}
+    groups = [each for each in gc.get_objects() if type(each) is CallGroup and each.location >= 0]
+    return {call.name for each in groups for call in each.pending_calls()} >= {"get", "put"}
 
 async def main():
     kv = async_client(timeout=600)

@@ -23,7 +23,7 @@ print("lock", others_run(second.acquire, first.release))
 second.release()
 with kv.watch("k") as watch: print("watch", others_run(watch.next, lambda: kv.put("k", "v")))
 poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 5000}
-print("call", others_run(lambda: kv.ask("watch", **poll)[0], lambda: kv.put("p", "v")))
+print("call", others_run(lambda: kv.execute("watch", **poll)[0], lambda: kv.put("p", "v")))
 
 def count():
     with kv.lock("count"): kv.put("n", str(int(kv.get("n").value) + 1))
@@ -75,8 +75,8 @@ def test_a_lease_is_renewed_while_no_greenlet_yields(programs: Programs) -> None
 import gevent
 from dkv.testing import MemoryCluster
 with client() as kv, kv.lease(2) as lease:
-    least = lease.left
-    while 0 < (left := lease.left) <= least: least = left
+    least = lease.remaining
+    while 0 < (left := lease.remaining) <= least: least = left
     print(left > least)
     lock = kv.lock("handler", ttl=600)
     lock.acquire()
@@ -119,9 +119,9 @@ for _ in range(3):
 print(returns_to(before), flush=True)
 with client() as kv, kv.lease() as lease:
     if not (child := os.fork()):
-        with kv.lock("job") as token: print(token > 0, lease.left, flush=True)
+        with kv.lock("job") as token: print(token > 0, lease.remaining, flush=True)
         os._exit(0)
-    print(os.waitpid(child, 0)[1], lease.left > 0)
+    print(os.waitpid(child, 0)[1], lease.remaining > 0)
 """,
         first=PATCH,
     )

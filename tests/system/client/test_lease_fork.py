@@ -12,7 +12,7 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     with lock as token:
         watch.next(0.01)
         if not os.fork():
-            print(lock.token, lock.left, lease.left, outcome(lock.check).split(": ")[-1])
+            print(lock.token, lock.remaining, lease.remaining, outcome(lock.check).split(": ")[-1])
             print(lock.acquire(timeout=0.05))
             with kv.lock("child") as own: print(own > token)
             kv.put("forked", "v")
@@ -34,7 +34,7 @@ def test_attack_22_a_forked_child_holds_nothing_of_an_async_client(programs: Pro
 kv = async_client()
 lock, lease, watch = kv.lock("async", ttl=60, on_lost=print), kv.lease(60), kv.watch("async key")
 async def child():
-    print(lock.token, lease.left, await lock.acquire(timeout=0.05))
+    print(lock.token, lease.remaining, await lock.acquire(timeout=0.05))
     await lease.revoke()
     async with kv.lock("async child"): await kv.put("async key", "v")
     print((await watch.next()).value)

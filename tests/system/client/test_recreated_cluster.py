@@ -33,7 +33,7 @@ def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
                 with cluster.client() as new:
                     assert new.put("new", "v").revision == 1
                     assert [new.add("n"), old.add("n")] == [1, 2]
-                    told = new.ask("members")["cluster"]
+                    told = new.execute("members")["cluster"]
                 assert "reset" in [line.get("event") for line in lines_until(tail, is_put("new"))]
             finally:
                 tail.send_signal(signal.SIGINT)

@@ -225,6 +225,6 @@ class Project:
         while voters != nodes:
             assert time.monotonic() < give_up, f"voters are {', '.join(voters) or 'not known'}"
             with suppress(DkvError), self.client() as kv:
-                found = kv.ask("member_list")["members"]
+                found = kv.execute("member_list")["members"]
                 voters = tuple(m["name"] for m in found if m["role"] in ("leader", "voter"))
             time.sleep(_LOOK_S)

@@ -27,7 +27,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
         with cluster.client() as kv:
             kv.put(b"k", b"1")
             kv.compact(kv.put(b"k", b"2").revision)
-            wait_until(lambda: _has_level(kv.ask("member_list")), "the feature level has risen")
+            wait_until(lambda: _has_level(kv.execute("member_list")), "the feature level has risen")
         follower = min(set(cluster.names) - {cluster.leader()})
         cluster.wait_serving(follower)  # so it has applied all that
         files = cluster.client_options("writer")

@@ -92,7 +92,7 @@ async def carry_out(kv: AsyncClient, line: Line) -> Line:
         holdings.append(lock := kv.lock(key, ttl=line["ttl_ms"] / 1_000))
         return {"token": await lock.acquire(line["wait_ms"] / 1_000)}
     if op == "held":
-        return {"held": any(holding.left for holding in holdings)}
+        return {"held": any(holding.remaining for holding in holdings)}
     if op == "release":
         await release()
         return {}

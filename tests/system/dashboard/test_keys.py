@@ -401,7 +401,9 @@ def test_among_many_keys_the_tree_opens_and_follows_and_refuses_a_lost_race(
                 for i in range(side):
                     many.put(form.format("000", f"{i:03}"), "v")
             for i in range(1, side):
-                kv.ask("copy", form[:3].format("000").encode(), form[:3].format(f"{i:03}").encode())
+                kv.execute(
+                    "copy", form[:3].format("000").encode(), form[:3].format(f"{i:03}").encode()
+                )
             assert kv.count() == side * side
             page = browser.open(dashboard.link)
             page.wait("document.body.classList.contains('writable')")

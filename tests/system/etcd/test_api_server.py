@@ -171,7 +171,7 @@ def test_a_killed_leader_loses_no_write_and_a_watch_tells_each_once(
 ) -> None:
     if ports == [store.leader()]:  # the only port must survive
         with store.client() as kv:
-            kv.ask("leader_transfer", name="n2")
+            kv.execute("leader_transfer", name="n2")
         eventually(lambda: store.leader() != "n1", "another node leads")
     leader = store.leader()
     statuses = {}

@@ -113,7 +113,7 @@ def test_every_probe_reports_a_stalled_part(node: Probed, what: str, part: str, 
             # Probes read the watchdog directly, while consensus is told only periodically.
             with node.client() as kv:
                 wait_until(
-                    lambda: kv.ask("member_list")["members"][0]["stalled"] == part,
+                    lambda: kv.execute("member_list")["members"][0]["stalled"] == part,
                     "the leader knows of the stall",
                 )
             assert "0 of 1 voters" in node.ctl("health", code=8)

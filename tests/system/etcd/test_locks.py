@@ -117,7 +117,7 @@ def test_the_quota_is_an_alarm_and_an_invited_member_has_no_url(tmp_path: Path) 
         cluster.stop()
         cluster.start(initial_cluster_state="existing")  # lets a single node grow
         cluster.wait_ports()
-        kv.ask("member_add", "n2", "elsewhere:2380")
+        kv.execute("member_add", "n2", "elsewhere:2380")
         wait_until(lambda: len(etcd("Cluster.MemberList")["members"]) == 2, "the new member")
         own, invited = etcd("Cluster.MemberList")["members"]
         assert invited["isLearner"]

@@ -126,7 +126,7 @@ def test_the_files_of_a_node_do_not_make_a_token(secured: Secured, name: str) ->
     server_key = z85.encode(pair_of(secured, "server").secret)
     forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
     with secured.client() as kv:
-        user = access_from_dict(kv.ask("access")).users[name]
+        user = access_from_dict(kv.execute("access")).users[name]
     with secured.by_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
         assert json_put(gateway) == BAD_TOKEN
 

@@ -229,7 +229,7 @@ def contend_natively(kv: Client, done: Event) -> list[Hold]:
         with suppress(Unavailable):
             if lock.acquire(_TIMEOUT_S):
                 began_s = time.monotonic()
-                expires_s = began_s + lock.left
+                expires_s = began_s + lock.remaining
                 _work(rng)
                 holds.append(Hold(began_s, min(time.monotonic(), expires_s), "natively"))
                 lock.release()

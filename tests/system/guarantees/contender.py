@@ -44,7 +44,7 @@ async def work(name: str, lock: AsyncLock, token: int, lease: int, trap: Path) -
     holds the lock, and before it writes."""
     for _ in range(_WRITES):
         checked = time.monotonic()
-        if not lock.left:
+        if not lock.remaining:
             return
         with suppress(FileNotFoundError):
             trap.unlink()

@@ -45,9 +45,9 @@ def store_data(node: SharedNode) -> None:
         kv.put(ATTACKER_PREFIX + b"data/", bytes(256 * KIB))
         for batch in range(10):
             keys = [b"%bdata/%d/%d" % (ATTACKER_PREFIX, batch, n) for n in range(_TXN_OPERATIONS)]
-            kv.ask("txn", pack_txn(Txn((), tuple(("put", key, b"v") for key in keys), ())))
+            kv.execute("txn", pack_txn(Txn((), tuple(("put", key, b"v") for key in keys), ())))
         if not kv.renew(LEASE):
-            kv.ask("grant", LEASE, 3_600_000)
+            kv.execute("grant", LEASE, 3_600_000)
 
 
 def sample(kind: OperationKind, prefix: bytes) -> Op:

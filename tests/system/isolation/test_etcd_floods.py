@@ -82,7 +82,7 @@ def _attackers_data(node: SharedNode) -> None:
     """Restore what an earlier flood has deleted."""
     with node.client(who=ATTACKER) as kv:
         with suppress(Rejected):  # it exists
-            kv.ask("grant", lease=ATTACKER_LEASE, ttl_ms=10**8)
+            kv.execute("grant", lease=ATTACKER_LEASE, ttl_ms=10**8)
         if kv.count(LARGE_PREFIX + b"value") < _LARGE_KEYS:
             for number in range(_LARGE_KEYS):
                 kv.put(LARGE_PREFIX + b"value%d" % number, bytes(1_000_000))

@@ -98,7 +98,7 @@ def test_lease_revoke(kv: Client) -> None:
     watch = kv.watch(prefix="", revision=last + 1)
     told = [(event.key, event.revision, event.lease) for event in (next(watch), next(watch))]
     assert told == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
-    assert (lease.left, lease.lost.is_set()) == (0, False)
+    assert (lease.remaining, lease.lost.is_set()) == (0, False)
     with pytest.raises(Rejected, match="has ended"):
         kv.revoke(lease)
 

@@ -63,9 +63,9 @@ def test_a_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> Non
 
 def test_a_write_whose_answers_are_lost_is_executed_once(memory: MemoryCluster) -> None:
     kv = memory.client()
-    memory.lose_answers(2)
+    memory.lose_responses(2)
     assert kv.add("n") == 1
-    memory.lose_answers(1_000)
+    memory.lose_responses(1_000)
     kv.timeout = 0.5
     with pytest.raises(Uncertain):
         kv.add("n")
@@ -74,7 +74,7 @@ def test_a_write_whose_answers_are_lost_is_executed_once(memory: MemoryCluster) 
 
 def test_what_needs_members_is_refused_in_words(memory: MemoryCluster) -> None:
     with pytest.raises(Invalid, match="MemoryCluster"):
-        memory.client().ask("member_list")
+        memory.client().execute("member_list")
 
 
 # -- restricted rights ---------------------------------------------------------------------------

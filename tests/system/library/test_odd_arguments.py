@@ -34,7 +34,7 @@ WRONG: list[tuple[str, Callable[[Any], object]]] = [
     ("a revision is an int", lambda memory: memory.client().revert_prefix("k", "3")),
     ("no lease or value to keep", lambda memory: memory.client().put("k", "v", keep_lease=True)),
     ("`seconds` must be a number", lambda memory: memory.advance("5")),
-    ("answers to lose", lambda memory: memory.lose_answers("1")),
+    ("answers to lose", lambda memory: memory.lose_responses("1")),
     ("has not made that client", lambda memory: memory.disconnect(object())),
 ]
 

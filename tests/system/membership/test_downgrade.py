@@ -150,13 +150,13 @@ def there_and_back(story: Story) -> None:
         story.let_lead(name)
     story.use_leases_and_locks("held")
     with pytest.raises(Invalid, match="--feature-level-max"):
-        kv.ask("access_unrevoke", **arguments_of(("access_unrevoke", "web", 1, "admin")))
+        kv.execute("access_unrevoke", **arguments_of(("access_unrevoke", "web", 1, "admin")))
     story.send_snapshot("n2", old=False)
     assert operator.grow() == "n4"  # all its files are made by this version
     operator.remove("n1")
     story.install("n3", old=False, killed=True)
     story.use_leases_and_locks("later")
-    assert kv.ask("member_list")["level"] == FEATURE_LEVEL_3
+    assert kv.execute("member_list")["level"] == FEATURE_LEVEL_3
     wait_until(
         lambda: "holds the cluster at feature level 3" in cluster.lines("n4"), "it is logged"
     )
@@ -208,7 +208,8 @@ def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) ->
                 cluster.start(name)
                 cluster.wait_serving(name)
             wait_until(
-                lambda: kv.ask("member_list")["level"] == CURRENT_RELEASE.level, "the level rises"
+                lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level,
+                "the level rises",
             )
             story.compare_hashes()
 
@@ -228,7 +229,9 @@ def test_status_names_a_hold_and_whether_it_came_too_late(single: Cluster) -> No
     for most, level, effect in ((3, 3, "keeps it"), (4, 4, "keeps it"), (3, 4, "came too late")):
         single.start(feature_level_max=str(most))
         with single.client() as kv:
-            wait_until(lambda level=level, kv=kv: kv.ask("member_list")["level"] == level, "level")
+            wait_until(
+                lambda level=level, kv=kv: kv.execute("member_list")["level"] == level, "level"
+            )
         told = subprocess.run(command, capture_output=True, text=True, check=False).stderr
         assert f"the feature level is {level}; --feature-level-max on n1 {effect}" in told
         single.stop()

@@ -74,7 +74,7 @@ def test_a_lost_disk_is_replaced_under_its_name(cluster: Cluster) -> None:
         kv.put(b"before", b"1")
     lost = next(n for n in cluster.names if n != operator.leader())
     asyncio.run(count_while(cluster, lambda: operator.replace(lost)))
-    with cluster.client(lost, read_level="serializable") as kv:
+    with cluster.client(lost, consistency="serializable") as kv:
         item = kv.get(b"before")
     assert item is not None
     cluster.kill(lost)
@@ -87,8 +87,8 @@ def test_an_uninvited_node_is_told_the_next_command_and_can_join_later(cluster: 
     cluster.start("n4")
     wait_until(lambda: "dkvctl member add n4" in cluster.lines("n4"), "n4 says what to type")
     with cluster.client() as kv:
-        assert len(kv.ask("member_list")["members"]) == 3  # its certificate is no invitation
-        kv.ask("member_add", name="n4")
+        assert len(kv.execute("member_list")["members"]) == 3  # its certificate is no invitation
+        kv.execute("member_add", name="n4")
     cluster.wait_serving("n4")
 
 
@@ -134,16 +134,16 @@ def refused(ask: Callable[[], object]) -> Code:
 
 def test_impossible_membership_requests_are_refused_with_their_code(node: Cluster) -> None:
     with node.client() as kv:
-        assert refused(lambda: kv.ask("member_remove", name="n9")) is Code.NO_SUCH_MEMBER
-        assert refused(lambda: kv.ask("member_add", name="n1")) is Code.ALREADY_MEMBER
-        assert refused(lambda: kv.ask("member_add", name="../x")) is Code.BAD_REQUEST
-        assert refused(lambda: kv.ask("member_promote", name="n1")) is Code.NOT_A_LEARNER
-        assert refused(lambda: kv.ask("leader_transfer", name="n9")) is Code.NO_SUCH_MEMBER
+        assert refused(lambda: kv.execute("member_remove", name="n9")) is Code.NO_SUCH_MEMBER
+        assert refused(lambda: kv.execute("member_add", name="n1")) is Code.ALREADY_MEMBER
+        assert refused(lambda: kv.execute("member_add", name="../x")) is Code.BAD_REQUEST
+        assert refused(lambda: kv.execute("member_promote", name="n1")) is Code.NOT_A_LEARNER
+        assert refused(lambda: kv.execute("leader_transfer", name="n9")) is Code.NO_SUCH_MEMBER
         garbage = b"no certificate"
         ask = {"name": "n1", "certificate": garbage}
-        assert refused(lambda: kv.ask("member_update", **ask)) is Code.CERTIFICATE_REFUSED
+        assert refused(lambda: kv.execute("member_update", **ask)) is Code.CERTIFICATE_REFUSED
         joined = {"name": "n4", "disk": 5, "level": CURRENT_RELEASE.level}
-        assert refused(lambda: kv.ask("join", **joined)) is Code.CANNOT_GROW
+        assert refused(lambda: kv.execute("join", **joined)) is Code.CANNOT_GROW
 
 
 def test_a_new_member_that_dies_before_it_knows_the_others_finds_them_again(
@@ -154,7 +154,7 @@ def test_a_new_member_that_dies_before_it_knows_the_others_finds_them_again(
     Until the others learn its new boot id, they write to the old one.
     """
     with cluster.client() as kv:
-        kv.ask("member_add", name="n4", learner=False, peer_address="", client_address="")
+        kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
     cluster.newcomer("n4")
     itself = {
         "initial_cluster": f"n4={cluster.hosts['n4']}:{cluster.peers['n4']}",
@@ -178,7 +178,7 @@ def test_a_new_member_with_only_its_own_certificate_remembers_the_members_keys(
     Without them it could neither accept nor reach any member.
     """
     with cluster.client() as kv:
-        kv.ask("member_add", name="n4", learner=False, peer_address="", client_address="")
+        kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
     cluster.newcomer("n4")
     for file in ("n4.cert", "n4.key"):
         shutil.copy(cluster.directory / "certs" / file, tmp_path)

@@ -76,7 +76,7 @@ class Alike(Cluster):
         with self.client(*INITIAL_MEMBERS) as kv:
 
             def voters() -> set[str]:
-                survey = kv.ask("member_list")
+                survey = kv.execute("member_list")
                 members = () if survey["pending"] else survey["members"]
                 return {m["name"] for m in members if m["role"] in ("voter", "leader")}
 
@@ -205,7 +205,7 @@ def test_a_newcomer_whose_disk_was_removed_before_it_got_an_entry_joins_with_ano
     with Client(
         alike.endpoints(*INITIAL_MEMBERS), role="node", timeout=alike.wait_timeout_s, **files
     ) as kv:
-        kv.ask("join", name="4", disk=hard.disk_id, level=CURRENT_RELEASE.level)
+        kv.execute("join", name="4", disk=hard.disk_id, level=CURRENT_RELEASE.level)
     alike.change("member_remove", "4")
     alike.change("member_add", "4")
     alike.start("4")

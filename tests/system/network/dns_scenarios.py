@@ -109,7 +109,7 @@ def silent(directory: Path, names: NameServer) -> None:
             for n in range(20):  # for two seconds, while each look-up is under way
                 kv.put("k", str(n))
                 time.sleep(0.1)
-            kv.ask("member_add", name="n4", peer_address="gone.test:2380", learner=True)
+            kv.execute("member_add", name="n4", peer_address="gone.test:2380", learner=True)
             term = kv.members()["term"]
             for n in range(20):
                 kv.put("k", str(n))

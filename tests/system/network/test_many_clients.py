@@ -50,6 +50,6 @@ def test_members_reconnect_and_the_cluster_grows_while_clients_take_all_places(
             assert small.stop(name) == {name: 0}
             small.start(name)
             kv.put(name.encode(), b"is back, or the other one leads")
-        kv.ask("member_add", name="n4", peer_address="127.0.0.1:9")
+        kv.execute("member_add", name="n4", peer_address="127.0.0.1:9")
         kv.put(b"k", b"w")
         assert all(process.poll() is None for process in small.processes.values())

@@ -114,7 +114,7 @@ def test_another_member_list_changes_no_members(used: Cluster) -> None:
     both = f"n1=127.0.0.1:{used.peers['n1']},n2=127.0.0.1:9"
     used.start(initial_cluster=both)
     with used.client() as kv:
-        assert [m["name"] for m in kv.ask("member_list")["members"]] == ["n1"]
+        assert [m["name"] for m in kv.execute("member_list")["members"]] == ["n1"]
         assert [m["name"] for m in kv.members()["members"]] == ["n1"]
         kv.put("k", "w")
 

@@ -354,7 +354,7 @@ def test_prune_undoes_what_a_stolen_admin_key_has_done_to_the_revocations(
     ctl.run("certs client NAME-boss --role admin --dir DIR")
     with shared.client(who=f"{name}-boss") as attacker:
         attacker.access_revoke(name, serial=2**62, until=2**62)
-        assert attacker.ask("access_unrevoke", lost.name, lost.serial, lost.author, lost.key)
+        assert attacker.execute("access_unrevoke", lost.name, lost.serial, lost.author, lost.key)
     prune = "certs prune NAME-boss --dir DIR --yes"
     assert "certs revoke NAME-boss" in ctl.said(prune, Exit.UNMET)
     ctl.run("certs revoke NAME-boss --dir DIR")
@@ -379,7 +379,7 @@ def test_a_revoked_node_gets_in_only_with_a_new_key(
     def introduce() -> Any:
         files: dict[str, Any] = shared.client_options(f"{name}-node")
         with Client(shared.endpoints(), role="node", timeout=WAIT_TIMEOUT_S, **files) as kv:
-            return kv.ask("introduce")
+            return kv.execute("introduce")
 
     ctl.run("certs node NAME-node --dir DIR")
     assert "renew --new-key NAME-node" in ctl.said("certs revoke NAME-node --dir DIR")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client
-from dkv.client.target import Named
+from dkv.client.target import TargetOptions
 from dkv.errors import DkvError
 from dkv.security.identity import KIND
 from dkv.security.secrets import curve_pair, read_secret
@@ -163,7 +163,7 @@ def test_a_program_goes_on_when_its_expired_bundle_is_written_anew(
     shutil.copytree(single.directory / "certs", certs)
     issue(single.authority, certs, "app", "writer")  # a key that the shared node has not seen
     certify(certs, "app", "writer", time.time() + LIFE_S)
-    write_bundle(bundle, certs, "app", Named(tuple(single.endpoints())))
+    write_bundle(bundle, certs, "app", TargetOptions(tuple(single.endpoints())))
     with Client(bundle=bundle, timeout=WAIT_TIMEOUT_S) as kv:
         kv.put("k", "before")
         wait_until(lambda: "expired" in refusal(single, {"bundle": bundle}), "it has expired")

@@ -22,7 +22,7 @@ from tests.support.processes.cluster import Cluster, issue
 
 def revoke(node: Cluster, name: str) -> None:
     with node.client() as admin:
-        assert admin.ask("access_revoke", name, time.time_ns() // 1_000_000, 2**40)
+        assert admin.execute("access_revoke", name, time.time_ns() // 1_000_000, 2**40)
 
 
 def ctl(node: Cluster, who: str, *words: str) -> "subprocess.CompletedProcess[str]":
@@ -95,7 +95,7 @@ def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) ->
 
 def test_a_restricted_name_can_look_at_the_nodes(node: Cluster) -> None:
     with node.client() as admin:
-        admin.ask("access_require", True)
+        admin.execute("access_require", True)
     wait_until(lambda: "access_require on=True" in node.lines("n1"), "the action is logged")
     for words in (["status"], ["health"], ["top", "--once"]):
         done = ctl(node, "reader", *words)
@@ -108,10 +108,10 @@ def test_a_connection_with_the_old_key_takes_no_message_for_the_new_one(node: Cl
     with zmq.Context() as context:
         keys = CurveKeys(*zmq.curve_keypair(), servers)
         with closing(NodeSocket(context, Resolver(), node.endpoints()[0], keys, 1_000)) as socket:
-            socket.renew(0)
+            socket.maintain(0)
             wait_until(lambda: socket.send(b""), "it is connected")
-            socket.adopt(CurveKeys(*zmq.curve_keypair(), servers))
+            socket.set_keys(CurveKeys(*zmq.curve_keypair(), servers))
             assert not socket.send(b"")
-            assert [is_up for is_up, _why in socket.news(0)] == [False]
-            assert socket.renew(0)
+            assert [is_up for is_up, _why in socket.poll_events(0)] == [False]
+            assert socket.maintain(0)
             wait_until(lambda: socket.send(b""), "it is connected again")

@@ -9,7 +9,7 @@ import click
 
 from dkv.admin.identity import load_caller_identity
 from dkv.client import AccessList, Client, Grant, User
-from dkv.client.lock_contenders import key_of
+from dkv.client.lock_contenders import contender_key
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name
@@ -71,9 +71,11 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
     if not read and not write:
         raise click.UsageError("give --read PREFIX or --write PREFIX")
     with global_options.client() as kv:
-        before = kv.access(level="linearizable")
+        before = kv.access(consistency="linearizable")
         changed = kv.access_grant(name, read=read, write=write)
-        _show_name(global_options.output_format, kv.access(level="linearizable"), name, changed)
+        _show_name(
+            global_options.output_format, kv.access(consistency="linearizable"), name, changed
+        )
     if name not in before.names and not before.required:
         print_note(
             f"This is the first grant of {name}: unless it is an admin, it can use no other keys."
@@ -104,7 +106,7 @@ def remove(
     options = global_options.client_options()
     _check_admin(options, "removing grants")
     with Client(**options) as kv:
-        before = kv.access(level="linearizable")
+        before = kv.access(consistency="linearizable")
         held = {each[:2] for each in before.names.get(name, ())}
         if missing := [each for each in rights if each not in held]:
             message = f"there is no grant to {_words(missing)}: {_sentence(before, name)}"
@@ -115,7 +117,7 @@ def remove(
             changed = kv.access_forget(name)
         else:
             changed = kv.access_remove(name, read=read or None, write=write or None)
-        after = kv.access(level="linearizable")
+        after = kv.access(consistency="linearizable")
     _show_name(global_options.output_format, after, name, changed)
     if name not in before.names:
         print_note(
@@ -139,7 +141,7 @@ def require(global_options: GlobalOptions, state: str) -> None:
     """
     with global_options.client() as kv:
         changed = kv.access_require(state == "on")
-        now = kv.access(level="linearizable")
+        now = kv.access(consistency="linearizable")
     names = [name for name, grants in now.names.items() if grants]
     message = _others(now)
     if now.required:
@@ -210,7 +212,7 @@ def user(
 
 
 def _user(kv: Client, name: str) -> User | None:
-    return next((x for x in kv.access(level="linearizable").users if x.name == name), None)
+    return next((x for x in kv.access(consistency="linearizable").users if x.name == name), None)
 
 
 def _ask_password() -> str:
@@ -321,7 +323,7 @@ def _range(name: str, prefix: bytes) -> Op:
 
 
 def _contend(name: bytes) -> list[Op]:
-    return [("put", key_of(name, 1), b""), _range("list", name + b"/")]
+    return [("put", contender_key(name, 1), b""), _range("list", name + b"/")]
 
 
 # By command: its arguments, and the operations that it sends.
@@ -396,7 +398,7 @@ def try_out(
     else:
         _check_admin(options, "testing another name")
     with Client(**options) as kv:
-        rules = access_from_dict(kv.ask("access"))
+        rules = access_from_dict(kv.execute("access"))
     role = role or rules.user_role(name) or None
     caller = Caller(name, role == "admin", INT_MAX, b"")  # with a certificate that is not revoked
     objections = (

@@ -51,7 +51,7 @@ def edit(global_options: GlobalOptions, key: bytes) -> None:
     editor = _editor()
     options = global_options.client_options()
     with Client(**options) as kv:  # no connection stays open while the user types
-        item = kv.get(key, level="linearizable")
+        item = kv.get(key, consistency="linearizable")
     old, revision = (item.value or b"", item.key_revision) if item else (b"", 0)
     _check_text(key, old)
     with _draft(key, old) as file:

@@ -96,9 +96,9 @@ def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     if problem := read_problem(stalled_parts(status)):
         raise CommandError(f"{status['node']['name']} {problem}", Exit.UNHEALTHY)
     try:
-        kv.get(PROBE_KEY, level="linearizable")
+        kv.get(PROBE_KEY, consistency="linearizable")
     except Denied:
-        kv.access(level="linearizable")  # a name with grants may read these, but not any key
+        kv.access(consistency="linearizable")  # a name with grants may read these, but not any key
     return "it serves", {"ready": True}, []
 
 

@@ -177,7 +177,7 @@ async def _try_put(kv: AsyncClient, pair: KeyValue, tally: ImportCounts) -> str:
             return ""
         if not tally.if_absent:
             return "" if await _put_unless_leased(kv, pair) else _LEASED
-    item = await kv.get(pair.key, level="linearizable")
+    item = await kv.get(pair.key, consistency="linearizable")
     if item is None:
         return "" if tally.is_dry else "the key has just been deleted: import again"
     if item.lease:

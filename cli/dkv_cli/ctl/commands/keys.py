@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from dkv.client import Client, Uncertain
-from dkv.client.lock_contenders import lock_of
+from dkv.client.lock_contenders import parse_lock_name
 from dkv.errors import RequestError
 from dkv.formatting.items import item_to_json
 from dkv.formatting.text import escape, format_count, format_lease_id
@@ -90,7 +90,9 @@ def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
         page = kv.page(start=key, end=key + b"\0", revision=before, keys_only=True, full=True)
         for lease in [item.lease for item in page.items if item.lease]:
             effect = (
-                "so its owner has lost the lock" if lock_of(key, lease) else "and stays for ever"
+                "so its owner has lost the lock"
+                if parse_lock_name(key, lease)
+                else "and stays for ever"
             )
             message = f"{escape(key)} has lost its lease {format_lease_id(lease)}, {effect}"
             print_note(f"{message}: --keep-lease would have kept it")

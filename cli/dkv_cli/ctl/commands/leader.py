@@ -22,7 +22,7 @@ def leader() -> None:
 def show(global_options: GlobalOptions) -> None:
     """Print the leader's name. Exits with 5 if there is no leader."""
     with global_options.client() as kv:
-        survey = kv.ask("member_list")
+        survey = kv.execute("member_list")
     print_result(
         global_options.output_format,
         {"leader": survey["leader"], "term": survey["term"]},
@@ -39,11 +39,11 @@ def transfer(global_options: GlobalOptions, name: str) -> None:
     Writes wait for a few milliseconds. None is lost.
     """
     with global_options.client() as kv:
-        before = kv.ask("member_list")
-        transferee = kv.ask("leader_transfer", name=name)["leader"]
+        before = kv.execute("member_list")
+        transferee = kv.execute("leader_transfer", name=name)["leader"]
         if transferee != before["leader"]:
             _await(kv, before["term"], global_options.timeout or 5.0)
-        now = kv.ask("member_list")
+        now = kv.execute("member_list")
     if now["leader"] != transferee:
         message = f"leadership was transferred to {transferee}, but now {now['leader']} leads"
         raise CommandError(message, Exit.UNMET)
@@ -56,7 +56,7 @@ def _await(kv: Client, term: int, timeout_s: float) -> None:
     until = time.monotonic() + timeout_s
     while time.monotonic() < until:
         try:
-            if kv.ask("member_list")["term"] > term:
+            if kv.execute("member_list")["term"] > term:
                 return
         except RequestError:
             pass

@@ -119,7 +119,7 @@ def list_members(global_options: GlobalOptions) -> None:
     """
     with global_options.client() as kv:
         try:
-            survey = kv.ask("member_list")
+            survey = kv.execute("member_list")
             rows = [_record(m) for m in survey["members"]]
             for warning in survey.get("warnings", ()):
                 print_note(f"warning: {warning}")
@@ -184,7 +184,7 @@ def add(
     If the command is interrupted, type it again to continue.
     """
     with global_options.client() as kv:
-        survey = kv.ask("member_list")
+        survey = kv.execute("member_list")
         if not learner and preview.votes_already(survey, name):
             print_note(f"{name} is a voter already: nothing was changed")
             if not preview.votes(survey)[name].alive:
@@ -219,7 +219,7 @@ def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, lear
         raise CommandError(objection, Exit.UNMET)
     if preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
-        survey = kv.ask("member_add", name=name, learner=learner, **fields)
+        survey = kv.execute("member_add", name=name, learner=learner, **fields)
     _say_how_to_start(survey, name, place)
 
 
@@ -252,7 +252,7 @@ def _watch(kv: Client, timeout_s: float) -> Iterator[dict[str, Any]]:
     until = time.monotonic() + timeout_s
     while time.monotonic() < until:
         try:
-            survey = kv.ask("member_list")
+            survey = kv.execute("member_list")
         except RequestError as error:
             if error.code not in _NO_LEADER:
                 raise
@@ -321,7 +321,7 @@ def set_members(
         raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
     with global_options.client() as kv:
         send_probe_write(kv, global_options.client_options())
-        setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=print_note)
+        setter = MemberSetter(kv.execute, wanted, timeout_s, waits=not no_wait, say=print_note)
         plan = setter.plan()
         if dry_run:
             _show(global_options, plan.survey, plan.steps, plan.objection)
@@ -360,7 +360,7 @@ class OneStep(NamedTuple):
                 return
             if not force and not self.objection(survey, name):
                 preview.check_for_older_leader(survey, *self.steps(survey, name))
-            kv.ask(self.op, name=name, force=force)
+            kv.execute(self.op, name=name, force=force)
             print_note(f"{name} {self.done}")
 
 
@@ -428,12 +428,12 @@ def update(
         raise click.UsageError("give --peer-address, --client-address or --certificate")
     with global_options.client() as kv:
         if dry_run:
-            survey = kv.ask("member_list")
+            survey = kv.execute("member_list")
             objection = preview.objection_to_changing(survey, name)
             _show(global_options, survey, preview.removing(survey, name)[:1], objection)
             return
         fields = {"peer_address": peer_address, "client_address": client_address}
-        kv.ask("member_update", name=name, certificate=text, **fields)
+        kv.execute("member_update", name=name, certificate=text, **fields)
         print_note(f"{name} is updated")
 
 
@@ -485,7 +485,7 @@ def replace(
         if objection:
             raise CommandError(objection, Exit.NOT_FOUND)
         if old == new:
-            kv.ask("member_replace", name=old)
+            kv.execute("member_replace", name=old)
             if _needs_disk(kv, new, _member(survey, old)["disk"], place):
                 _await(kv, new, "voter", timeout_s)
             return

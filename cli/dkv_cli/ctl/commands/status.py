@@ -132,7 +132,7 @@ def _ask_leader(options: dict[str, Any]) -> dict[str, Any]:
     """The leader's view of the members; without members if no leader answers."""
     try:
         with Client(**{**options, "timeout": min(options["timeout"], _SURVEY_S)}) as kv:
-            return poll_member_list(lambda: kv.ask("member_list"), options["timeout"])
+            return poll_member_list(lambda: kv.execute("member_list"), options["timeout"])
     except RequestError:
         return {"members": []}
 

@@ -64,7 +64,7 @@ class Holder:
             earlier = max(claim.grace - MARGIN * claim.ttl, 0)
 
             def left() -> float:
-                return max(lock.left - earlier, 0)
+                return max(lock.remaining - earlier, 0)
 
             self._command = Guarded(
                 claim.command, {"DKV_LOCK_TOKEN": str(token)}, left, claim.grace

@@ -22,22 +22,22 @@ class CheckedClient(AsyncClient):
 
     referee: Referee
 
-    async def ask(self, op: str, *values: Any, **named: Any) -> Any:
+    async def execute(self, op: str, *values: Any, **named: Any) -> Any:
         if op == "watch":
             named["limit"] = self._rng.choice((None, None, None, 1, 3))
-        return await super().ask(op, *values, **named)
+        return await super().execute(op, *values, **named)
 
-    async def _do(self, request: CallSpec[Any]) -> Any:
+    async def _call(self, request: CallSpec[Any]) -> Any:
         referee = self.referee
         asked = self.referee.asks(request.op)
         # The world checks, because the library may swallow an exception in one of its tasks.
         try:
-            answer = await super()._do(request._replace(read=lambda answer: answer))
+            answer = await super()._call(request._replace(parse=lambda answer: answer))
         except RequestError as error:
             referee.world.at(0, referee.answered, asked, error)
             raise
         referee.world.at(0, referee.answered, asked, answer[0])
-        return request.read(answer)
+        return request.parse(answer)
 
 
 class Application:

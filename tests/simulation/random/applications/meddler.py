@@ -1,7 +1,7 @@
 """Writes to the keys of a lock in every way, and then often tries to undo that."""
 
 from dkv.client import Do, Rejected
-from dkv.client.txn import draw_lease
+from dkv.client.txn import generate_lease_id
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.locks import LOCK
 
@@ -24,7 +24,7 @@ async def meddle(app: Application) -> None:
     if app.is_calm or not leased:
         return
     victim = dice.choice((leased[0], dice.choice(leased)))
-    other = draw_lease(dice)
+    other = generate_lease_id(dice)
     key = victim.key
     lease = victim.lease
     value = app.unique()

@@ -18,13 +18,13 @@ class Registrant(Application):
             async with self.kv.lease(dice.choice((2, 3)), on_lost=lost.append) as lease:
                 await self._register(lease.id)
                 end = self.kv._clock() + dice.uniform(1, 12)
-                while lease.left and self.kv._clock() < end and not self.is_calm:
+                while lease.remaining and self.kv._clock() < end and not self.is_calm:
                     await asyncio.sleep(0.3)
-                if lease.left:
+                if lease.remaining:
                     return True
                 await asyncio.sleep(1.1)
                 await asyncio.sleep(0.01)  # after a pause, its timer and ours fire in one iteration
-                assert (lost, lease.left) == ([lease], 0), "a lost lease must say so once"
+                assert (lost, lease.remaining) == ([lease], 0), "a lost lease must say so once"
                 self.counts["leases_lost"] += 1
         return False
 

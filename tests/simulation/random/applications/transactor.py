@@ -16,10 +16,10 @@ class Transactor(Application):
         pick = self.dice.random()
         with suppress(Rejected):
             if pick < 0.65:
-                await self.kv.ask("txn", drawing.body(tag=self.unique()))
+                await self.kv.execute("txn", drawing.body(tag=self.unique()))
                 return True
             if pick < 0.8:
-                await self.kv.ask("read", drawing.body(writes=False))
+                await self.kv.execute("read", drawing.body(writes=False))
             else:
-                await self.kv.ask(*drawing.single())
+                await self.kv.execute(*drawing.single())
         return False

@@ -61,7 +61,9 @@ class LeaseCheck:
             assert left * SECOND <= sure_us, f"a holder trusts {left} s, but {sure_us} us are sure"
 
     def _left(self, lease: int) -> float:
-        return max((x.left for kv in self.clients for x in kv._leases if x.id == lease), default=0)
+        return max(
+            (x.remaining for kv in self.clients for x in kv._leases if x.id == lease), default=0
+        )
 
     def committed(self, entry: Entry, expired: list[int]) -> None:
         world = self._world

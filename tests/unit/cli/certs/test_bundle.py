@@ -10,7 +10,7 @@ import pytest
 from dkv.admin.contexts import save_context, use_context
 from dkv.admin.identity import load_caller_identity
 from dkv.client import CertificateError, Client, Code, Misconfigured
-from dkv.client.bundle import BUNDLE_BYTES_MAX, load_bundle
+from dkv.client.bundle import MAX_BUNDLE_BYTES, load_bundle
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
@@ -211,7 +211,7 @@ def test_a_damaged_bundle_is_refused_with_a_sentence(directory: CertificateDirec
         (whole.replace(found["web.cert"], b""), "has the role server"),
         (whole + b"endpoints: b:2\n", "2 lines of endpoints"),
         (whole.replace(b"a:1", b"a:x"), "web.dkvkey: endpoint"),
-        (whole.ljust(BUNDLE_BYTES_MAX + 1), "too long"),
+        (whole.ljust(MAX_BUNDLE_BYTES + 1), "too long"),
         *((whole[:size], "web.dkvkey") for size in range(0, len(whole) - 1, 23)),
     ):
         BUNDLE.write_bytes(text)

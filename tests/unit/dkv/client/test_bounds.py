@@ -7,7 +7,7 @@ from typing import TypeVar
 from dkv.client import SpaceRow
 from dkv.client.calls import CallSpec
 from dkv.client.sync_methods import SyncMethods
-from dkv.client.watch import SharedPolls, Watched, _Fetch
+from dkv.client.watch import SharedPolls, WatchSpec, _Fetch
 from dkv.limits import MAX_SUB_REVISIONS, MIB
 from dkv.protocol.cursor import Cursor
 
@@ -15,15 +15,15 @@ T = TypeVar("T")
 
 
 class ManyParts(SyncMethods):
-    """Answers `space` in 200 parts with the same 100 names, as a store with much history does."""
+    """Responses `space` in 200 parts with the same 100 names, as a store with much history does."""
 
-    read_level = "linearizable"
+    consistency = "linearizable"
     parts = 200
 
-    def _do(self, request: CallSpec[T]) -> T:
+    def _call(self, request: CallSpec[T]) -> T:
         self.parts -= 1
         rows = [(b"%02d/" % name, 1, 2, 3) for name in range(100)]
-        return request.read(((rows, b"more" if self.parts else b""), 1, "n1"))
+        return request.parse(((rows, b"more" if self.parts else b""), 1, "n1"))
 
 
 def test_space_needs_memory_for_its_names_not_for_its_parts() -> None:
@@ -42,7 +42,7 @@ def test_a_watch_joins_no_poll_that_is_more_than_1000_revisions_behind() -> None
 
     async def joins(behind: int) -> bool:
         polls = SharedPolls()
-        watched = Watched(b"", b"", None, previous=False, wait_ms=1)
+        watched = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
         poll = _Fetch(asyncio.Event().wait())
         poll.watches = 1
         polls.add(watched, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)

@@ -56,8 +56,8 @@ def drive(
     while not holds(told):
         assert time.monotonic() < give_up, told
         line.monitor.poll(1)
-        line.renew(now_us())
-        told += line.news(now_us())
+        line.maintain(now_us())
+        told += line.poll_events(now_us())
     return told
 
 
@@ -107,9 +107,9 @@ def test_a_socket_that_nothing_serves_does_not_reconnect(nodes: Nodes) -> None:
     closed.close(0)
     line = NodeSocket(nodes.context, Resolver(), f"127.0.0.1:{port}", None, -1)
     drive(line, bool)
-    line.renew(now_us() + 1_000_000)
+    line.maintain(now_us() + 1_000_000)
     assert line.monitor.poll(int(WAIT_TIMEOUT_S * 1_000))
-    list(line.news(now_us()))
+    list(line.poll_events(now_us()))
     assert not line.monitor.poll(500)  # libzmq would have tried five times
     line.close()
 
@@ -139,7 +139,7 @@ class Told:
         self.engine.open()
 
     def hear(self, *members: str) -> None:
-        self.engine.core.found = list(members)
+        self.engine.retries.discovered_addresses = list(members)
         self.engine.discover()
 
     @property
@@ -153,8 +153,8 @@ class Told:
             for number, line in self.engine.connections.items():
                 line.monitor.poll(1)
                 self.engine.read_monitor(number)
-            self.engine.core.found = []  # members come only from the test
-            self.engine.tick()
+            self.engine.retries.discovered_addresses = []  # members come only from the test
+            self.engine.run_timers()
 
 
 @pytest.fixture
@@ -179,9 +179,9 @@ def test_an_address_stays_if_it_was_configured_or_answers(told: Told, nodes: Nod
     former = nodes.start("127.0.0.1")
     other = f"127.0.0.1:{port_of(former)}"
     told.hear(other)
-    told.wait_for(lambda: len(told.engine.core.nodes.connected()) == 2)
+    told.wait_for(lambda: len(told.engine.retries.nodes.connected()) == 2)
     told.named.close(0)
-    told.wait_for(lambda: len(told.engine.core.nodes.connected()) == 1)
+    told.wait_for(lambda: len(told.engine.retries.nodes.connected()) == 1)
     told.hear("127.0.0.1:1")
     assert told.known == [told.address, other, "127.0.0.1:1"]
 
@@ -195,7 +195,7 @@ def test_many_configured_endpoints_leave_room_for_learned_ones(nodes: Nodes) -> 
     named = [f"127.0.0.1:{port}" for port in range(1, 21)]
     engine = Engine(named, None, None, None, True, False, None)
     engine.open()
-    engine.core.found = ["127.0.0.1:30"]
+    engine.retries.discovered_addresses = ["127.0.0.1:30"]
     engine.discover()
     assert len(engine.connections) == 21
     engine.release()

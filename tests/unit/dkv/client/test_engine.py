@@ -52,7 +52,7 @@ def test_an_engine_that_fails_ends_its_calls_and_can_begin_anew(tmp_path: Path) 
     assert (outcomes, bool(engine.connections)) == (["it has failed"], False)
     assert begin(engine) == []
     assert engine.connections
-    engine.end()
+    engine.shut_down()
     engine.release()
     assert begin(engine) == ["the client is closed: make a new one"]
     assert not engine.connections

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client.grouping import GROUP_CALLS
+from dkv.client.grouping import MAX_GROUP_CALLS
 from dkv.errors import (
     Code,
     Compacted,
@@ -70,7 +70,7 @@ def test_without_pipelining_each_call_has_its_own_message() -> None:
 def test_a_message_has_at_most_256_operations_and_about_64_kib() -> None:
     table = opened(1)
     table.start_together(*["get"] * 600)
-    assert sizes(table) == [256, 256, 88] == [GROUP_CALLS, GROUP_CALLS, 88]
+    assert sizes(table) == [256, 256, 88] == [MAX_GROUP_CALLS, MAX_GROUP_CALLS, 88]
     table.messages.clear()
     table.held = True
     for kib in (30, 30, 30, 200, 1):
@@ -200,7 +200,7 @@ def test_a_message_of_writes_is_sent_again_as_it_was() -> None:
 
 def test_a_lost_connection_sends_each_message_again() -> None:
     table = opened(2)
-    table.core.disconnected(1, "gone")
+    table.retries.disconnected(1, "gone")
     sent = table.start_together("put", "put")
     table.start("put")
     table.connect(1)
@@ -307,7 +307,7 @@ def test_a_cancelled_call_stays_in_a_message_that_may_have_been_executed() -> No
     call = table.start("put")
     table.start("put")
     table.flush()
-    table.core.cancel(call)
+    table.retries.cancel(call)
     table.sent.clear()
     table.wait(1_600 * MS)
     assert len(table.sent) == 2
@@ -339,7 +339,7 @@ class Storm:
                 self.outcomes.setdefault(value, []).append("result" if answer else error.applied)
 
             timeout_us = self.dice.choice((1, 3, 3)) * SECOND
-            self.table.core.start(("put", b"k", value), done, timeout_us)
+            self.table.retries.start(("put", b"k", value), done, timeout_us)
         self.table.flush()
 
     def look(self) -> None:

@@ -22,7 +22,7 @@ EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in
 # Their types depend on the operation that the caller has chosen, or are maps of the protocol.
 _MAPS = "request ask members snapshot_part state_hash status tail tails"
 UNTYPED = {f"{kind}.{name}" for kind in ("Client", "AsyncClient") for name in _MAPS.split()}
-UNTYPED |= {"Outcome.results", "Pipeline.results", "Answer.result"}
+UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result"}
 
 PROGRAM = """\
 from collections.abc import AsyncIterator, Iterator
@@ -37,7 +37,7 @@ def blocking(cluster: MemoryCluster) -> None:
     with cluster.client(timeout=1) as kv, kv.lock("l") as token, kv.pipeline() as many:
         assert_type(token, int)
         assert_type(kv.get("k"), Item | None)
-        assert_type(kv.list("k", limit=3, level="serializable"), Iterator[Item])
+        assert_type(kv.list("k", limit=3, consistency="serializable"), Iterator[Item])
         assert_type(kv.txn([If.value("k") == "v"], [Do.list("k", full=True)]), Outcome)
         assert_type((kv.timeout, cluster.endpoint, kv.lease().id), tuple[float, str, int])
         assert_type((kv.lock("l").lost.is_set(), Compacted(Code.BUSY, "").code), tuple[bool, Code])
@@ -78,7 +78,7 @@ def test_both_clients_have_the_same_methods_and_parameters() -> None:
         return {
             name: str(inspect.signature(method)).replace("Async", "").rpartition(" -> ")[0]
             for name, method in inspect.getmembers(kind, inspect.isfunction)
-            if not name.startswith("_") and name not in ("pipeline", "forked", "acting_for")
+            if not name.startswith("_") and name not in ("pipeline", "after_fork", "acting_for")
         }
 
     def without_modules(found: dict[str, str]) -> dict[str, str]:

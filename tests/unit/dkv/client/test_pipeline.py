@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.client.calls import CallSpec
-from dkv.client.grouping import Done
+from dkv.client.grouping import DoneCallback
 from dkv.client.pipeline import Pipeline
 from dkv.client.results import Written
 from dkv.errors import Code, RequestError, Unavailable, request_error
@@ -17,12 +17,12 @@ class FakeClient:
     """A client that settles the oldest calls, as long as the pipeline waits for an outcome."""
 
     def __init__(self) -> None:
-        self.begun: list[tuple[CallSpec[Any], Done]] = []
+        self.begun: list[tuple[CallSpec[Any], DoneCallback]] = []
         self.runs: list[int] = []  # calls begun so far, at each run
         self.under_way_max = 0
         self._settled = 0
 
-    def begin(self, ask: CallSpec[Any], done: Done) -> int:
+    def begin(self, ask: CallSpec[Any], done: DoneCallback) -> int:
         self.begun.append((ask, done))
         return sum(map(len, ask.op))
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client.grouping import Answer
+from dkv.client.grouping import CallResult
 from dkv.errors import (
     Code,
     ConditionFailed,
@@ -45,7 +45,7 @@ def test_a_value_that_cannot_be_packed_raises_at_once_and_leaves_nothing_behind(
     table = ClientHarness()
     table.answer(table.put())
     with pytest.raises(TypeError):
-        table.core.start(("put", b"k", object()), print, 1 * SECOND)
+        table.retries.start(("put", b"k", object()), print, 1 * SECOND)
     sent = table.put()
     assert (sent.numbers, sent.op[2]) == ((7, 2, 2), b"v")
 
@@ -466,16 +466,16 @@ def test_reads_are_spread_over_the_nodes() -> None:
 @pytest.mark.parametrize(("is_serializable", "nodes"), [(False, {"n2"}), (True, set(NODES))])
 def test_only_a_linearizable_get_prefers_the_leader(is_serializable: bool, nodes: set[str]) -> None:
     table = ClientHarness()
-    table.core.nodes.leader = "n2"
+    table.retries.nodes.leader = "n2"
     for _ in range(6):
-        table.core.start(("get", b"k", is_serializable), lambda *_: None, 5 * SECOND)
+        table.retries.start(("get", b"k", is_serializable), lambda *_: None, 5 * SECOND)
         table.flush()
     assert {NODES[sent.endpoint] for sent in table.sent} == nodes
 
 
 def test_a_leader_that_gave_no_answer_is_not_preferred() -> None:
     table = ClientHarness()
-    table.core.nodes.leader = "n2"
+    table.retries.nodes.leader = "n2"
     table.start("get")
     assert NODES[table.take("get").endpoint] == "n2"
     table.wait(2 * SECOND)
@@ -488,11 +488,11 @@ def test_a_leader_that_gave_no_answer_is_not_preferred() -> None:
 def test_writes_avoid_a_leader_for_a_while_after_it_timed_out() -> None:
     table = ClientHarness()
     table.leader = "n2"
-    table.core.nodes.leader = "n2"
+    table.retries.nodes.leader = "n2"
     assert NODES[table.put().endpoint] == "n2"
     table.wait(2 * SECOND)
     table.answer(table.take("put"))
-    table.core.nodes.leader = "n2"  # the other nodes still name it
+    table.retries.nodes.leader = "n2"  # the other nodes still name it
     for _ in NODES:
         sent = table.put()
         assert NODES[sent.endpoint] != "n2"
@@ -517,8 +517,8 @@ def test_each_new_connection_is_asked_for_the_members() -> None:
     assert [(s.name, s.endpoint) for s in table.sent] == [("members", 0), ("members", 1)]
     members = [{"name": n, "client_address": f"{n}:3000"} for n in NODES]
     table.answer(table.take("members"), {"node": "n1", "leader": "n2", "members": members})
-    assert table.core.nodes.leader == "n2"
-    assert table.core.found == ["n1:3000", "n2:3000", "n3:3000"]
+    assert table.retries.nodes.leader == "n2"
+    assert table.retries.discovered_addresses == ["n1:3000", "n2:3000", "n3:3000"]
     table.answer(table.take("members"), {"node": "n2", "leader": "n2", "members": members})
     assert [table.put().endpoint for _ in range(4)] == [1] * 4
 
@@ -553,11 +553,11 @@ def test_a_node_that_did_not_tell_its_name_is_asked_again_first() -> None:
 def test_a_client_in_use_asks_for_the_leader_now_and_then() -> None:
     table = ClientHarness()
     table.leader = "n3"
-    assert table.core.nodes.leader == ""
+    assert table.retries.nodes.leader == ""
     table.answer(table.put())
     table.wait(6 * SECOND)
     table.answer(table.put())
-    assert table.core.nodes.leader == "n3"
+    assert table.retries.nodes.leader == "n3"
 
 
 # -- certificates --------------------------------------------------------------------------------
@@ -881,7 +881,7 @@ def test_a_stopping_leader_is_not_asked_next() -> None:
 @pytest.mark.parametrize("code", [Code.NOT_READY, Code.FORMING, Code.NO_LEADER])
 def test_a_former_leader_that_has_restarted_does_not_get_every_write_first(code: Code) -> None:
     table = ClientHarness()
-    table.core.nodes.leader = NODES[1]
+    table.retries.nodes.leader = NODES[1]
     first = table.put()
     assert first.endpoint == 1
     table.refuse(first, code)
@@ -898,18 +898,18 @@ def test_a_core_that_ends_says_of_each_call_whether_it_may_have_happened() -> No
         table.put(), Code.NO_LEADER
     )  # definitely refused, and waiting for its next attempt
     table.outcomes.clear()
-    table.core.end("closed", for_good=True)
+    table.retries.fail_all("closed", permanent=True)
     errors = [error for _answer, error in table.outcomes]
     assert [type(error) for error in errors] == [Uncertain, Rejected, Rejected]
     assert {(e.code, e.retry) for e in errors if e is not None} == {(Code.LOST, "never")}
     table.wait(60 * SECOND)
-    assert (len(table.outcomes), table.core.wake_us) == (3, None)
+    assert (len(table.outcomes), table.retries.wake_us) == (3, None)
 
 
 def test_a_core_that_has_ended_its_calls_can_be_used_again() -> None:
     table = ClientHarness()
     table.put()
-    table.core.end("the event loop has ended")
+    table.retries.fail_all("the event loop has ended")
     assert table.put().numbers == (7, 2, 2)
     assert len(table.outcomes) == 1
 
@@ -917,9 +917,9 @@ def test_a_core_that_has_ended_its_calls_can_be_used_again() -> None:
 def test_a_write_that_waits_for_a_session_is_not_applied_when_its_core_ends() -> None:
     table = ClientHarness()
     call = table.start("put")
-    table.core.end("interrupted")
+    table.retries.fail_all("interrupted")
     assert isinstance(table.error, Unavailable)
-    table.core.begin(call)  # as if an interruption came before the call was known to have begun
+    table.retries.begin(call)  # as if an interruption came before the call was known to have begun
     table.open()
     assert (table.sent, len(table.outcomes)) == ([], 1)
 
@@ -929,22 +929,22 @@ def test_a_call_whose_callback_was_interrupted_is_told_when_its_core_ends() -> N
     table = ClientHarness()
     told: list[RequestError | None] = []
 
-    def interrupt(_answer: Answer | None, error: RequestError | None) -> None:
+    def interrupt(_answer: CallResult | None, error: RequestError | None) -> None:
         told.append(error)
         if len(told) == 1:
             raise KeyboardInterrupt
 
-    table.core.start(("get", b"k"), interrupt, 5 * SECOND)
+    table.retries.start(("get", b"k"), interrupt, 5 * SECOND)
     table.flush()
     with pytest.raises(KeyboardInterrupt):
         table.answer(table.take("get"), None)
-    table.core.end("interrupted")
+    table.retries.fail_all("interrupted")
     assert [type(error) for error in told] == [type(None), Unavailable]
 
 
 def test_a_write_ends_in_time_although_one_before_it_was_cancelled_while_it_waited() -> None:
     table = ClientHarness()
-    table.core.cancel(table.start("put"))
+    table.retries.cancel(table.start("put"))
     table.start("put")
     table.open()
     table.wait(60 * SECOND)
@@ -956,11 +956,11 @@ def test_a_cancelled_call_is_not_sent_again_and_frees_its_sequence() -> None:
     waiting = table.put()
     sent = table.start("put")
     table.take("put")
-    table.core.cancel(sent)
+    table.retries.cancel(sent)
     table.answer(waiting)
     assert table.put().numbers == (7, 3, 3)
     table.held = True
-    table.core.cancel(table.start("put"))
+    table.retries.cancel(table.start("put"))
     table.flush()
     table.wait(1_600 * MS)
     assert {s.numbers[1] for s in table.sent} == {3}
@@ -980,7 +980,7 @@ def test_a_certificate_is_shown_again_also_after_many_tries_for_other_reasons() 
 
 def test_a_write_ends_although_the_one_before_it_gave_up_waiting_for_the_session() -> None:
     table = ClientHarness(1)
-    table.core.cancel(table.start("put"))
+    table.retries.cancel(table.start("put"))
     opening = table.take("open_session")
     table.start("get")
     table.answer(table.take("get"), None)

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from dkv.admin.contexts import save_context, use_context
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client.contexts import Context
-from dkv.client.target import VARIABLES, Named, find_target
+from dkv.client.target import VARIABLES, TargetOptions, find_target
 from dkv_cli.certs.bundle import write_bundle
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.options import GlobalOptions
@@ -28,8 +28,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "ab":
         directory = tmp_path / name
         make_certificates(directory, ())
-        write_bundle(directory / "full", directory, "writer", Named((f"{name}-bundle:1",)))
-        write_bundle(directory / "bare", directory, "reader", Named())
+        write_bundle(directory / "full", directory, "writer", TargetOptions((f"{name}-bundle:1",)))
+        write_bundle(directory / "bare", directory, "reader", TargetOptions())
         files = (str(directory / file) for file in ("admin.cert", "admin.key", "trust"))
         save_context(Context(name, (f"{name}-context:1",), *files))
 
@@ -125,15 +125,19 @@ def test_a_variable_has_the_passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("typed", "variables", "used"),
     [
-        (Named(bundle="b/full"), "ENDPOINT=x:1 CERTS=a", "b-bundle:1 b/full"),
-        (Named(bundle="b/bare"), "ENDPOINT=x:1 INSECURE=1", "x:1 b/bare"),
-        (Named(("x:1",)), "BUNDLE=b/full", "x:1 b/full"),
-        (Named(cert="c", key="k"), "BUNDLE=b/full", "b-bundle:1 c k b/full"),
-        (Named(context="b"), "BUNDLE=a/full", "b-context:1 b/admin.cert b/admin.key b/trust"),
+        (TargetOptions(bundle="b/full"), "ENDPOINT=x:1 CERTS=a", "b-bundle:1 b/full"),
+        (TargetOptions(bundle="b/bare"), "ENDPOINT=x:1 INSECURE=1", "x:1 b/bare"),
+        (TargetOptions(("x:1",)), "BUNDLE=b/full", "x:1 b/full"),
+        (TargetOptions(cert="c", key="k"), "BUNDLE=b/full", "b-bundle:1 c k b/full"),
+        (
+            TargetOptions(context="b"),
+            "BUNDLE=a/full",
+            "b-context:1 b/admin.cert b/admin.key b/trust",
+        ),
     ],
 )
 def test_options_win_over_variables(
-    monkeypatch: pytest.MonkeyPatch, typed: Named, variables: str, used: str
+    monkeypatch: pytest.MonkeyPatch, typed: TargetOptions, variables: str, used: str
 ) -> None:
     use_context("a")
     set_variables(monkeypatch, variables)
@@ -142,7 +146,7 @@ def test_options_win_over_variables(
 
 def test_a_saved_bundle_brings_the_endpoints_that_it_has_later() -> None:
     CliRunner().invoke(cli, "context save app --bundle=a/full")
-    write_bundle(Path("a/full"), Path("a"), "writer", Named(("moved:1",)))
+    write_bundle(Path("a/full"), Path("a"), "writer", TargetOptions(("moved:1",)))
     assert used_by() == "moved:1 writer"
     CliRunner().invoke(cli, "context save app --bundle=a/full --endpoint=tunnel:1")
     assert used_by() == "tunnel:1 writer"

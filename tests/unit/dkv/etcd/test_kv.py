@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client import Answer, Do, RequestError
+from dkv.client import Do, RequestError, Response
 from dkv.etcd.budgets import BudgetLimits, Budgets
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import EtcdError, etcd_error
@@ -40,7 +40,7 @@ class SeenCall(Call):
         self.ops: list[str] = []
         self.meanwhile: Callable[[], object] = lambda: None
 
-    async def ask(self, op: str, **arguments: Any) -> Answer:
+    async def ask(self, op: str, **arguments: Any) -> Response:
         self.ops.append(op)
         try:
             return await super().ask(op, **arguments)
@@ -304,7 +304,7 @@ def test_a_transaction_has_four_levels(port: Port, innermost: Message) -> None:
 # -- lost answers ---------------------------------------------------------------------------------
 def test_a_write_whose_answer_is_lost_is_done_once(port: Port) -> None:
     port.ask(kv.put, key=b"k", value=b"old")
-    port.cluster.lose_answers(1)
+    port.cluster.lose_responses(1)
     compare = {"key": b"k", "target": VALUE, "value": b"old"}
     reply = port.ask(kv.txn, compare=[compare], success=[put(b"k", prev_kv=True), get(b"k")])
     assert reply["responses"][0]["response_put"]["prev_kv"]["value"] == b"old"
@@ -313,12 +313,12 @@ def test_a_write_whose_answer_is_lost_is_done_once(port: Port) -> None:
 
 def test_a_swap_that_may_have_happened_is_not_sent_again(port: Port) -> None:
     port.ask(kv.put, key=b"opens the session")
-    port.cluster.lose_answers(10**6)
+    port.cluster.lose_responses(10**6)
     port.call.timeout = 0.1
     swap = {"compare": [{"key": b"k", "target": MOD}], "success": [put(b"k")]}
     assert port.error(kv.txn, **swap) == TIMED_OUT
     assert port.call.ops == ["put"]
-    port.cluster.lose_answers(0)
+    port.cluster.lose_responses(0)
 
 
 def test_a_failure_after_a_write_does_not_sound_like_a_refusal(port: Port) -> None:

@@ -7,7 +7,7 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
-from dkv.client import Answer, Do
+from dkv.client import Do, Response
 from dkv.etcd.budgets import Work
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import EtcdError
@@ -94,8 +94,8 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: Calling) -> None
     keys = [b"%04d" % number + bytes(4_000) for number in range(300)]
     await asyncio.gather(*[port.kv.put(key, "", lease=1) for key in keys])
     await asyncio.gather(*[port.kv.put(key + b"x", "", lease=2 + n) for n, key in enumerate(keys)])
-    assert (await port.kv.ask("leases"))[1]
-    assert (await port.kv.ask("leases", 1))[1]
+    assert (await port.kv.execute("leases"))[1]
+    assert (await port.kv.execute("leases", 1))[1]
 
     listed = (await leases.list_leases(port.call, {}))["leases"]
     assert listed == [{"ID": lease} for lease in range(1_024, 0, -1)]
@@ -113,7 +113,7 @@ async def test_renewals_of_a_stream_run_together_up_to_their_limit(port: Calling
     are_all_asked = asyncio.Event()
 
     class Together(Call):
-        async def ask(self, op: str, **arguments: Any) -> Answer:
+        async def ask(self, op: str, **arguments: Any) -> Response:
             if next(asked) == ETCD_MAX_RENEWALS:
                 are_all_asked.set()
             await are_all_asked.wait()

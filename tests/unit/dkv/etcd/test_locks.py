@@ -4,7 +4,7 @@ import asyncio
 from contextlib import aclosing
 from typing import Any
 
-from dkv.client import Answer, Do
+from dkv.client import Do, Response
 from dkv.etcd.call import Call, Message
 from dkv.etcd.services import leases, locks
 from dkv.etcd.services.watch_feed import Feed, WatchLimits
@@ -76,7 +76,7 @@ async def test_a_call_that_ends_during_its_put_deletes_only_a_new_key(port: Call
     may_answer = asyncio.Event()
 
     class Slow(Call):
-        async def ask(self, op: str, **arguments: Any) -> Answer:
+        async def ask(self, op: str, **arguments: Any) -> Response:
             answer = await super().ask(op, **arguments)
             is_put.set()
             await may_answer.wait()
@@ -104,7 +104,7 @@ async def test_a_call_that_ends_during_its_put_deletes_only_a_new_key(port: Call
 @with_port
 async def test_a_waiter_keeps_its_place_during_an_outage(port: Calling) -> None:
     class CutOff(Call):
-        async def ask(self, op: str, **arguments: Any) -> Answer:
+        async def ask(self, op: str, **arguments: Any) -> Response:
             answer = await super().ask(op, **arguments)
             if op == "txn":
                 port.cluster.disconnect(self.kv)
@@ -258,13 +258,13 @@ async def test_a_call_that_ends_late_leaves_the_lock_to_its_repetition(port: Cal
 async def test_a_deadline_during_the_put_leaves_no_key(port: Calling) -> None:
     await leases.grant(port.call, {"ID": 1, "TTL": 60})
     call = Call(port.node, port.node.kv, timeout=0.05)
-    port.cluster.lose_answers(10**6)
+    port.cluster.lose_responses(10**6)
     task = asyncio.create_task(locks.lock(call, {"name": b"a", "lease": 1}))
     while not await keys_of(port):
         pass
     task.cancel()
     assert (await error_of(call.ask("put", key=b"k", value=b"")))[0] == 14  # the deadline is over
-    port.cluster.lose_answers(0)
+    port.cluster.lose_responses(0)
     await asyncio.wait([task])
     assert await keys_of(port) == []
 

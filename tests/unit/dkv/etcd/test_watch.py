@@ -241,7 +241,7 @@ async def test_a_lost_grant_cancels_an_idle_watch_and_spares_the_others(port: Po
     stream = port.stream("app", read=["a/", "b/"])
     await stream.create(b"a/k")
     await stream.create(b"b/k")
-    await port.kv.ask("access_remove", name="app", prefix=b"a/")
+    await port.kv.execute("access_remove", name="app", prefix=b"a/")
     message = await stream.read_within(5)  # less than a poll of the feed waits
     assert message == {"header": 0, "watch_id": 0, "canceled": True, "cancel_reason": DENIED}
     await port.kv.txn(then=[Do.put("a/k", "secret"), Do.put("b/k", "v")])
@@ -257,7 +257,7 @@ async def test_many_watches_are_approved_again_with_few_reads(port: Port) -> Non
     await stream.create(b"b/k")
     before = stream.call.asked
     for prefix, number in ((b"b/", 101), (b"a0", 100)):
-        await port.kv.ask("access_remove", name="app", prefix=prefix)
+        await port.kv.execute("access_remove", name="app", prefix=prefix)
         assert await stream.read() == {
             "header": 0,
             "watch_id": number,
@@ -285,14 +285,14 @@ async def test_no_event_leaves_that_comes_together_with_a_revocation(port: Port)
 async def test_a_poll_that_names_a_version_of_the_rights_hears_of_another(port: Port) -> None:
     kv = port.node.kv
     known = (await kv.access()).version
-    assert len(await kv.ask("watch")) == 4
-    assert (await kv.ask("watch", access=1))[4] == known
-    poll = asyncio.create_task(kv.ask("watch", revision=2, wait_ms=60_000, access=known))
+    assert len(await kv.execute("watch")) == 4
+    assert (await kv.execute("watch", access=1))[4] == known
+    poll = asyncio.create_task(kv.execute("watch", revision=2, wait_ms=60_000, access=known))
     while not await port.polls():
         pass
-    await port.kv.ask("access_grant", name="app", prefix=b"a/")
+    await port.kv.execute("access_grant", name="app", prefix=b"a/")
     async with asyncio.timeout(WAIT_TIMEOUT_S):
-        late = await kv.ask("watch", revision=2, wait_ms=60_000, access=known)
+        late = await kv.execute("watch", revision=2, wait_ms=60_000, access=known)
         assert (await poll)[4] == late[4] == (await kv.access()).version != known
 
 

@@ -53,11 +53,11 @@ class Store:
     async def change_a_grant(self) -> None:
         prefix = self.dice.choice([*self.lost, *self.lost, *PREFIXES[1:]])
         if self.lost.pop(prefix, 0):
-            await self.port.kv.ask("access_grant", name="app", prefix=prefix)
+            await self.port.kv.execute("access_grant", name="app", prefix=prefix)
         else:
             self.lost[prefix] = self.revision
             self.ever_lost.add(prefix)
-            await self.port.kv.ask("access_remove", name="app", prefix=prefix)
+            await self.port.kv.execute("access_remove", name="app", prefix=prefix)
 
 
 @dataclass
