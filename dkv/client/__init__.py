@@ -1,4 +1,4 @@
-"""The Python client of a dkv cluster.
+"""The Python client for dkv.
 
     from dkv.client import Client
 
@@ -6,53 +6,49 @@
         kv.put("greeting", "hello")
         print(kv.get("greeting").value)
 
-Many calls at once, each with its own result or error:
+`AsyncClient` has the same methods as coroutines. A call that fails raises `Rejected` if it had no
+effect, and `Uncertain` if it may have had one. Both are subclasses of `DkvError`.
 
-    with kv.pipeline() as many:
-        for key, value in pairs:
-            many.put(key, value)
-    for outcome in many.results():
-        ...
+Only the names that this module exports are public. The implementation, from top to bottom:
 
-`AsyncClient` has the same methods as coroutines. Calls that are started in the same iteration of
-the event loop share messages automatically. `Rejected` means that the call had no effect,
-`Uncertain` that it may have had one; all errors are `DkvError`s.
-
-    async_methods      the methods of both clients; sync_methods.py is generated from it
-    sync_client        Client; pipeline.py: many calls of a Client at once
-    async_client       AsyncClient
-    calls, results     the operation that each method sends, and what it makes of the answer
-    txn                If and Do, which build transactions
-    watch, lease, lock   watches, leases, locks and elections as coroutines; lock_contenders.py
-    sync_wrappers      the same for Client; background_thread.py: the thread on which they run
-    retries            when to send what to which node, and when to give up; no sockets, no clock
-    grouping           a call, and the group of calls that shares a message
-    node_choice        which node is asked
-    session            the sequence numbers that let a retried write execute once
-    engine             retries and connections together, from the first call to `close`
-    shared_engine      lets threads drive an engine; loop_client.py lets an event loop do so
-    connections        all connections of a client; node_socket.py: one of them
-    credentials        certificate, key and trust file, or a bundle; read again after a renewal
-    bundle             certificate, key, trust file and endpoints in one file
-    target             which cluster `Client()` and dkvctl use; contexts.py reads the saved ones
-    forks              what a forked child does first
-    gevent_compat      starting threads and waiting for them, with and without gevent
+    sync_client, async_client    the two clients
+    async_methods                their common methods; sync_methods is generated from it
+    pipeline                     batches of calls for the synchronous client
+    watch, lease, lock           watches, leases, locks and elections, as coroutines
+    sync_wrappers                their blocking versions, which run on background_thread
+    calls, txn, results          build operations and parse their results
+    shared_engine, loop_client   drive the engine from threads, or from an event loop
+    engine                       connects the retry logic to sockets and a clock
+    retries                      retries, failover and deadlines, without I/O
+    grouping, node_selector      batch calls into messages, and choose a node for each message
+    session                      sequence numbers, with which the cluster deduplicates writes
+    connections, node_socket     the ZeroMQ sockets
+    target, contexts             find the cluster from options, variables and saved contexts
+    credentials, bundle          load certificates and keys
 """
 
 from typing import TYPE_CHECKING
 
+from dkv.client.deprecation import warn_renamed
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
+    ClusterInfo,
     Deleted,
+    Difference,
     Event,
     Grant,
     Item,
     LeaseInfo,
+    MemberInfo,
+    NodeStatus,
     Page,
     Response,
     Revocation,
+    SnapshotPart,
     SpaceRow,
+    StateHash,
+    TailPage,
     User,
     Written,
 )
@@ -90,12 +86,14 @@ __all__ = [
     "AsyncWatch",
     "CertificateError",
     "Client",
+    "ClusterInfo",
     "Code",
     "Compacted",
     "Compare",
     "ConditionFailed",
     "Deleted",
     "Denied",
+    "Difference",
     "DkvError",
     "Do",
     "Election",
@@ -108,7 +106,9 @@ __all__ = [
     "LeaseInfo",
     "LeaseLost",
     "Lock",
+    "MemberInfo",
     "Misconfigured",
+    "NodeStatus",
     "Outcome",
     "Page",
     "PendingResult",
@@ -117,7 +117,10 @@ __all__ = [
     "RequestError",
     "Response",
     "Revocation",
+    "SnapshotPart",
     "SpaceRow",
+    "StateHash",
+    "TailPage",
     "Unavailable",
     "Uncertain",
     "User",
@@ -125,10 +128,14 @@ __all__ = [
     "Written",
 ]
 
-if not TYPE_CHECKING:  # a type checker would take every misspelt name for a valid one
+# Type checkers must not see `__getattr__`, or they would accept every misspelt name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """Import the asynchronous classes on first use: asyncio loads slower than all the rest."""
+        """Resolve deprecated names, and import the async classes lazily (asyncio loads slowly)."""
+        if name == "Answer":
+            warn_renamed(name, "Response")
+            return Response
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from dkv.client import async_client

@@ -24,16 +24,22 @@ from dkv.client.calls import (
     Prefixes,
     as_bytes,
 )
+from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
 from dkv.client.results import (
     AccessList,
+    ClusterInfo,
     Deleted,
     Difference,
     Event,
     Item,
     LeaseInfo,
+    NodeStatus,
     Page,
     Response,
+    SnapshotPart,
     SpaceRow,
+    StateHash,
+    TailPage,
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome
@@ -50,6 +56,9 @@ class AsyncMethods(ABC):
     timeout: float
     consistency: str
     _rng: Random = SystemRandom()  # draws the ids of leases; a forked child draws others
+
+    ask = DeprecatedAlias("execute")
+    read_level = DeprecatedWritableAlias("consistency")
 
     # -- keys ------------------------------------------------------------------------------------
     async def put(
@@ -70,6 +79,7 @@ class AsyncMethods(ABC):
         has `keep_lease`."""
         return await self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
 
+    @deprecated_keyword("level", "consistency")
     async def get(
         self, key: Key, *, consistency: str | None = None, revision: int | None = None
     ) -> Item | None:
@@ -99,6 +109,7 @@ class AsyncMethods(ABC):
             more = deleted.more
         return count
 
+    @deprecated_keyword("level", "consistency")
     async def page(
         self,
         prefix: Key | None = None,
@@ -115,6 +126,7 @@ class AsyncMethods(ABC):
         - `full`: see `Item`. `total`: see `Page`."""
         return await self._call(calls.page(prefix, consistency or self.consistency, options))
 
+    @deprecated_keyword("level", "consistency")
     async def list(
         self, prefix: Key | None = None, **options: Unpack[ListOptions]
     ) -> AsyncIterator[Item]:
@@ -128,6 +140,7 @@ class AsyncMethods(ABC):
                 return
             options["token"] = page.token
 
+    @deprecated_keyword("level", "consistency")
     async def count(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> int:
         """Return the number of keys with a prefix or in a range. Options are those of `page`."""
         options["count_only"] = True
@@ -135,6 +148,7 @@ class AsyncMethods(ABC):
         return page.count
 
     # -- transactions -----------------------------------------------------------------------------
+    @deprecated_keyword("level", "consistency")
     async def txn(
         self,
         when: Iterable[Compare] = (),
@@ -196,6 +210,7 @@ class AsyncMethods(ABC):
         raise ConditionFailed(Code.CONDITION_FAILED, f"{message}: allow more, or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
+    @deprecated_keyword("level", "consistency")
     def history(self, key: Key, *, consistency: str | None = None) -> AsyncIterator[Event]:
         """Yield the puts and deletes of a key, the newest first, as far as they are not
         compacted."""
@@ -226,7 +241,7 @@ class AsyncMethods(ABC):
             key = min(items[0].key for items in sides if items)
             old, new = (x.popleft() if x and x[0].key == key else None for x in sides)
             if not (old and new and (old.value, old.lease) == (new.value, new.lease)):
-                yield old, new
+                yield Difference(old, new)
 
     async def revert(self, key: Key, revision: int) -> Written:
         """Make a key what it was at a revision, by a new put or delete. Raises `Compacted`, or
@@ -297,6 +312,7 @@ class AsyncMethods(ABC):
         Returns the first revision that can still be read. Needs the role admin."""
         return await self._call(calls.compact(revision, keep))
 
+    @deprecated_keyword("level", "consistency")
     async def space(
         self, prefix: Key = b"", *, depth: int = 1, consistency: str | None = None
     ) -> tuple[SpaceRow, ...]:
@@ -310,6 +326,7 @@ class AsyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
+    @deprecated_keyword("level", "consistency")
     async def access(self, *, consistency: str | None = None) -> AccessList:
         """Return the grants and revocations: all for an admin, else those of the own name."""
         return await self._call(calls.access(consistency or self.consistency))
@@ -362,34 +379,36 @@ class AsyncMethods(ABC):
         return await self._call(calls.change_access("access_user", name, role, password_hash))
 
     # -- the cluster -----------------------------------------------------------------------------
-    async def members(self) -> dict[str, Any]:
+    async def members(self) -> ClusterInfo:
         """Return the members, leader, term and limits, as the node that answers knows them."""
         return await self._call(calls.members())
 
-    async def status(self, endpoint: int | None = None) -> dict[str, Any]:
+    async def status(self, endpoint: int | None = None) -> NodeStatus:
         """Return the status of a node: of any node, or of the endpoint with this number (from 0, in
         the order of `endpoints`)."""
         return await self._call(calls.status(endpoint))
 
-    async def execute(self, op: str, *values: Any, **kwargs: Any) -> Any:
+    async def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
         """Send any operation of docs/protocol.md, such as `member_list`, and return its result as
         that page describes it. Arguments are given in their order or by name:
         `ask("member_add", "n4", learner=True)`."""
-        return await self._call(calls.execute(op, values, kwargs))
+        return await self._call(calls.execute(op, args, kwargs))
 
     async def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
         """As `execute`, but return the store's revision too. `timeout` (seconds) replaces the client's
         for this call. The `body` of a transaction may be a `dkv.protocol.txn.Txn`."""
         return await self._call(txn.request(op, timeout, kwargs))
 
-    async def state_hash(self, index: int = 0, *, consistency: str | None = None) -> dict[str, Any]:
+    @deprecated_keyword("level", "consistency")
+    async def state_hash(self, index: int = 0, *, consistency: str | None = None) -> StateHash:
         """Return `index` and `hash`: the state hash of the node that answers, after a log entry (0:
         the last one applied). It must be the same on all nodes."""
         return await self._call(calls.state_hash(index, consistency or self.consistency))
 
+    @deprecated_keyword("level", "consistency")
     async def snapshot_part(
         self, *, consistency: str | None = None, **fields: int | bytes
-    ) -> dict[str, Any]:
+    ) -> SnapshotPart:
         """Return a part of a backup. Needs the role admin. The fields are those of op `snapshot` in
         docs/protocol.md.
 
@@ -397,7 +416,7 @@ class AsyncMethods(ABC):
         that has not applied the backup's entry yet refuses."""
         return await self._call(calls.snapshot_part(fields, consistency or self.consistency))
 
-    async def tail(self, **fields: Any) -> dict[str, Any]:
+    async def tail(self, **fields: Any) -> TailPage:
         """Return entries that the answering node applied last. Needs the role admin. The
         fields and the result are those of `tail` in docs/protocol.md.
 
@@ -405,7 +424,7 @@ class AsyncMethods(ABC):
         1,000, because the client asks again after 1.5 s without an answer."""
         return await self._call(calls.tail(fields))
 
-    async def tails(self, **fields: Any) -> AsyncIterator[dict[str, Any]]:
+    async def tails(self, **fields: Any) -> AsyncIterator[TailPage]:
         """Yield the results of `tail` one after the other, each continuing after the last one. If
         there is nothing new for a second, the result has no items.
 

@@ -11,14 +11,19 @@ from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 from dkv.client.grouping import ACCESS, ALONE, CallResult
 from dkv.client.results import (
     AccessList,
+    ClusterInfo,
     Deleted,
     Event,
     Grant,
     Item,
     LeaseInfo,
+    NodeStatus,
     Page,
     Revocation,
+    SnapshotPart,
     SpaceRow,
+    StateHash,
+    TailPage,
     User,
     Written,
     parse_event,
@@ -289,7 +294,7 @@ def change_grants(op: str, name: str, read: Prefixes, write: Prefixes) -> list[C
 
 
 # -- the cluster ---------------------------------------------------------------------------------
-def members() -> CallSpec[dict[str, Any]]:
+def members() -> CallSpec[ClusterInfo]:
     return CallSpec(("members",), _result)
 
 
@@ -307,20 +312,20 @@ def execute(op: str, values: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpe
     return CallSpec(operation(op, **kwargs), _result, None, kind, wait_us)
 
 
-def state_hash(index: int, consistency: str) -> CallSpec[dict[str, Any]]:
+def state_hash(index: int, consistency: str) -> CallSpec[StateHash]:
     return CallSpec(("hash", index, serializable_flag(consistency)), _named("index", "hash"))
 
 
-def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[dict[str, Any]]:
+def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[SnapshotPart]:
     op = operation("snapshot", serializable=serializable_flag(consistency), **fields)
     return CallSpec(op, _named("versions", "next", "of"))
 
 
-def status(endpoint: int | None) -> CallSpec[dict[str, Any]]:
+def status(endpoint: int | None) -> CallSpec[NodeStatus]:
     return CallSpec(("status",), _result, endpoint)
 
 
-def tail(fields: dict[str, Any]) -> CallSpec[dict[str, Any]]:
+def tail(fields: dict[str, Any]) -> CallSpec[TailPage]:
     """Read the entries that a node has applied. `fields` are the arguments of `tail` in
     docs/protocol.md."""
     known = {k: as_bytes(v) if k == "prefix" else v for k, v in fields.items()}
@@ -331,6 +336,6 @@ def _result(response: CallResult) -> Any:
     return response[0]
 
 
-def _named(*names: str) -> Callable[[CallResult], dict[str, Any]]:
+def _named(*names: str) -> Callable[[CallResult], Any]:
     """Return a function that gives the parts of a result these names."""
     return lambda response: dict(zip(names, response[0], strict=False))

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, Self
 
 from dkv.client import calls
+from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.loop_client import LoopClient
 from dkv.client.txn import Do, Outcome, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
@@ -55,6 +56,8 @@ class AsyncLease:
             b""  # a lock's: it is deleted at the end, even if a put has taken its lease
         )
         self._cleanups: list[asyncio.Future[Any]] = []  # the calls that end it
+
+    left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:

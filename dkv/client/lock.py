@@ -13,6 +13,7 @@ from typing import Any
 
 from dkv.client import calls
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
+from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.lease import AsyncLease, HeldLeases
 from dkv.client.lock_contenders import QueuePosition, contender_key, sort_contenders
 from dkv.client.loop_client import LoopClient
@@ -69,6 +70,8 @@ class _Contender:
         self._waiting_pid = 0  # the process that waits to acquire it
         # One `proclaim` or read of the own key at a time: the fence allows only one unknown put.
         self._version_lock = asyncio.Lock()
+
+    left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:

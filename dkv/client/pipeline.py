@@ -5,6 +5,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
+from dkv.client.deprecation import deprecated_keyword
 from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
 from dkv.client.results import Deleted, Item, Written
 from dkv.client.txn import Compare, Do, Outcome, transact
@@ -89,6 +90,7 @@ class Pipeline:
         """Start a `Client.put`."""
         return self._start(calls.put(key, value, expected))
 
+    @deprecated_keyword("level", "consistency")
     def get(self, key: Key, *, consistency: str | None = None) -> PendingResult[Item | None]:
         """Start a `Client.get`."""
         return self._start(calls.get(key, consistency or self._consistency))

@@ -1,12 +1,26 @@
-"""What the methods of a client return."""
+"""The types that client methods return.
 
-from typing import Any, NamedTuple
+Most results are named tuples. The results that describe nodes and the cluster are typed
+dictionaries, which also keep any keys that a newer node adds.
+
+A principal is the name in a client's certificate.
+"""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
+
+RecordT = TypeVar("RecordT", bound=NamedTuple)
 
 
 class Written(NamedTuple):
-    """The result of a put. `key_revision` is the revision of this put: use it for `expected`, and
-    to watch what follows. `revision` is the store's, which is higher if later writes shared the
-    message. `node` is the node that answered."""
+    """The result of a put.
+
+    Attributes:
+        revision: The store's revision. It is above `key_revision` if later writes were sent in the
+            same message.
+        key_revision: The revision of this put. Use it for `expected`, or to watch later changes.
+        node: The name of the node that responded.
+    """
 
     revision: int
     key_revision: int
@@ -14,8 +28,14 @@ class Written(NamedTuple):
 
 
 class Deleted(NamedTuple):
-    """The result of a delete. `count` is the number of deleted keys. `more`: the range has more
-    keys to delete."""
+    """The result of a delete.
+
+    Attributes:
+        revision: The store's revision.
+        count: The number of deleted keys.
+        more: Whether the range has more keys to delete.
+        node: The name of the node that responded.
+    """
 
     revision: int
     count: int
@@ -24,12 +44,20 @@ class Deleted(NamedTuple):
 
 
 class Item(NamedTuple):
-    """A key and its value, None if only keys were asked for.
+    """A key with its value and metadata.
 
-    `created` is the revision at which the key was created, `version` the number of puts since then.
-    `author` is the certificate name of the client that put it, and `wall` the time (Unix ms).
-    A list has these two only with the option `full`. `lease` is the id of the key's lease, 0 if it
-    has none."""
+    Attributes:
+        key: The key.
+        value: The value, or None if only keys were requested.
+        key_revision: The revision of the last put (etcd's `mod_revision`).
+        created: The revision that created the key (etcd's `create_revision`).
+        version: The number of puts since the key was created.
+        author: The certificate name of the client that wrote the value. A list includes it only
+            with the option `full`.
+        wall: The wall-clock time of the put, in Unix milliseconds. A list includes it only with
+            the option `full`.
+        lease: The id of the key's lease, or 0.
+    """
 
     key: bytes
     value: bytes | None
@@ -41,13 +69,28 @@ class Item(NamedTuple):
     lease: int = 0
 
 
-Difference = tuple[Item | None, Item | None]  # a key at two revisions; None: it was absent
+class Difference(NamedTuple):
+    """The states of one key at two revisions.
+
+    Attributes:
+        old: The item at the first revision, or None if the key did not exist.
+        new: The item at the second revision, or None if the key did not exist.
+    """
+
+    old: Item | None
+    new: Item | None
 
 
 class Page(NamedTuple):
-    """One page of a list, as of `revision`. `token` is needed to get the next page; b"": this was
-    the last. With the option `total`, that is the number of keys in this page and all later
-    ones."""
+    """One page of a key range.
+
+    Attributes:
+        items: The items, sorted by key.
+        count: The number of keys in this page, or in the range with the option `count_only`.
+        revision: The revision at which the page was read.
+        token: The token for the next page. It is empty on the last page.
+        total: With the option `total`, the number of keys in this page and all later pages.
+    """
 
     items: tuple[Item, ...]
     count: int
@@ -57,9 +100,16 @@ class Page(NamedTuple):
 
 
 class LeaseInfo(NamedTuple):
-    """A lease as the cluster knows it. `ttl` and `left` are seconds; `left` may be a second too
-    high, so it is only for people. `owner` is the certificate name that granted it. `count` is the
-    number of its keys."""
+    """The cluster's view of a lease.
+
+    Attributes:
+        id: The lease id.
+        ttl: The granted time to live, in seconds.
+        left: Seconds until the lease expires. It may be a second too high, so only display it.
+        owner: The certificate name of the client that was granted the lease.
+        count: The number of attached keys.
+        keys: The attached keys. `Client.leases` returns only the first four.
+    """
 
     id: int
     ttl: float
@@ -70,7 +120,14 @@ class LeaseInfo(NamedTuple):
 
 
 class SpaceRow(NamedTuple):
-    """Number and bytes of the keys that begin with `name`, and the bytes of their old versions."""
+    """The storage that the keys under one prefix use.
+
+    Attributes:
+        name: The prefix.
+        keys: The number of keys.
+        live_bytes: The size of their current versions.
+        history_bytes: The size of their old versions.
+    """
 
     name: bytes
     keys: int
@@ -79,8 +136,14 @@ class SpaceRow(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """The right to read the keys with a prefix (b"": all keys); with `write`, also to change them.
-    `author` is the admin who gave it, and `wall` the time (Unix ms)."""
+    """The permission to access the keys under a prefix.
+
+    Attributes:
+        prefix: The prefix. An empty prefix covers all keys.
+        write: Whether the keys may be written as well as read.
+        author: The admin who added the grant.
+        wall: When the grant was added, in Unix milliseconds.
+    """
 
     prefix: bytes
     write: bool
@@ -89,9 +152,16 @@ class Grant(NamedTuple):
 
 
 class Revocation(NamedTuple):
-    """It covers the certificates of `name` whose serial is at most `serial`, and all certificates
-    of the public `key`, unless that is empty. It is kept at least until `until` (Unix seconds).
-    `author` and `wall` are as in `Grant`."""
+    """An entry of the certificate revocation list.
+
+    Attributes:
+        name: The name in the revoked certificates.
+        serial: Certificates with that name and at most this serial number are revoked.
+        until: The entry is kept at least until this time, in Unix seconds.
+        key: If not empty, all certificates for this public key are revoked too.
+        author: The admin who added the entry.
+        wall: When the entry was added, in Unix milliseconds.
+    """
 
     name: str
     serial: int
@@ -102,9 +172,17 @@ class Revocation(NamedTuple):
 
 
 class User(NamedTuple):
-    """A name that may use the etcd port. `password` is the argon2id hash of its password; it is
-    empty if there is none, and for callers who are no admins. `serial` says when the password was
-    set (Unix ms). `author` and `wall` are as in `Grant`."""
+    """A user of the etcd-compatible port.
+
+    Attributes:
+        name: The user name.
+        role: "admin", "writer" or "reader".
+        password: The Argon2id hash of the password. It is empty if the user has no password, or
+            if the caller is not an admin.
+        serial: When the password was set, in Unix milliseconds.
+        author: The admin who last changed the user.
+        wall: When the user was last changed, in Unix milliseconds.
+    """
 
     name: str
     role: str
@@ -115,17 +193,30 @@ class User(NamedTuple):
 
 
 class Response(NamedTuple):
-    """The result of an operation as docs/protocol.md describes it, and the store's revision when it
-    was answered. That may be the revision of a later write in the same message."""
+    """The result of `Client.request`.
+
+    Attributes:
+        result: The operation's raw result, as docs/protocol.md describes it.
+        revision: The store's revision when the node responded. It may be the revision of a later
+            write in the same message.
+    """
 
     result: Any
     revision: int
 
 
 class AccessList(NamedTuple):
-    """Who may do what. Each of `names` has only its grants, even if there are none. Any other name
-    has what its role gives; if grants are `required`, nothing. Admins are never restricted.
-    `version` is another number after any change."""
+    """The cluster's access control rules. Admins are never restricted.
+
+    Attributes:
+        required: Whether a principal that is not in `names` is denied everything. Otherwise such
+            a principal has the permissions of its role.
+        names: The grants by principal. A listed principal is limited to its grants, even if it
+            has none.
+        revoked: The certificate revocation list.
+        users: The users of the etcd-compatible port.
+        version: A number that changes whenever the rules change.
+    """
 
     required: bool
     names: dict[str, tuple[Grant, ...]]
@@ -135,17 +226,26 @@ class AccessList(NamedTuple):
 
 
 class Event(NamedTuple):
-    """One change of a key, from a watch or from its history. `kind` is one of
+    """A change of a key, or a notification from a watch.
 
-    - "put": the fields are those of `Item`;
-    - "delete": `lease` is set if the end of that lease was the reason; `author` is "" if it
-      expired;
-    - "reset": changes were missed; forget all keys, the present ones follow;
-    - "progress": every change up to `revision` was told.
-
-    `previous` is what the key was before, if the watch has asked for it. `last`: no further event
-    of this revision, or of the initial keys, follows; what was told so far is a state that
-    existed."""
+    Attributes:
+        kind: "put", "delete", "reset" or "progress". A reset means that changes were missed, so
+            discard all cached keys; the current keys follow as puts. A progress event means that
+            every change up to `revision` has been delivered.
+        key: The key that changed.
+        value: The new value, or None for a delete.
+        revision: The revision of the change.
+        created: The revision that created the key.
+        version: The number of puts since the key was created.
+        author: The certificate name of the client that made the change. It is empty if the key's
+            lease expired.
+        wall: The wall-clock time of the change, in Unix milliseconds.
+        lease: For a put, the key's lease. For a delete, the lease whose expiry or revocation
+            caused it. Otherwise 0.
+        previous: The item before the change, if the watch has the option `previous`.
+        last: Whether this is the last event of its revision, or of the initial keys. If so, the
+            events up to here add up to a state that the store really had.
+    """
 
     kind: str
     key: bytes = b""
@@ -160,6 +260,144 @@ class Event(NamedTuple):
     last: bool = True
 
 
-def parse_event(item: tuple[Any, ...], previous: Item | None = None, last: bool = True) -> Event:
-    """Make an event of the fields of an `Item`."""
-    return Event._make(("delete" if item[1] is None else "put", *item[:8], previous, last))
+class MemberInfo(TypedDict):
+    """A dictionary that describes one cluster member.
+
+    Attributes:
+        name: The member's name.
+        peer_address: Its address for other nodes, or an empty string if unknown.
+        client_address: Its address for clients, or an empty string if unknown.
+    """
+
+    name: str
+    peer_address: str
+    client_address: str
+
+
+class ClusterInfo(TypedDict):
+    """The dictionary that `Client.members` returns: one node's view of the cluster.
+
+    Attributes:
+        node: The name of the node that responded.
+        leader: The leader's name, or an empty string if unknown.
+        term: The Raft term.
+        members: The cluster's members.
+        limits: The cluster's limits by name, such as `value_bytes_max`.
+        cluster: The cluster id. It is empty until the node knows it.
+        level: The cluster's feature level. Nodes before version 0.5 omit it.
+    """
+
+    node: str
+    leader: str
+    term: int
+    members: Sequence[MemberInfo]
+    limits: dict[str, int]
+    cluster: bytes
+    level: NotRequired[int]
+
+
+class NodeStatus(TypedDict):
+    """The dictionary that `Client.status` returns: diagnostics of each component of a node.
+
+    The contents of the sections may change in any release. Only `["node"]["name"]` is stable.
+
+    Attributes:
+        node: The process and its connections.
+        gateway: The handling of client requests.
+        consensus: The Raft state.
+        log: The Raft log on disk.
+        machine: The key-value state machine.
+    """
+
+    node: dict[str, Any]
+    gateway: dict[str, Any]
+    consensus: dict[str, Any]
+    log: dict[str, Any]
+    machine: dict[str, Any]
+
+
+class StateHash(TypedDict):
+    """The dictionary that `Client.state_hash` returns.
+
+    Attributes:
+        index: The index of a log entry.
+        hash: The hash of the state after that entry, in hexadecimal.
+    """
+
+    index: int
+    hash: str
+
+
+class SnapshotPart(TypedDict):
+    """The dictionary that `Client.snapshot_part` returns.
+
+    Attributes:
+        versions: Stored versions of keys, as the arrays that docs/protocol.md describes.
+        next: The argument `after` for the next part, or 0 if the snapshot is complete.
+        of: In the first part, the snapshot's metadata (docs/protocol.md). Pass its `revision`,
+            `index`, `compacted` and `cluster` when requesting the other parts.
+    """
+
+    versions: Sequence[Any]
+    next: int
+    of: dict[str, Any]
+
+
+class TailPage(TypedDict):
+    """The dictionary that `Client.tail` returns. It is a diagnostic, and may change in any release.
+
+    Attributes:
+        items: Descriptions of applied log entries, oldest first.
+        after: The argument `after` for the next call.
+        first: The oldest index that the node can still describe. If it is above the requested
+            `after` plus 1, entries were skipped.
+        cluster: The cluster id. If it changes, start over.
+        role: The node's Raft role.
+        leader: The leader's name, or an empty string if unknown.
+        term: The Raft term.
+        last: The node's last log index.
+        saved: Its last persisted index.
+        commit: Its commit index.
+        applied: Its last applied index.
+    """
+
+    items: Sequence[Any]
+    after: int
+    first: int
+    cluster: bytes
+    role: str
+    leader: str
+    term: int
+    last: int
+    saved: int
+    commit: int
+    applied: int
+
+
+def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:
+    """Convert a protocol array to a named tuple, ignoring fields that a newer node has appended."""
+    return record_type(*fields[: len(record_type._fields)])
+
+
+def parse_event(fields: Sequence[Any], previous: Item | None = None, last: bool = True) -> Event:
+    """Build a put or delete event.
+
+    Args:
+        fields: An array that starts with the fields of an `Item`. A delete has the value None.
+        previous: See `Event`.
+        last: See `Event`.
+    """
+    item = parse_record(Item, fields)
+    return Event(
+        kind="delete" if item.value is None else "put",
+        key=item.key,
+        value=item.value,
+        revision=item.key_revision,
+        created=item.created,
+        version=item.version,
+        author=item.author,
+        wall=item.wall,
+        lease=item.lease,
+        previous=previous,
+        last=last,
+    )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
 from dkv.client.credentials import FilePath
+from dkv.client.deprecation import deprecated_keyword
 from dkv.client.engine import Engine, closed_error
 from dkv.client.grouping import DoneCallback
 from dkv.client.pipeline import Pipeline
@@ -52,6 +53,7 @@ class Client(SyncMethods):
     had one.
     """
 
+    @deprecated_keyword("read_level", "consistency")
     def __init__(
         self,
         endpoints: str | Iterable[str] | None = None,

@@ -10,6 +10,8 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import Any, TypeVar, Unpack
 
+from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
+from dkv.client.results import ClusterInfo, NodeStatus, StateHash, SnapshotPart, TailPage
 from dkv.client import calls, txn
 from dkv.client.calls import (
     LINEARIZABLE,
@@ -24,13 +26,13 @@ from dkv.client.calls import (
 )
 from dkv.client.results import (
     AccessList,
-    Response,
     Deleted,
     Difference,
     Event,
     Item,
     LeaseInfo,
     Page,
+    Response,
     SpaceRow,
     Written,
 )
@@ -48,6 +50,9 @@ class SyncMethods(ABC):
     timeout: float
     consistency: str
     _rng: Random = SystemRandom()  # draws the ids of leases; a forked child draws others
+
+    ask = DeprecatedAlias("execute")
+    read_level = DeprecatedWritableAlias("consistency")
 
     # -- keys ------------------------------------------------------------------------------------
     def put(
@@ -68,6 +73,7 @@ class SyncMethods(ABC):
         has `keep_lease`."""
         return self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
 
+    @deprecated_keyword("level", "consistency")
     def get(
         self, key: Key, *, consistency: str | None = None, revision: int | None = None
     ) -> Item | None:
@@ -95,6 +101,7 @@ class SyncMethods(ABC):
             more = deleted.more
         return count
 
+    @deprecated_keyword("level", "consistency")
     def page(
         self,
         prefix: Key | None = None,
@@ -111,6 +118,7 @@ class SyncMethods(ABC):
         - `full`: see `Item`. `total`: see `Page`."""
         return self._call(calls.page(prefix, consistency or self.consistency, options))
 
+    @deprecated_keyword("level", "consistency")
     def list(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> Iterator[Item]:
         """Yield all keys with a prefix or in a range, as of the first page's revision. Options are
         those of `page`."""
@@ -122,6 +130,7 @@ class SyncMethods(ABC):
                 return
             options["token"] = page.token
 
+    @deprecated_keyword("level", "consistency")
     def count(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> int:
         """Return the number of keys with a prefix or in a range. Options are those of `page`."""
         options["count_only"] = True
@@ -129,6 +138,7 @@ class SyncMethods(ABC):
         return page.count
 
     # -- transactions -----------------------------------------------------------------------------
+    @deprecated_keyword("level", "consistency")
     def txn(
         self,
         when: Iterable[Compare] = (),
@@ -190,6 +200,7 @@ class SyncMethods(ABC):
         raise ConditionFailed(Code.CONDITION_FAILED, f"{message}: allow more, or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
+    @deprecated_keyword("level", "consistency")
     def history(self, key: Key, *, consistency: str | None = None) -> Iterator[Event]:
         """Yield the puts and deletes of a key, the newest first, as far as they are not
         compacted."""
@@ -218,7 +229,7 @@ class SyncMethods(ABC):
             key = min(items[0].key for items in sides if items)
             old, new = (x.popleft() if x and x[0].key == key else None for x in sides)
             if not (old and new and (old.value, old.lease) == (new.value, new.lease)):
-                yield old, new
+                yield Difference(old, new)
 
     def revert(self, key: Key, revision: int) -> Written:
         """Make a key what it was at a revision, by a new put or delete. Raises `Compacted`, or
@@ -289,6 +300,7 @@ class SyncMethods(ABC):
         Returns the first revision that can still be read. Needs the role admin."""
         return self._call(calls.compact(revision, keep))
 
+    @deprecated_keyword("level", "consistency")
     def space(
         self, prefix: Key = b"", *, depth: int = 1, consistency: str | None = None
     ) -> tuple[SpaceRow, ...]:
@@ -302,6 +314,7 @@ class SyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
+    @deprecated_keyword("level", "consistency")
     def access(self, *, consistency: str | None = None) -> AccessList:
         """Return the grants and revocations: all for an admin, else those of the own name."""
         return self._call(calls.access(consistency or self.consistency))
@@ -354,34 +367,36 @@ class SyncMethods(ABC):
         return self._call(calls.change_access("access_user", name, role, password_hash))
 
     # -- the cluster -----------------------------------------------------------------------------
-    def members(self) -> dict[str, Any]:
+    def members(self) -> ClusterInfo:
         """Return the members, leader, term and limits, as the node that answers knows them."""
         return self._call(calls.members())
 
-    def status(self, endpoint: int | None = None) -> dict[str, Any]:
+    def status(self, endpoint: int | None = None) -> NodeStatus:
         """Return the status of a node: of any node, or of the endpoint with this number (from 0, in
         the order of `endpoints`)."""
         return self._call(calls.status(endpoint))
 
-    def execute(self, op: str, *values: Any, **kwargs: Any) -> Any:
+    def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
         """Send any operation of docs/protocol.md, such as `member_list`, and return its result as
         that page describes it. Arguments are given in their order or by name:
         `ask("member_add", "n4", learner=True)`."""
-        return self._call(calls.execute(op, values, kwargs))
+        return self._call(calls.execute(op, args, kwargs))
 
     def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
         """As `execute`, but return the store's revision too. `timeout` (seconds) replaces the client's
         for this call. The `body` of a transaction may be a `dkv.protocol.txn.Txn`."""
         return self._call(txn.request(op, timeout, kwargs))
 
-    def state_hash(self, index: int = 0, *, consistency: str | None = None) -> dict[str, Any]:
+    @deprecated_keyword("level", "consistency")
+    def state_hash(self, index: int = 0, *, consistency: str | None = None) -> StateHash:
         """Return `index` and `hash`: the state hash of the node that answers, after a log entry (0:
         the last one applied). It must be the same on all nodes."""
         return self._call(calls.state_hash(index, consistency or self.consistency))
 
+    @deprecated_keyword("level", "consistency")
     def snapshot_part(
         self, *, consistency: str | None = None, **fields: int | bytes
-    ) -> dict[str, Any]:
+    ) -> SnapshotPart:
         """Return a part of a backup. Needs the role admin. The fields are those of op `snapshot` in
         docs/protocol.md.
 
@@ -389,7 +404,7 @@ class SyncMethods(ABC):
         that has not applied the backup's entry yet refuses."""
         return self._call(calls.snapshot_part(fields, consistency or self.consistency))
 
-    def tail(self, **fields: Any) -> dict[str, Any]:
+    def tail(self, **fields: Any) -> TailPage:
         """Return entries that the answering node applied last. Needs the role admin. The
         fields and the result are those of `tail` in docs/protocol.md.
 
@@ -397,7 +412,7 @@ class SyncMethods(ABC):
         1,000, because the client asks again after 1.5 s without an answer."""
         return self._call(calls.tail(fields))
 
-    def tails(self, **fields: Any) -> Iterator[dict[str, Any]]:
+    def tails(self, **fields: Any) -> Iterator[TailPage]:
         """Yield the results of `tail` one after the other, each continuing after the last one. If
         there is nothing new for a second, the result has no items.
 

@@ -12,6 +12,7 @@ import zmq
 
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
+from dkv.client.deprecation import DeprecatedAlias, deprecated_keyword
 from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
 from dkv.ids import INSECURE_PRINCIPAL
@@ -73,6 +74,7 @@ class MemoryCluster:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
+    @deprecated_keyword("read_level", "consistency")
     def client(self, **options: Unpack[ClientOptions]) -> Client:
         """Return a new `Client` with these options. It is closed with the cluster.
 
@@ -82,6 +84,7 @@ class MemoryCluster:
         loses all grants. Raises `Misconfigured`."""
         return self._connect(Client, options)
 
+    @deprecated_keyword("read_level", "consistency")
     def async_client(self, **options: Unpack[ClientOptions]) -> AsyncClient:
         """Return a new `AsyncClient` with these options. Close it in its event loop."""
         return self._connect(AsyncClient, options)
@@ -138,6 +141,8 @@ class MemoryCluster:
             raise Misconfigured(f"the number of answers to lose is 0 or more, not {count!r}")
         with self._mutex:
             self._to_lose = count
+
+    lose_answers = DeprecatedAlias("lose_responses")
 
     def compact(self) -> None:
         """Delete all history before the present revision."""

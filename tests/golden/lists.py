@@ -6,6 +6,7 @@ a meaning has changed, a line is missing. What commands print as JSON is in `rec
 
 import inspect
 import json
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
 from io import StringIO
@@ -102,12 +103,18 @@ def python_client() -> Iterator[str]:
     """Yield the public names of `dkv.client` and `dkv.testing`, with parameters, fields and
     bases."""
     modules = dkv.client, dkv.testing
-    for name, found in [(name, getattr(each, name)) for each in modules for name in each.__all__]:
+    exports = {name: getattr(module, name) for module in modules for name in module.__all__}
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        exports["Answer"] = dkv.client.Answer
+    for name, found in exports.items():
         yield name
         if issubclass(found, DkvError):
             yield from (f"{name} is a {base.__name__}" for base in found.__bases__)
         elif issubclass(found, tuple):
             yield from (f"{name} field {n}: {f}" for n, f in enumerate(found._fields, 1))
+        elif issubclass(found, dict):
+            if name not in ("NodeStatus", "TailPage"):  # Diagnostics may change in any release.
+                yield from (f"{name} key {key}" for key in found.__annotations__)
         elif found is not Code:
             if name in ("Client", "AsyncClient"):  # nobody else makes the others
                 yield from _signature(name, found)
@@ -120,7 +127,12 @@ def python_client() -> Iterator[str]:
 
 
 def _signature(name: str, function: Any) -> Iterator[str]:
-    for place, param in enumerate(inspect.signature(function).parameters.values()):
+    parameters = inspect.signature(function).parameters
+    decorated = function.__init__ if isinstance(function, type) else function
+    for old, new in getattr(decorated, "deprecated_keywords", {}).items():
+        if new in parameters:
+            yield f"{name} parameter: {old}={parameters[new].default!r}"
+    for place, param in enumerate(parameters.values()):
         if param.name == "self":
             continue
         default = "" if param.default is param.empty else f"={param.default!r}"

@@ -15,12 +15,13 @@ import dkv.client
 import dkv.testing
 from dkv.client import AsyncClient, Client
 from dkv.client.calls import PageOptions
+from dkv.client.deprecation import DeprecatedAlias
 from dkv.protocol.operations import TABLE
 from tools import sync_methods
 
 EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in x.__all__}
 # Their types depend on the operation that the caller has chosen, or are maps of the protocol.
-_MAPS = "request ask members snapshot_part state_hash status tail tails"
+_MAPS = "request execute snapshot_part status tail tails"
 UNTYPED = {f"{kind}.{name}" for kind in ("Client", "AsyncClient") for name in _MAPS.split()}
 UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result"}
 
@@ -63,8 +64,9 @@ def members() -> Iterator[tuple[str, Any]]:
     for name, kind in EXPORTS.items():
         own = [base for base in kind.__mro__ if base.__module__.startswith("dkv.")]
         for member in sorted({member for base in own for member in vars(base)}):
-            if not member.startswith("_"):
-                yield f"{name}.{member}", inspect.getattr_static(kind, member)
+            value = inspect.getattr_static(kind, member)
+            if not member.startswith("_") and not isinstance(value, DeprecatedAlias):
+                yield f"{name}.{member}", value
 
 
 def test_the_generated_methods_are_current() -> None:
