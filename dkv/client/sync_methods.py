@@ -10,8 +10,6 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import Any, TypeVar, Unpack
 
-from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
-from dkv.client.results import ClusterInfo, NodeStatus, StateHash, SnapshotPart, TailPage
 from dkv.client import calls, txn
 from dkv.client.calls import (
     LINEARIZABLE,
@@ -24,16 +22,22 @@ from dkv.client.calls import (
     Prefixes,
     as_bytes,
 )
+from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
 from dkv.client.results import (
     AccessList,
+    ClusterInfo,
     Deleted,
     Difference,
     Event,
     Item,
     LeaseInfo,
+    NodeStatus,
     Page,
     Response,
+    SnapshotPart,
     SpaceRow,
+    StateHash,
+    TailPage,
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome

@@ -105,7 +105,7 @@ def python_client() -> Iterator[str]:
     modules = dkv.client, dkv.testing
     exports = {name: getattr(module, name) for module in modules for name in module.__all__}
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        exports["Answer"] = dkv.client.Answer
+        exports["Answer"] = dkv.client.Response
     for name, found in exports.items():
         yield name
         if issubclass(found, DkvError):

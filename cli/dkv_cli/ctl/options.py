@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from dkv.client import AsyncClient, Client
     from dkv.client.bundle import BundleText
     from dkv.client.contexts import Context
+    from dkv.client.target import TargetOptions
 
 LEVELS = ("linearizable", "serializable")
 _TIMEOUT_S = 5.0

@@ -44,7 +44,7 @@ def test_a_watch_joins_no_poll_that_is_more_than_1000_revisions_behind() -> None
         polls = SharedPolls()
         watched = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
         poll = _Fetch(asyncio.Event().wait())
-        poll.watches = 1
+        poll.watch_count = 1
         polls.add(watched, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)
         return polls.find(watched, Cursor(b"cluster", (1 + behind) * MAX_SUB_REVISIONS)) is poll
 
