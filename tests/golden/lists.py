@@ -20,7 +20,7 @@ from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.messages.messages import Reason
 from dkv.protocol.operations import TABLE
 from dkv_actors.process import metrics
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli
 from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import Exit
@@ -77,7 +77,8 @@ def log_lines() -> Iterator[str]:
     """Yield the fields of a line in JSON, and the words that it may have as `reason`."""
     said = StringIO()
     with redirect_stderr(said):
-        Logger("n1", "info", "json").say("info", "open", "it serves", b"\1")
+        configure_logging("n1", "info", "json")
+        log_event("info", "open", "it serves", b"\1")
     yield from (f"field {name}" for name in json.loads(said.getvalue()))
     yield from (f"reason {reason}" for reason in get_args(Reason))
 

@@ -1,0 +1,1 @@
+"""The node as an operating system process: startup, shutdown, event loop, logging and metrics."""

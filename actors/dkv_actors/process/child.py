@@ -1,8 +1,10 @@
-"""Runs the process that serves the etcd port: starts it, starts it again when it ends, and ends it.
+"""Supervises the child process that serves the etcd port.
 
-The child gets one line on its standard input, and must end when that input ends. Its output becomes
-lines of the node's log. Two threads do all the waiting, so no other part of the node waits for a
-child that hangs, dies or writes without end. A child that stops sending heartbeats is restarted.
+The child reads one line of configuration from its standard input, and must exit at EOF. Its output
+is forwarded to the node's log. A child that exits or stops sending heartbeats is restarted.
+
+Two dedicated threads do all the waiting, so a child that hangs, crashes or floods its output cannot
+block the rest of the node.
 """
 
 import json
@@ -23,24 +25,30 @@ from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.logger import LEVELS
 
-CHILD_NAME = "the etcd port"  # its name in the log, and in `Stopped`
-MAX_LINES_PER_PERIOD = 100  # of the child's output in the log, per period; a traceback fits
+CHILD_NAME = "the etcd port"  # Used in log lines and in the `Stopped` message.
+MAX_LINES_PER_PERIOD = 100  # Rate limit for the child's output. A traceback fits within it.
 MAX_LINE_BYTES = 2_048
 _PERIOD_S = 10.0
-_READ_BYTES = 65_536  # what a pipe holds
-_READ_PAUSE_S = 0.02  # so that a flood takes little of the processor
-# before a restart; it doubles while runs are short
-_PAUSE_S_MIN = 0.1
-_PAUSE_S_MAX = 10.0
+_READ_BYTES = 65_536  # The capacity of a pipe.
+_READ_PAUSE_S = 0.02  # Limits the CPU time that a flood of output can consume.
+# The delay before a restart doubles as long as the child keeps exiting within _SHORT_RUN_S.
+_MIN_BACKOFF_S = 0.1
+_MAX_BACKOFF_S = 10.0
 _SHORT_RUN_S = 5.0
 _GRACE_S = 3.0
-_MISSED_HEARTBEATS_MAX = 15
-_MISSED_AT_START_MAX = 120  # loading the program can be slow on a busy machine
+_MAX_MISSED_HEARTBEATS = 15
+_MAX_MISSED_AT_STARTUP = 120  # Starting Python can be slow on a busy machine.
 
 
 class ChildSpec(NamedTuple):
-    """`module` is the child's program, and `first_line` returns its input. It listens at `listen`.
-    `warning` is logged once, unless it is empty."""
+    """How to run the child process.
+
+    Attributes:
+        module: The Python module to run.
+        encode_config: Returns the line for the child's standard input.
+        listen: The address that the child listens on.
+        warning: A warning to log once at startup, or "".
+    """
 
     module: str
     encode_config: Callable[[NodeCredentials], bytes]
@@ -49,44 +57,55 @@ class ChildSpec(NamedTuple):
 
 
 class ChildSupervisor(threading.Thread):
-    """The thread that keeps the child running. It reports log lines, and `Stopped` as the last."""
+    """The thread that keeps the child running.
+
+    Args:
+        module: The Python module to run.
+        config: The line for the child's standard input.
+        report: Receives log lines and, finally, `Stopped`.
+
+    Attributes:
+        restarts: How often the child has failed.
+        heartbeat_due_us: The monotonic time at which the next heartbeat is expected.
+    """
 
     def __init__(
-        self, module: str, line: bytes, report: Callable[[LogLine | Stopped], None]
+        self, module: str, config: bytes, report: Callable[[LogLine | Stopped], None]
     ) -> None:
         super().__init__(name="child", daemon=True)
         self.restarts = 0
         self._module = module
         self._report = report
-        self._line: bytes | None = line  # of the child that shall run; None: none shall
+        self._config: bytes | None = config  # None means that the child should stop.
         self._changed = threading.Condition()
         self._output = OutputForwarder(report)
         self._is_output_open = False
         self._expect_heartbeat()
 
-    def configure(self, line: bytes | None) -> None:
-        """Replace the child, unless it has got this line. None ends it for good. Does not wait."""
+    def configure(self, config: bytes | None) -> None:
+        """Restart the child if `config` has changed, or stop it if None. Does not block."""
         with self._changed:
-            self._line = line
+            self._config = config
             self._changed.notify()
 
     def run(self) -> None:
-        pause_s = _PAUSE_S_MIN
-        while (line := self._line) is not None:
-            began_s = time.monotonic()
-            how = self._run_once(line)
-            if self._line == line:
-                if time.monotonic() - began_s >= _SHORT_RUN_S:
-                    pause_s = _PAUSE_S_MIN
+        """Run the child until it is stopped, restarting it with exponential backoff."""
+        backoff_s = _MIN_BACKOFF_S
+        while (config := self._config) is not None:
+            start_s = time.monotonic()
+            outcome = self._run_once(config)
+            if self._config == config:
+                if time.monotonic() - start_s >= _SHORT_RUN_S:
+                    backoff_s = _MIN_BACKOFF_S
                 self.restarts += 1
-                self._say(f"{CHILD_NAME} {how}; it starts again in {pause_s:g} s")
+                self._warn(f"{CHILD_NAME} {outcome}; it starts again in {backoff_s:g} s")
                 with self._changed:
-                    self._changed.wait_for(lambda: self._line != line, pause_s)
-                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+                    self._changed.wait_for(lambda: self._config != config, backoff_s)
+                backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
         self._report(Stopped(CHILD_NAME))
 
-    def _run_once(self, line: bytes) -> str:
-        """Run a child until it ends or is not wanted any more. Returns how it has ended."""
+    def _run_once(self, config: bytes) -> str:
+        """Run one child until it exits or the configuration changes, and describe how it exited."""
         try:
             process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "dkv.host.child_start", self._module],
@@ -94,7 +113,7 @@ class ChildSupervisor(threading.Thread):
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C reaches only the node, which stops in order
+                start_new_session=True,  # Ctrl-C reaches only the node, which then stops the child.
                 env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
             )
         except OSError as error:
@@ -107,13 +126,13 @@ class ChildSupervisor(threading.Thread):
         with process.stdin:
             reader.start()
             with suppress(BrokenPipeError):
-                process.stdin.write(line)
+                process.stdin.write(config)
             with self._changed:
-                self._changed.wait_for(lambda: self._line != line or not self._is_output_open)
+                self._changed.wait_for(lambda: self._config != config or not self._is_output_open)
         try:
             code = process.wait(_GRACE_S)
         except subprocess.TimeoutExpired:
-            self._say(f"{CHILD_NAME} did not end within {_GRACE_S:g} s, and is killed")
+            self._warn(f"{CHILD_NAME} did not end within {_GRACE_S:g} s, and is killed")
             process.kill()
             code = process.wait()
         reader.join()
@@ -122,29 +141,29 @@ class ChildSupervisor(threading.Thread):
     def _expect_heartbeat(self) -> None:
         self.heartbeat_due_us = int((time.monotonic() + HEARTBEAT_S) * SECOND)
 
-    def _await_output(self, process: subprocess.Popen[bytes], missed_max: int) -> None:
+    def _await_output(self, process: subprocess.Popen[bytes], max_missed: int) -> None:
         """Wait until the child writes or exits. Kill it if it misses this many heartbeats."""
         assert process.stdout is not None
         output = select.poll()
         output.register(process.stdout, select.POLLIN)
-        # Many short waits, because one long wait would also expire while the machine is paused.
-        if not any(output.poll(HEARTBEAT_S * 1_000) for _ in range(missed_max)):
-            self._say(
-                f"{CHILD_NAME} has not responded for {missed_max * HEARTBEAT_S:g} s; killing it"
+        # Use many short waits, because a single long wait would expire if the machine is paused.
+        if not any(output.poll(HEARTBEAT_S * 1_000) for _ in range(max_missed)):
+            self._warn(
+                f"{CHILD_NAME} has not responded for {max_missed * HEARTBEAT_S:g} s; killing it"
             )
             process.kill()
 
     def _read(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout is not None
-        missed_max = _MISSED_AT_START_MAX
+        max_missed = _MAX_MISSED_AT_STARTUP
         with process.stdout as pipe:
             while True:
-                self._await_output(process, missed_max)
+                self._await_output(process, max_missed)
                 data = pipe.read(_READ_BYTES)
                 if not data:
                     break
                 if HEARTBEAT in data:
-                    missed_max = _MISSED_HEARTBEATS_MAX
+                    max_missed = _MAX_MISSED_HEARTBEATS
                     self._expect_heartbeat()
                 self._output.feed(data.replace(HEARTBEAT, b""), time.monotonic())
                 time.sleep(_READ_PAUSE_S)
@@ -153,44 +172,48 @@ class ChildSupervisor(threading.Thread):
             self._is_output_open = False
             self._changed.notify()
 
-    def _say(self, message: str) -> None:
+    def _warn(self, message: str) -> None:
         self._report(LogLine("warning", "etcd", message))
 
 
 class OutputForwarder:
-    """Makes log lines of the child's output. A line is `[severity, message]` in JSON, or any other
-    text, which counts as a warning. Long lines are cut, and too many are left out."""
+    """Converts the child's output into log lines.
+
+    A line is either the JSON array `[severity, message]`, or other text, which becomes a warning.
+    Long lines are truncated, and lines above the rate limit are dropped.
+    """
 
     def __init__(self, report: Callable[[LogLine], None]) -> None:
         self._report = report
-        self._unfinished = b""
-        self._room = 0
-        self._period_ends_s = 0.0
+        self._partial_line = b""
+        self._remaining_lines = 0
+        self._period_end_s = 0.0
 
     def feed(self, data: bytes, now_s: float) -> None:
-        if now_s >= self._period_ends_s:
-            self._room = MAX_LINES_PER_PERIOD
-            self._period_ends_s = now_s + _PERIOD_S
-        whole, _, rest = (self._unfinished + data).rpartition(b"\n")
-        self._unfinished = rest[:MAX_LINE_BYTES]
-        if not whole or self._room < 0:
+        """Forward the complete lines in `data`, and buffer the rest."""
+        if now_s >= self._period_end_s:
+            self._remaining_lines = MAX_LINES_PER_PERIOD
+            self._period_end_s = now_s + _PERIOD_S
+        complete_lines, _, rest = (self._partial_line + data).rpartition(b"\n")
+        self._partial_line = rest[:MAX_LINE_BYTES]
+        if not complete_lines or self._remaining_lines < 0:
             return
-        lines = whole.split(b"\n", self._room)
-        for line in lines[: self._room]:
-            self._report(_log_line(line[:MAX_LINE_BYTES].decode(errors="replace")))
-        self._room -= len(lines)
-        if self._room < 0:
+        lines = complete_lines.split(b"\n", self._remaining_lines)
+        for line in lines[: self._remaining_lines]:
+            self._report(_parse_line(line[:MAX_LINE_BYTES].decode(errors="replace")))
+        self._remaining_lines -= len(lines)
+        if self._remaining_lines < 0:
             message = (
                 f"{CHILD_NAME} writes too much: its lines are left out for up to {_PERIOD_S:g} s"
             )
             self._report(LogLine("warning", "etcd", message))
 
     def flush(self, now_s: float) -> None:
-        """The child has ended, perhaps within a line."""
+        """Forward a final unterminated line after the child has exited."""
         self.feed(b"\n", now_s)
 
 
-def _log_line(text: str) -> LogLine:
+def _parse_line(text: str) -> LogLine:
     with suppress(ValueError, RecursionError):
         match json.loads(text):
             case [str(severity), str(message)] if severity in LEVELS:

@@ -1,7 +1,7 @@
-"""Writes a dump when an actor fails: the letters of its last batch, as Python source.
+"""Writes a crash dump when an actor fails: its last batch of messages, as Python source.
 
-The file has mode 0600, because it contains keys and values. (Log lines never do.)
-Fields with a password hash or a secret key are left out, because the file goes into bug reports.
+The file has mode 0600 because, unlike the log, it contains clients' keys and values. Password
+hashes and secret keys are redacted, because the file is meant to be attached to bug reports.
 """
 
 import os
@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from dkv.redaction import REDACTED, redact
 
-_TEXT = """\
+_TEMPLATE = """\
 # {node}: the {actor} actor failed on {when}.
 #
 {trace}#
-# The letters contain keys and values of clients: check them before you pass this file on. To see
+# The messages contain keys and values of clients: check them before you pass this file on. To see
 # the failure again, build the actors on a copy of the data directory {directory}
 # (see actors/dkv_actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
 
@@ -26,7 +26,7 @@ from dkv.messages.entries import *  # noqa: F403
 from dkv.messages.messages import *  # noqa: F403
 
 BATCH = [
-{letters}]
+{messages}]
 """
 
 
@@ -39,12 +39,17 @@ class ActorFailed(NamedTuple):
 
 
 class ActorCrashError(Exception):
-    """An actor raised an unexpected exception, which is a bug. `path` is the file with its
-    batch."""
+    """An actor raised an unexpected exception, which is a bug.
+
+    Args:
+        actor: The actor's name.
+        error: The exception.
+        path: The crash dump, or None if it could not be written.
+    """
 
     def __init__(self, actor: str, error: BaseException, path: Path | None) -> None:
-        where = f"; its batch is in {path}" if path else ""
-        super().__init__(f"the {actor} actor failed: {type(error).__name__}: {error}{where}")
+        dump_hint = f"; its batch is in {path}" if path else ""
+        super().__init__(f"the {actor} actor failed: {type(error).__name__}: {error}{dump_hint}")
 
 
 def write_crash_dump(
@@ -53,12 +58,12 @@ def write_crash_dump(
     """Write the dump into `directory`. Returns its path, or None if it could not be written."""
     when = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     path = directory / f"crash-{actor}-{when}.py"
-    text = _TEXT.format(
+    text = _TEMPLATE.format(
         node=node,
         actor=actor,
         when=when,
         trace=textwrap.indent(redact("".join(traceback.format_exception(error))), "# "),
-        letters="".join(f"    {_source(msg)},\n" for msg in batch),
+        messages="".join(f"    {_source(msg)},\n" for msg in batch),
         directory=directory,
     )
     try:
@@ -70,7 +75,7 @@ def write_crash_dump(
 
 
 def _source(value: Any) -> str:
-    """Like `repr`, which gives no valid source for the member of an enum."""
+    """Like `repr`, but redact secrets and produce valid source for enum members."""
     if isinstance(value, tuple):
         kind = "" if type(value) is tuple else type(value).__name__
         return f"{kind}({''.join(f'{_source(field)}, ' for field in value)})"

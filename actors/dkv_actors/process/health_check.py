@@ -9,56 +9,67 @@ from dkv_actors.gateway.readiness import ReadinessProbe
 
 
 class StartupHealthCheck:
-    """Stands in for `HealthCheck` until the event loop runs: the node is alive, and `why` says why
-    it is not ready."""
+    """Replaces `HealthCheck` until the event loop runs. The node is live, but not ready.
+
+    Attributes:
+        reason: Why the node is not ready.
+    """
 
     reason = "it reads its files"
 
     def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
+        """Fail the check "read" and pass all others."""
         return {check: self.reason if check == "read" else "" for check in checks}
 
 
 class HealthCheck:
-    """Probes the node, one probe at a time. A result is repeated for a quarter of a second. `ask`
-    sends a probe to the gateway, whose `readiness` shows the result. `stalled` returns the node's
-    stalled parts. Each part (`dkv.health`) is a check, and the probe decides these two:
+    """Sends one probe at a time through the node, and caches its result briefly.
 
-        loop   The event loop has given the gateway a turn.
-        read   A linearizable read was answered.
+    There is a check for each part in `dkv.health.PARTS`, which fails if the part is stalled. The
+    check "loop" also requires that the probe reached the gateway. The check "read" requires that
+    the probe's linearizable read succeeded.
+
+    Args:
+        send_probe: Sends a probe to the gateway.
+        readiness: Where the gateway publishes the probe's result.
+        stalled: Returns the node's stalled parts.
+        timeout_s: How long to wait for the result.
     """
 
     def __init__(
         self,
-        ask: Callable[[Probe], None],
+        send_probe: Callable[[Probe], None],
         readiness: ReadinessProbe,
         stalled: Callable[[], list[str]],
         timeout_s: float = PROBE_TIMEOUT_S,
     ) -> None:
-        self._ask = ask
+        self._send_probe = send_probe
         self._readiness = readiness
         self._stalled = stalled
         self._timeout_s = timeout_s
-        self._number = 0
-        self._began_s = self._awaited_s = 0.0  # the second: when a request last had to wait
+        self._probe_id = 0
+        self._probe_sent_s = 0.0
+        self._last_pending_s = 0.0  # When `problems` last returned None.
 
     def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
-        """For each check, what is wrong; empty text if nothing is. None: ask again in a moment."""
+        """Return each check's problem ("" if it passes), or None while the probe is in flight."""
         now_s = time.monotonic()
-        is_over = now_s >= self._began_s + self._timeout_s + PROBE_CACHE_S
-        if is_over or now_s >= max(self._began_s, self._awaited_s) + PROBE_CACHE_S:
-            self._number = self._number + 1
-            self._began_s = now_s
-            self._ask(Probe(self._number))
-        number, read = self._readiness.result
-        found = {part: "" for part in PARTS if part != EVENT_LOOP}
-        if number == self._number:
-            found[EVENT_LOOP] = ""
-            if read is not None:
-                found["read"] = read
-        found |= {part: f"it {stall_problem(part)}" for part in self._stalled()}
-        is_early = now_s < self._began_s + self._timeout_s
-        if is_early and not all(check in found for check in checks):
-            self._awaited_s = now_s
+        has_timed_out = now_s >= self._probe_sent_s + self._timeout_s + PROBE_CACHE_S
+        is_stale = now_s >= max(self._probe_sent_s, self._last_pending_s) + PROBE_CACHE_S
+        if has_timed_out or is_stale:
+            self._probe_id += 1
+            self._probe_sent_s = now_s
+            self._send_probe(Probe(self._probe_id))
+        probe_id, read_problem = self._readiness.result
+        results = {part: "" for part in PARTS if part != EVENT_LOOP}
+        if probe_id == self._probe_id:
+            results[EVENT_LOOP] = ""
+            if read_problem is not None:
+                results["read"] = read_problem
+        results |= {part: f"it {stall_problem(part)}" for part in self._stalled()}
+        can_wait = now_s < self._probe_sent_s + self._timeout_s
+        if can_wait and not all(check in results for check in checks):
+            self._last_pending_s = now_s
             return None
-        silence = f"no answer within {self._timeout_s:g} s"
-        return {check: found.get(check, silence) for check in checks}
+        timeout_problem = f"no answer within {self._timeout_s:g} s"
+        return {check: results.get(check, timeout_problem) for check in checks}

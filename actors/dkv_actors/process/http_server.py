@@ -1,18 +1,17 @@
-"""The HTTP server of a node, for monitoring: /metrics, /livez and /readyz.
+"""A node's HTTP server for monitoring.
 
-Anybody may connect, so nothing here can keep the node from its work, and no connection can keep
-another from its answer. One thread serves all, and never waits for one of them. A request may take
-two seconds and 8 KiB, only GET is answered, and the connection ends with the answer. If all places
-are taken, the oldest connection leaves for a new one. A result is repeated for a quarter of a
-second.
+    /metrics   Prometheus metrics.
+    /livez     Succeeds if no vital part is stalled (see `dkv.health`), and throughout startup.
+    /readyz    Succeeds if no part is stalled and a linearizable read works.
+    ?verbose   Lists the individual checks even if all of them pass.
 
-`http.server` parses and formats. Its own server is not used: that gives each connection a thread,
-which would compete with the event loop for the interpreter's lock.
+The port is unauthenticated, so a client must not be able to slow down the node or other clients.
+One thread serves all connections without blocking. Each connection carries a single GET request,
+which is limited in size and time. At the connection limit, the oldest connection is evicted.
+Results are cached briefly.
 
-    /livez     No vital part is stalled (`dkv.health`), so the node need not be restarted.
-               Or the node is still starting, which may take any time.
-    /readyz    No part is stalled and a linearizable read succeeds, so the node can serve clients.
-    ?verbose   Shows each check on a line of its own. Without it, this happens only if one fails.
+`http.server` is only used for parsing and formatting. Its threading server would start a thread per
+connection, and those threads would compete with the event loop for the GIL.
 """
 
 import select
@@ -24,6 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from io import BytesIO
+from typing import NamedTuple
 
 from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS
 from dkv.host.tcp_port import listen
@@ -31,74 +31,92 @@ from dkv.ids import Address
 from dkv.limits import KIB
 from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
 
-_REQUEST_BYTES_MAX = 8_192
-_TIMEOUT_S = 2.0  # for each: reading a request, sending the answer
-_CONNECTIONS_MAX = 16
-_PACE_S = 0.005  # between two rounds, so that a flood takes little of the processor
-_SEND_BUFFER_BYTES = 128 * KIB  # so that the kernel takes a whole answer at once
-_READY = (*PARTS, "read")
+_MAX_REQUEST_BYTES = 8_192
+_TIMEOUT_S = 2.0  # Applies separately to reading the request and to sending the response.
+_MAX_CONNECTIONS = 16
+_POLL_INTERVAL_S = 0.005  # Limits the CPU time that a flood of requests can consume.
+_SEND_BUFFER_BYTES = 128 * KIB  # Large enough for a whole response.
+_READINESS_CHECKS = (*PARTS, "read")
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
 _USAGE = "There are /metrics, /livez and /readyz, the last two with ?verbose too.\n"
 
-Answer = tuple[int, str, bytes]  # status, content type, body
+
+class _Response(NamedTuple):
+    status: int
+    content_type: str
+    body: bytes
 
 
-class _Request(BaseHTTPRequestHandler):
-    """Parses a request and formats its answer, both in memory, so that neither waits for a client.
-    Only the request's first line counts. `wfile` stays empty while `answer` returns None."""
+class _RequestHandler(BaseHTTPRequestHandler):
+    """Parses a request line and formats the response in memory, so that it never blocks.
 
-    protocol_version = default_request_version = "HTTP/1.1"
+    Headers are ignored. `wfile` holds the response, or stays empty if `handle_get` returns None.
+    """
+
+    protocol_version = "HTTP/1.1"
+    default_request_version = "HTTP/1.1"
     server_version = "dkv"
     sys_version = ""
     error_content_type = _TEXT
     error_message_format = "%(explain)s.\n"
     wfile: BytesIO
 
-    def __init__(self, received: bytes, answer: Callable[[str], Answer | None]) -> None:
+    def __init__(self, received: bytes, handle_get: Callable[[str], _Response | None]) -> None:
         self.raw_requestline = received.partition(b"\r\n")[0]
         self.rfile = BytesIO()
         self.wfile = BytesIO()
-        if not self.raw_requestline.decode("latin-1").split():  # the parser would not answer
+        # The base class does not respond to a blank request line, so substitute an invalid line.
+        if not self.raw_requestline.decode("latin-1").split():
             self.raw_requestline = b"?"
         if not self.parse_request():
             return
-        found = answer(self.path) if self.command == "GET" else (405, _TEXT, b"Only GET.\n")
-        if found is not None:
-            status, content_type, body = found
-            self.send_response(status)
-            self.send_header("Content-Type", content_type)
-            self.send_header("Content-Length", str(len(body)))
+        if self.command == "GET":
+            response = handle_get(self.path)
+        else:
+            response = _Response(405, _TEXT, b"Only GET.\n")
+        if response is not None:
+            self.send_response(response.status)
+            self.send_header("Content-Type", response.content_type)
+            self.send_header("Content-Length", str(len(response.body)))
             self.send_header("Allow", "GET")
             self.send_header("Connection", "close")
             self.end_headers()
-            self.wfile.write(body)
+            self.wfile.write(response.body)
 
     def log_message(self, *_args: object) -> None:
-        """Log nothing: strangers could fill the log."""
+        """Log nothing, so that unauthenticated clients cannot flood the log."""
 
 
 class _Exchange:
-    """One connection: what it has sent, and what is left of its answer (None: it has none yet)."""
+    """The request and response buffers of one connection."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
         self.deadline_s = time.monotonic() + _TIMEOUT_S
         self.received = b""
-        self.unsent: bytes | None = None
+        self.unsent: bytes | None = None  # None until the response is ready.
 
     @property
-    def is_whole(self) -> bool:
+    def has_full_request(self) -> bool:
         return b"\r\n\r\n" in self.received
 
     @property
-    def waits_for_node(self) -> bool:
-        return self.unsent is None and self.is_whole
+    def awaits_response(self) -> bool:
+        return self.unsent is None and self.has_full_request
 
 
 class HttpServer(threading.Thread):
-    """The server's thread. The constructor opens the port, and raises `Fault` if it cannot.
-    `render` returns the metrics. The owner may replace it and `check` at any time."""
+    """The server thread. The attributes `render` and `check` may be replaced while it runs.
+
+    Args:
+        address: Where to listen.
+        render: Returns the metrics in Prometheus' text format.
+        check: Evaluates the health checks.
+
+    Raises:
+        FatalError: The port cannot be opened.
+    """
 
     def __init__(
         self, address: Address, render: Callable[[], bytes], check: HealthCheck | StartupHealthCheck
@@ -106,51 +124,54 @@ class HttpServer(threading.Thread):
         super().__init__(name="monitor", daemon=True)
         self.check = check
         self.render = render
-        self._rendered = b""
-        self._rendered_until_s = 0.0
-        self._exchanges: list[_Exchange] = []  # the oldest first
+        self._cached_metrics = b""
+        self._cache_expiry_s = 0.0
+        self._exchanges: list[_Exchange] = []  # Oldest first.
         self._socket = listen(address, "metrics", "--metrics-address")
         self._socket.setblocking(False)
-        # Connections inherit these. With the first, the kernel keeps a connection until it has sent
-        # something; with the second, it drops an answer that nobody takes.
+        # Accepted sockets inherit these options. The kernel holds a connection back until it has
+        # sent data, and drops a connection that does not read its response.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, int(_TIMEOUT_S))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(_TIMEOUT_S * 1e3))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
 
     def run(self) -> None:
-        """Serve until the process ends."""
-        arrivals = select.poll()
-        arrivals.register(self._socket, select.POLLIN)
+        """Serve until the process exits."""
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
         while True:
             self._accept()
             for exchange in list(self._exchanges):
                 if not self._advance(exchange):
-                    self._end(exchange)
-            time.sleep(_PACE_S)
+                    self._close(exchange)
+            time.sleep(_POLL_INTERVAL_S)
             if not self._exchanges:
-                arrivals.poll()
+                poller.poll()
 
     def _accept(self) -> None:
-        """Accept connections. Those of earlier rounds make room, unless they wait for the node."""
-        leaving = [each for each in self._exchanges if not each.waits_for_node]
-        with suppress(OSError):  # none waits, or no descriptor is free: the next round tries again
-            while leaving or len(self._exchanges) < _CONNECTIONS_MAX:
-                connection, _who = self._socket.accept()
+        """Accept new connections. At the limit, evict older ones that are not awaiting a probe."""
+        evictable = [exchange for exchange in self._exchanges if not exchange.awaits_response]
+        # Stop when the backlog is empty or no file descriptor is free. The next iteration retries.
+        with suppress(OSError):
+            while evictable or len(self._exchanges) < _MAX_CONNECTIONS:
+                connection, _address = self._socket.accept()
                 connection.setblocking(False)
                 self._exchanges.append(_Exchange(connection))
-                if len(self._exchanges) > _CONNECTIONS_MAX:
-                    self._end(leaving.pop(0))
+                if len(self._exchanges) > _MAX_CONNECTIONS:
+                    self._close(evictable.pop(0))
 
     def _advance(self, exchange: _Exchange) -> bool:
-        """Read, answer and send, as far as that needs no waiting. Returns whether more is to do."""
+        """Read and respond as far as possible without blocking. Return False when finished."""
         try:
-            if not exchange.is_whole:
-                got = exchange.connection.recv(_REQUEST_BYTES_MAX - len(exchange.received))
-                exchange.received += got
-                if not got:  # the client has gone, or the request is too long
+            if not exchange.has_full_request:
+                data = exchange.connection.recv(_MAX_REQUEST_BYTES - len(exchange.received))
+                exchange.received += data
+                if not data:  # The client has disconnected, or the request is too long.
                     return False
-            if exchange.waits_for_node:
-                exchange.unsent = _Request(exchange.received, self._answer).wfile.getvalue() or None
+            if exchange.awaits_response:
+                exchange.unsent = (
+                    _RequestHandler(exchange.received, self._handle_get).wfile.getvalue() or None
+                )
                 exchange.deadline_s = time.monotonic() + _TIMEOUT_S
             if exchange.unsent:
                 exchange.unsent = exchange.unsent[exchange.connection.send(exchange.unsent) :]
@@ -158,45 +179,45 @@ class HttpServer(threading.Thread):
             pass
         except OSError:
             return False
-        except Exception:  # a bug in the metrics must not end the probes
+        except Exception:  # A bug in the metrics must not take down the health probes.
             traceback.print_exc()
             return False
         return exchange.unsent != b"" and time.monotonic() < exchange.deadline_s
 
-    def _end(self, exchange: _Exchange) -> None:
+    def _close(self, exchange: _Exchange) -> None:
         self._exchanges.remove(exchange)
         exchange.connection.close()
 
-    def _answer(self, target: str) -> Answer | None:
-        """The answer to a GET; None while it waits for a probe."""
-        path, _mark, query = target.partition("?")
+    def _handle_get(self, target: str) -> _Response | None:
+        """Return the response to a GET, or None while a health probe is in flight."""
+        path, _, query = target.partition("?")
         verbose = "verbose" in query.split("&")
         match path:
             case "/metrics":
-                return 200, _METRICS, self._metrics()
+                return _Response(200, _METRICS, self._metrics())
             case "/livez":
                 return self._health("livez", VITAL_PARTS, verbose)
             case "/readyz":
-                return self._health("readyz", _READY, verbose)
+                return self._health("readyz", _READINESS_CHECKS, verbose)
             case _:
-                return 404, _TEXT, _USAGE.encode()
+                return _Response(404, _TEXT, _USAGE.encode())
 
     def _metrics(self) -> bytes:
-        if time.monotonic() >= self._rendered_until_s:
-            self._rendered = self.render()
-            self._rendered_until_s = time.monotonic() + PROBE_CACHE_S
-        return self._rendered
+        if time.monotonic() >= self._cache_expiry_s:
+            self._cached_metrics = self.render()
+            self._cache_expiry_s = time.monotonic() + PROBE_CACHE_S
+        return self._cached_metrics
 
-    def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer | None:
+    def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> _Response | None:
         problems = self.check.problems(checks)
         if problems is None:
             return None
-        well = not any(problems.values())
-        if well and not verbose:
-            return 200, _TEXT, b"ok\n"
+        is_healthy = not any(problems.values())
+        if is_healthy and not verbose:
+            return _Response(200, _TEXT, b"ok\n")
         lines = [
             f"[-] {check}: {problems[check]}" if problems[check] else f"[+] {check}: ok"
             for check in checks
         ]
-        lines.append(f"{name}: {'ok' if well else 'failed'}\n")
-        return 200 if well else 503, _TEXT, "\n".join(lines).encode()
+        lines.append(f"{name}: {'ok' if is_healthy else 'failed'}\n")
+        return _Response(200 if is_healthy else 503, _TEXT, "\n".join(lines).encode())

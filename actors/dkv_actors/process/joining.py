@@ -1,12 +1,12 @@
-"""The interface through which a node asks a running cluster, and joins it.
+"""The interface that a node uses to join a running cluster.
 
-`dkv_cli.node.join` implements it, as a client that uses the node's certificate at a member's client
-port. Joining has two steps:
+`dkv_cli.node.join` implements it by connecting to a member's client port with the node's
+certificate. Joining takes two steps:
 
-    introduce   Before the node has a data directory: get the cluster's identity and its members.
-    join        When the directory, and so the disk id, is durable: register this disk.
+1. `discover` fetches the cluster's identity, which is needed to create the data directory.
+2. `join` registers the directory's disk id with the cluster, once that id is durable.
 
-Both may be repeated, so a node that dies in between is started again with the same command.
+Both steps are idempotent, so a node that crashes between them can simply be restarted.
 """
 
 from typing import NamedTuple, Protocol
@@ -17,7 +17,13 @@ from dkv.raft.configuration import Configuration
 
 
 class ClusterInfo(NamedTuple):
-    """What a member says about the cluster. `keys` has the members' Curve keys, if known."""
+    """What a member reports about its cluster.
+
+    Attributes:
+        seed: The cluster's identity.
+        limits: The cluster-wide limits.
+        keys: The members' public Curve keys by name, as far as they are known.
+    """
 
     seed: ClusterSeed
     limits: ClusterLimits
@@ -25,20 +31,31 @@ class ClusterInfo(NamedTuple):
 
 
 class JoinPendingError(Exception):
-    """No member answers, or the cluster does not take this node in yet. The text says why, and what
-    an operator can type."""
+    """No member responded, or the cluster does not accept this node yet.
+
+    The message gives the reason and what an operator can do.
+    """
 
 
 class JoinClient(Protocol):
-    """Each call is one attempt of a few seconds at most. It raises `JoinPendingError`, or `Fault` for a
-    refusal that waiting cannot change."""
+    """Contacts a running cluster. Each call is one attempt, and takes a few seconds at most.
+
+    Both methods raise `JoinPendingError` if a retry may succeed, and `FatalError` if it cannot.
+    """
 
     def discover(self) -> ClusterInfo:
-        """Ask any member about the cluster."""
+        """Fetch the cluster's identity from any member."""
 
-    def join(self, disk: int, introduction: ClusterInfo) -> Configuration:
-        """Register this disk, and return the committed configuration that includes it.
+    def join(self, disk_id: int, cluster: ClusterInfo) -> Configuration:
+        """Register this node's data directory with the cluster.
+
+        Args:
+            disk_id: The id of the data directory.
+            cluster: The result of `discover`.
+
+        Returns:
+            The committed configuration that includes this node.
 
         Raises:
-            EvictedError: The cluster has removed this disk.
+            EvictedError: The cluster has removed the member with this disk id.
         """

@@ -1,71 +1,166 @@
-"""Writes the node's log lines to standard error, as text or JSON.
+"""Configures `logging` for a node: rate-limited lines on standard error, as text or JSON.
 
-There is at most one line per second for each reason, and the next one says how many were left out.
-Errors are always written, and who leads: the last line about it must be true. `denied` and `admin`
-have limits of their own (actors/dkv_actors/gateway/audit.py), and only they name keys. `etcd` has its limit in
-child.py. Lines never contain values or secrets.
+    2026-11-24T09:00:00.123Z n1 info    leader: n2 leads, term 4
+    {"ts": "2026-…Z", "level": "info", "node": "n1", "reason": "leader", "message": "n2 …"}
 
-    text  2026-11-24T09:00:00.123Z n1 info    leader: n2 leads, term 4
-    json  {"ts": "2026-…Z", "level": "info", "node": "n1", "reason": "leader", "message": "n2 …"}
-          and `request_id` (hex), if the line is about a request
+Each line has a *reason*, a stable keyword for the kind of event. A line about a client request
+also has the request's id. Lines never contain values or secrets, and only audit lines contain keys.
+
+Actors do not log directly, because a blocked output would stall the event loop. They emit `LogLine`
+messages, which the main thread passes to `log_event`.
 """
 
 import json
+import logging
 import sys
 import time
-from collections.abc import Callable
+from collections import Counter
 from datetime import UTC, datetime
 
 from dkv.host.text import printable
 from dkv.messages.messages import Reason
 from dkv.redaction import redact
 
-LEVELS = ("debug", "info", "warning", "error")
-_PER_REASON_S = 1.0
+LEVELS = {
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warning": logging.WARNING,
+    "error": logging.ERROR,
+}
+
+_RATE_LIMIT_INTERVAL_S = 1.0
+# The latest line about the leader must always be current. Audit lines and the output of the etcd
+# port are already rate-limited at their source.
+_UNLIMITED_REASONS = ("leader", "denied", "admin", "etcd")
+
+_logger = logging.getLogger("dkv_actors")
 
 
-class Logger:
-    """Lines below `level` are not written. `form`: text or json. `clock` returns Unix seconds. Used
-    from one thread."""
+class RateLimitFilter(logging.Filter):
+    """Passes one record per second for each reason. Errors always pass.
 
-    def __init__(
-        self, node: str, level: str, form: str = "text", clock: Callable[[], float] = time.time
-    ) -> None:
-        self.form = form
-        self._clock = clock
+    A record that passes gets the attribute `suppressed`: the number of records with the same
+    reason that were dropped before it.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._last_passed_s: dict[str, float] = {}
+        self._suppressed: Counter[str] = Counter()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether to write the record."""
+        reason = _reason(record)
+        is_limited = record.levelno < logging.ERROR and reason not in _UNLIMITED_REASONS
+        # The difference is negative if the clock was set back, which must not silence the log.
+        elapsed_s = record.created - self._last_passed_s.get(reason, 0)
+        if is_limited and 0 <= elapsed_s < _RATE_LIMIT_INTERVAL_S:
+            self._suppressed[reason] += 1
+            return False
+        self._last_passed_s[reason] = record.created
+        record.suppressed = self._suppressed.pop(reason, 0)
+        return True
+
+
+class _NodeFormatter(logging.Formatter):
+    """Base class that extracts the fields common to both output formats."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__()
         self._node = node
-        self.busy_since_us = 0  # when the current write began (monotonic); 0: there is none
-        self._floor = LEVELS.index(level)
-        self._last_s: dict[str, float] = {}
-        self._left_out: dict[str, int] = {}
 
-    def say(self, severity: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
-        """Write a line. Control characters are escaped."""
-        if LEVELS.index(severity) < self._floor:
-            return
-        now_s = self._clock()
-        is_limited = severity != "error" and reason not in ("leader", "denied", "admin", "etcd")
-        if is_limited and 0 <= now_s - self._last_s.get(reason, 0) < _PER_REASON_S:
-            self._left_out[reason] = self._left_out.get(reason, 0) + 1
-            return
-        self._last_s[reason] = now_s
-        left_out = self._left_out.pop(reason, 0)
-        more = f" (and {left_out} more like this)" if left_out else ""
-        message = f"{printable(redact(message))}{more}"
-        line = self._line(severity, reason, message, now_s, request_id.hex())
+    def _fields(self, record: logging.LogRecord) -> dict[str, str]:
+        timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        message = printable(redact(record.getMessage()))
+        if suppressed := getattr(record, "suppressed", 0):
+            message += f" (and {suppressed} more like this)"
+        fields = {
+            "ts": timestamp.replace("+00:00", "Z"),
+            "level": record.levelname.lower(),
+            "node": self._node,
+            "reason": _reason(record),
+            "message": message,
+        }
+        if request_id := getattr(record, "request_id", b""):
+            fields["request_id"] = request_id.hex()
+        return fields
+
+
+class TextFormatter(_NodeFormatter):
+    """Formats records for people."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as one line of text."""
+        fields = self._fields(record)
+        line = "{ts} {node} {level:<7} {reason}: {message}".format_map(fields)
+        if "request_id" in fields:
+            line += f" [request {fields['request_id']}]"
+        return line
+
+
+class JsonFormatter(_NodeFormatter):
+    """Formats records for log collectors."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as a JSON object on one line."""
+        return json.dumps(self._fields(record))
+
+
+class StderrHandler(logging.Handler):
+    """Writes to standard error, and lets the watchdog detect a blocked write.
+
+    Attributes:
+        busy_since_us: The monotonic time at which the current write began, or 0 when idle.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.busy_since_us = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write and flush one line."""
+        line = self.format(record)
         self.busy_since_us = time.monotonic_ns() // 1_000
         try:
             sys.stderr.write(f"{line}\n")
             sys.stderr.flush()
-        except OSError:  # nobody reads standard error any more
-            pass
-        self.busy_since_us = 0
+        except OSError:
+            pass  # The node keeps running if the reader of its output goes away.
+        finally:
+            self.busy_since_us = 0
 
-    def _line(self, severity: str, reason: str, message: str, now_s: float, request_id: str) -> str:
-        stamp = datetime.fromtimestamp(now_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
-        if self.form == "json":
-            fields = {"ts": stamp, "level": severity, "node": self._node, "reason": reason}
-            fields["message"] = message
-            return json.dumps(fields | ({"request_id": request_id} if request_id else {}))
-        about = f" [request {request_id}]" if request_id else ""
-        return f"{stamp} {self._node} {severity:<7} {reason}: {message}{about}"
+
+def configure_logging(node: str, level: str, log_format: str = "text") -> StderrHandler:
+    """Send the node's log to standard error, replacing any earlier configuration.
+
+    Args:
+        node: The node's name, which appears in every line.
+        level: The lowest level to write, as a key of `LEVELS`.
+        log_format: "text" or "json".
+
+    Returns:
+        The installed handler.
+    """
+    handler = StderrHandler()
+    handler.addFilter(RateLimitFilter())
+    handler.setFormatter(JsonFormatter(node) if log_format == "json" else TextFormatter(node))
+    _logger.handlers = [handler]
+    _logger.setLevel(LEVELS[level])
+    _logger.propagate = False
+    return handler
+
+
+def log_event(level: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
+    """Log an event.
+
+    Args:
+        level: A key of `LEVELS`.
+        reason: The kind of event.
+        message: The text. Secrets are redacted and control characters are escaped.
+        request_id: The id of the client request that the event concerns, if any.
+    """
+    _logger.log(LEVELS[level], "%s", message, extra={"reason": reason, "request_id": request_id})
+
+
+def _reason(record: logging.LogRecord) -> str:
+    return getattr(record, "reason", record.name)

@@ -1,8 +1,8 @@
-"""What the process knows about the members, beside the log: their addresses and keys.
+"""The members' addresses and keys, as far as they are known from outside the Raft log.
 
-It comes from the options, the certificate files, the member that a new node asks, and
-what earlier runs have remembered in the local settings. Consensus gets it as a `PeerList`, and sends
-one back whenever it learns more.
+The sources are the command-line options, the certificate files, the response to a join request, and
+what earlier runs saved in local_settings.db. The consensus actor receives this information as a
+`PeerList`, and sends back an updated list when it learns more.
 """
 
 from typing import Any
@@ -13,57 +13,75 @@ from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.messages.messages import PeerList
 from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.net.credentials import AllowedKeys
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import log_event
 from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
 
+_DNS_CACHE_KEY = "numbers"  # Part of the file format of local_settings.db.
+
 
 class MemberAddresses:
-    """`addresses` maps names to peer addresses. `joined` is the cluster's configuration
-    when this node joined. `resolver` begins with the IP addresses that the last run had found."""
+    """Loads, updates and saves the members' addresses.
 
-    def __init__(self, settings: Settings, logger: Logger, *, is_member: bool) -> None:
-        """`is_member`: this node's log has a configuration. The data directory must be locked."""
+    Args:
+        settings: The node's settings. The data directory must be locked.
+        is_member: Whether this node's log contains a cluster configuration.
+
+    Attributes:
+        addresses: Peer addresses by member name.
+        join_config: The cluster's configuration at the time this node joined, if it did.
+        resolver: A DNS resolver that falls back to the IP addresses from the previous run.
+    """
+
+    def __init__(self, settings: Settings, *, is_member: bool) -> None:
         self._settings = settings
-        self._logger = logger
         self._file: LocalSettings | None = None
         try:
             self._file = LocalSettings(settings.data_dir / "local_settings.db", self._warn)
         except FatalError as error:
             self._warn(f"{error}; addresses are not remembered")
         self.addresses = self._initial_addresses(is_member=is_member)
-        packed = self._remembered("joined")
+        packed = self._load("joined")
         self.join_config = unpack_configuration(packed) if packed else None
-        self._client_addresses = {name: str(a) for name, a in settings.advertised.items()}
-        self.resolver = Resolver(self._remembered("numbers"))
+        self._client_addresses = {
+            name: str(address) for name, address in settings.advertised.items()
+        }
+        self.resolver = Resolver(self._load(_DNS_CACHE_KEY))
         for address in self.addresses.values():
-            Route(self.resolver, address)  # names are looked up while the files are read
+            Route(self.resolver, address)  # Start the DNS lookups while the node reads its files.
 
     def _initial_addresses(self, *, is_member: bool) -> dict[str, str]:
-        """The addresses in --initial-cluster, else the remembered ones, else this node's alone. A
-        member's option may name only some members; for the others the remembered addresses
-        count."""
-        name = self._settings.name
-        listening = self._settings.listen_peer
-        remembered = {n: str(Address(*a)) for n, a in (self._remembered("members") or {}).items()}
-        has_moved = self._remembered("listening") not in (None, str(listening))
-        if remembered and has_moved and listening.host not in WILDCARD_HOSTS:
-            remembered[name] = str(listening)
-        if given := {n: str(address) for n, address in self._settings.members.items()}:
-            return remembered | given if is_member else given
-        return remembered or {name: str(Address(listening.host or "127.0.0.1", listening.port))}
+        """Return the addresses from --initial-cluster, else the saved ones, else only this node's.
 
-    def adopt(self, joined: Configuration) -> None:
-        """Use the configuration that this node got by joining. Its options may still name members
-        that have moved or left."""
-        self.join_config = joined
-        self.addresses = {
-            record.name: record.peer_address for record in joined.records if record.peer_address
+        On an existing member, the option may be incomplete, and saved addresses fill the gaps.
+        """
+        name = self._settings.name
+        listen_address = self._settings.listen_peer
+        saved_members = self._load("members") or {}
+        saved_addresses = {
+            member: str(Address(host, port)) for member, (host, port) in saved_members.items()
         }
-        self._client_addresses = {record.name: record.client_address for record in joined.records}
+        has_moved = self._load("listening") not in (None, str(listen_address))
+        if saved_addresses and has_moved and listen_address.host not in WILDCARD_HOSTS:
+            saved_addresses[name] = str(listen_address)
+        if initial_cluster := {
+            member: str(address) for member, address in self._settings.members.items()
+        }:
+            return saved_addresses | initial_cluster if is_member else initial_cluster
+        return saved_addresses or {
+            name: str(Address(listen_address.host or "127.0.0.1", listen_address.port))
+        }
+
+    def adopt(self, config: Configuration) -> None:
+        """Use the configuration from a join response, since the options may be out of date."""
+        self.join_config = config
+        self.addresses = {
+            record.name: record.peer_address for record in config.records if record.peer_address
+        }
+        self._client_addresses = {record.name: record.client_address for record in config.records}
 
     def peer_list(self, allowed: AllowedKeys) -> PeerList:
-        """The members for consensus, with the keys of these certificates."""
+        """Build the peer list for the consensus actor, with the keys from `allowed`."""
         members = tuple(
             (name, address, allowed.by_name.get(name, b""), self._client_addresses.get(name, ""))
             for name, address in self.addresses.items()
@@ -71,7 +89,7 @@ class MemberAddresses:
         return PeerList(members, certificates=allowed.certificates)
 
     def update(self, peer_list: PeerList) -> None:
-        """Remember the addresses in a roster from consensus, once the cluster has agreed."""
+        """Save the addresses from the consensus actor's peer list, once they are confirmed."""
         addresses = {
             name: peer for name, peer, *_ in peer_list.members if name not in peer_list.removed
         }
@@ -91,7 +109,7 @@ class MemberAddresses:
                 if port.isdecimal()
             },
             "joined": pack_configuration(self.join_config) if self.join_config else b"",
-            "numbers": self.resolver.cache,
+            _DNS_CACHE_KEY: self.resolver.cache,
             "listening": str(self._settings.listen_peer),
         }
         try:
@@ -99,12 +117,13 @@ class MemberAddresses:
         except FatalError as error:
             self._warn(f"{error}; addresses are not remembered")
 
-    def _remembered(self, name: str) -> Any:
+    def _load(self, name: str) -> Any:
         return self._file.get(name) if self._file else None
 
     def _warn(self, message: str) -> None:
-        self._logger.say("warning", "local_settings", message)
+        log_event("warning", "local_settings", message)
 
     def close(self) -> None:
+        """Close the local settings file."""
         if self._file is not None:
             self._file.close()

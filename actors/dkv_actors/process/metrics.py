@@ -1,9 +1,9 @@
-"""The metrics of a node: their names, types and meanings, and how they become Prometheus' text.
+"""Defines and collects a node's Prometheus metrics.
 
-This runs on a thread of its own and sends no letter to an actor. It reads their facts,
-which may be a moment old. So a scrape costs the actors nothing, and works even while
-one of them hangs, which is when it is needed most. File sizes and free space are read directly, and
-left out while the disk does not respond. Metrics never contain keys or values.
+Collection runs on the HTTP server's thread. It reads the actors' status directly instead of sending
+them messages, so values may be slightly stale, but a scrape adds no work for the actors and still
+succeeds while an actor hangs. File sizes and free space are omitted while the disk does not
+respond. Metrics never contain keys or values.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -24,18 +24,30 @@ from prometheus_client.registry import Collector
 from dkv import __version__
 from dkv.counters import Counters, Histogram
 from dkv.health import PARTS
+from dkv.limits import SECOND
 from dkv_actors.gateway.request_stats import RequestStats
 
-# the buckets that are exported: 64 us to 34 s
-_FIRST = 6
-_LAST = 25
+# The range of `Histogram` buckets that is exported: 64 µs to 34 s.
+_FIRST_BUCKET = 6
+_LAST_BUCKET = 25
 _STORAGE_TIMEOUT_S = 0.5
-_MICRO = 1_000_000
+
+
+class _Sample(NamedTuple):
+    metric: str
+    labels: list[str]
+    value: float
 
 
 class MetricDescription(NamedTuple):
-    """A row of the table. A name ends in its unit. `labels` are the names of the metric's
-    labels."""
+    """The definition of a metric, from which the reference documentation is also generated.
+
+    Attributes:
+        name: The metric's name, which ends in its unit.
+        kind: "counter", "gauge" or "histogram".
+        help: The description.
+        labels: The names of the metric's labels.
+    """
 
     name: str
     kind: str
@@ -43,140 +55,177 @@ class MetricDescription(NamedTuple):
     labels: tuple[str, ...] = ()
 
 
-METRICS = tuple(
-    MetricDescription(*row)
-    for row in (
-        ("dkv_build_info", "gauge", "Always 1: version and name of the node.", ("version", "node")),
-        (
-            "dkv_stalled",
-            "gauge",
-            "1 while a part of the node has made no progress for 3 s.",
-            ("part",),
-        ),
-        # raft
-        ("dkv_raft_term", "gauge", "Current term."),
-        ("dkv_raft_is_leader", "gauge", "1 if this node leads."),
-        ("dkv_raft_has_leader", "gauge", "1 if this node knows a leader."),
-        ("dkv_raft_members", "gauge", "Members in the configuration in force here."),
-        (
-            "dkv_raft_differing_members",
-            "gauge",
-            "As leader: voters whose states differ while no majority agrees.",
-        ),
-        ("dkv_raft_last_index", "gauge", "Last entry of this node's log."),
-        ("dkv_raft_saved_index", "gauge", "Last entry that is on this node's disk."),
-        ("dkv_raft_commit_index", "gauge", "Last entry known here to be committed."),
-        ("dkv_raft_pre_elections_total", "counter", "Pre-votes that this node started."),
-        ("dkv_raft_elections_total", "counter", "Elections in which this node was a candidate."),
-        ("dkv_raft_elections_won_total", "counter", "Elections that this node won."),
-        ("dkv_raft_step_downs_total", "counter", "Times this node stopped being the leader."),
-        ("dkv_raft_proposals_total", "counter", "Batches of commands its gateway proposed."),
-        ("dkv_raft_proposed_commands_total", "counter", "Commands in these batches."),
-        (
-            "dkv_raft_append_seconds",
-            "histogram",
-            "As leader: from sending entries to a member until it has them on its disk.",
-        ),
-        (
-            "dkv_raft_commit_seconds",
-            "histogram",
-            "As leader: from an entry's creation until a majority has it.",
-        ),
-        # actors
-        ("dkv_actor_letters_total", "counter", "Letters that an actor has handled.", ("actor",)),
-        ("dkv_actor_turns_total", "counter", "Turns it had.", ("actor",)),
-        ("dkv_actor_busy_seconds_total", "counter", "Time in its turns.", ("actor",)),
-        ("dkv_actor_turn_max_seconds", "gauge", "Its longest turn since the start.", ("actor",)),
-        (
-            "dkv_actor_events_total",
-            "counter",
-            "Whatever else an actor counts, by name: mostly what was dropped, and why.",
-            ("actor", "event"),
-        ),
-        # storage
-        ("dkv_log_sync_seconds", "histogram", "Transactions of log.db, each with a sync."),
-        ("dkv_log_base_index", "gauge", "The log begins after this entry."),
-        ("dkv_log_last_index", "gauge", "Last entry in log.db."),
-        ("dkv_log_space_level", "gauge", "Room on its disk: 0 enough, 1 low, 2 critical."),
-        ("dkv_state_commit_seconds", "histogram", "Transactions of state.db, each with a sync."),
-        ("dkv_storage_file_bytes", "gauge", "Size of a file of the data directory.", ("file",)),
-        ("dkv_storage_free_bytes", "gauge", "Free on the data directory's file system."),
-        # state
-        ("dkv_state_applied_index", "gauge", "Last entry in this node's state."),
-        ("dkv_state_revision", "gauge", "Revision of this node's state."),
-        ("dkv_state_compacted_revision", "gauge", "The oldest revision that can still be read."),
-        ("dkv_state_keys", "gauge", "Keys in memory, deleted ones too until compaction."),
-        ("dkv_state_sessions", "gauge", "Open sessions."),
-        ("dkv_state_leases", "gauge", "Leases that exist."),
-        ("dkv_state_watches", "gauge", "Polls of watches that wait at this node."),
-        ("dkv_state_checking", "gauge", "1 while state.db is checked after a restart."),
-        ("dkv_state_quota_reached", "gauge", "1 while puts are refused for the quota."),
-        # clients
-        ("dkv_gateway_requests_total", "counter", "Requests answered.", ("op", "outcome")),
-        (
-            "dkv_gateway_request_seconds",
-            "histogram",
-            "From a request's arrival until its answer, by the way it takes.",
-            ("kind",),
-        ),
-        (
-            "dkv_gateway_slow_requests_total",
-            "counter",
-            "Requests that took longer than --slow-request-ms.",
-        ),
-        ("dkv_gateway_in_flight_requests", "gauge", "Requests under way at this node."),
-        ("dkv_gateway_in_flight_bytes", "gauge", "Bytes that these requests take."),
-        ("dkv_connections_clients", "gauge", "Connections at the client port."),
-        (
-            "dkv_connections_clients_max",
-            "gauge",
-            "The most connections that the client port accepts.",
-        ),
-        (
-            "dkv_connections_full",
-            "gauge",
-            "1 while clients are refused because there are too many.",
-        ),
-        ("dkv_connections_peers", "gauge", "Connections at the peer port."),
-        (
-            "dkv_etcd_restarts_total",
-            "counter",
-            "Times the process of the etcd port has ended by itself or was killed.",
-        ),
-        # security
-        ("dkv_refusals_total", "counter", "Requests refused before they began.", ("reason",)),
-        ("dkv_access_denied_total", "counter", "Refusals with the code denied."),
-        ("dkv_access_grants", "gauge", "Grants of all names."),
-        ("dkv_access_revocations", "gauge", "Records of revoked certificates."),
-        (
-            "dkv_admin_actions_total",
-            "counter",
-            "Changes of access or members, compactions and snapshots that admins have asked for.",
-        ),
-        (
-            "dkv_handshakes_total",
-            "counter",
-            "Connections judged: port and ZAP status; those ended for unread data.",
-            ("event",),
-        ),
-        (
-            "dkv_certificate_end_timestamp_seconds",
-            "gauge",
-            "When a certificate ends (Unix time).",
-            ("certificate",),
-        ),
-    )
+METRICS = (
+    MetricDescription(
+        "dkv_build_info", "gauge", "Always 1: version and name of the node.", ("version", "node")
+    ),
+    MetricDescription(
+        "dkv_stalled",
+        "gauge",
+        "1 while a part of the node has made no progress for 3 s.",
+        ("part",),
+    ),
+    # raft
+    MetricDescription("dkv_raft_term", "gauge", "Current term."),
+    MetricDescription("dkv_raft_is_leader", "gauge", "1 if this node leads."),
+    MetricDescription("dkv_raft_has_leader", "gauge", "1 if this node knows a leader."),
+    MetricDescription("dkv_raft_members", "gauge", "Members in the configuration in force here."),
+    MetricDescription(
+        "dkv_raft_differing_members",
+        "gauge",
+        "As leader: voters whose states differ while no majority agrees.",
+    ),
+    MetricDescription("dkv_raft_last_index", "gauge", "Last entry of this node's log."),
+    MetricDescription("dkv_raft_saved_index", "gauge", "Last entry that is on this node's disk."),
+    MetricDescription("dkv_raft_commit_index", "gauge", "Last entry known here to be committed."),
+    MetricDescription(
+        "dkv_raft_pre_elections_total", "counter", "Pre-votes that this node started."
+    ),
+    MetricDescription(
+        "dkv_raft_elections_total", "counter", "Elections in which this node was a candidate."
+    ),
+    MetricDescription("dkv_raft_elections_won_total", "counter", "Elections that this node won."),
+    MetricDescription(
+        "dkv_raft_step_downs_total", "counter", "Times this node stopped being the leader."
+    ),
+    MetricDescription(
+        "dkv_raft_proposals_total", "counter", "Batches of commands its gateway proposed."
+    ),
+    MetricDescription("dkv_raft_proposed_commands_total", "counter", "Commands in these batches."),
+    MetricDescription(
+        "dkv_raft_append_seconds",
+        "histogram",
+        "As leader: from sending entries to a member until it has them on its disk.",
+    ),
+    MetricDescription(
+        "dkv_raft_commit_seconds",
+        "histogram",
+        "As leader: from an entry's creation until a majority has it.",
+    ),
+    # actors
+    MetricDescription(
+        "dkv_actor_letters_total", "counter", "Letters that an actor has handled.", ("actor",)
+    ),
+    MetricDescription("dkv_actor_turns_total", "counter", "Turns it had.", ("actor",)),
+    MetricDescription("dkv_actor_busy_seconds_total", "counter", "Time in its turns.", ("actor",)),
+    MetricDescription(
+        "dkv_actor_turn_max_seconds", "gauge", "Its longest turn since the start.", ("actor",)
+    ),
+    MetricDescription(
+        "dkv_actor_events_total",
+        "counter",
+        "Whatever else an actor counts, by name: mostly what was dropped, and why.",
+        ("actor", "event"),
+    ),
+    # storage
+    MetricDescription(
+        "dkv_log_sync_seconds", "histogram", "Transactions of log.db, each with a sync."
+    ),
+    MetricDescription("dkv_log_base_index", "gauge", "The log begins after this entry."),
+    MetricDescription("dkv_log_last_index", "gauge", "Last entry in log.db."),
+    MetricDescription(
+        "dkv_log_space_level", "gauge", "Room on its disk: 0 enough, 1 low, 2 critical."
+    ),
+    MetricDescription(
+        "dkv_state_commit_seconds", "histogram", "Transactions of state.db, each with a sync."
+    ),
+    MetricDescription(
+        "dkv_storage_file_bytes", "gauge", "Size of a file of the data directory.", ("file",)
+    ),
+    MetricDescription(
+        "dkv_storage_free_bytes", "gauge", "Free on the data directory's file system."
+    ),
+    # state
+    MetricDescription("dkv_state_applied_index", "gauge", "Last entry in this node's state."),
+    MetricDescription("dkv_state_revision", "gauge", "Revision of this node's state."),
+    MetricDescription(
+        "dkv_state_compacted_revision", "gauge", "The oldest revision that can still be read."
+    ),
+    MetricDescription(
+        "dkv_state_keys", "gauge", "Keys in memory, deleted ones too until compaction."
+    ),
+    MetricDescription("dkv_state_sessions", "gauge", "Open sessions."),
+    MetricDescription("dkv_state_leases", "gauge", "Leases that exist."),
+    MetricDescription("dkv_state_watches", "gauge", "Polls of watches that wait at this node."),
+    MetricDescription(
+        "dkv_state_checking", "gauge", "1 while state.db is checked after a restart."
+    ),
+    MetricDescription(
+        "dkv_state_quota_reached", "gauge", "1 while puts are refused for the quota."
+    ),
+    # clients
+    MetricDescription(
+        "dkv_gateway_requests_total", "counter", "Requests answered.", ("op", "outcome")
+    ),
+    MetricDescription(
+        "dkv_gateway_request_seconds",
+        "histogram",
+        "From a request's arrival until its answer, by the way it takes.",
+        ("kind",),
+    ),
+    MetricDescription(
+        "dkv_gateway_slow_requests_total",
+        "counter",
+        "Requests that took longer than --slow-request-ms.",
+    ),
+    MetricDescription(
+        "dkv_gateway_in_flight_requests", "gauge", "Requests under way at this node."
+    ),
+    MetricDescription("dkv_gateway_in_flight_bytes", "gauge", "Bytes that these requests take."),
+    MetricDescription("dkv_connections_clients", "gauge", "Connections at the client port."),
+    MetricDescription(
+        "dkv_connections_clients_max",
+        "gauge",
+        "The most connections that the client port accepts.",
+    ),
+    MetricDescription(
+        "dkv_connections_full",
+        "gauge",
+        "1 while clients are refused because there are too many.",
+    ),
+    MetricDescription("dkv_connections_peers", "gauge", "Connections at the peer port."),
+    MetricDescription(
+        "dkv_etcd_restarts_total",
+        "counter",
+        "Times the process of the etcd port has ended by itself or was killed.",
+    ),
+    # security
+    MetricDescription(
+        "dkv_refusals_total", "counter", "Requests refused before they began.", ("reason",)
+    ),
+    MetricDescription("dkv_access_denied_total", "counter", "Refusals with the code denied."),
+    MetricDescription("dkv_access_grants", "gauge", "Grants of all names."),
+    MetricDescription("dkv_access_revocations", "gauge", "Records of revoked certificates."),
+    MetricDescription(
+        "dkv_admin_actions_total",
+        "counter",
+        "Changes of access or members, compactions and snapshots that admins have asked for.",
+    ),
+    MetricDescription(
+        "dkv_handshakes_total",
+        "counter",
+        "Connections judged: port and ZAP status; those ended for unread data.",
+        ("event",),
+    ),
+    MetricDescription(
+        "dkv_certificate_end_timestamp_seconds",
+        "gauge",
+        "When a certificate ends (Unix time).",
+        ("certificate",),
+    ),
 )
 
-# Where gauges come from: by source and metric, the name of a fact, or a function of all facts.
+# For each section of the node's status: the field or function that gives each gauge its value.
 _GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
     "consensus": {
         "dkv_raft_term": "term",
-        "dkv_raft_is_leader": lambda facts: facts["role"] == "leader",
-        "dkv_raft_has_leader": lambda facts: facts["leader"] != "",
-        "dkv_raft_members": lambda facts: len(facts["members"]),
-        "dkv_raft_differing_members": lambda facts: len(facts.get("differing", ())),
-        **{f"dkv_raft_{fact}_index": fact for fact in ("last", "saved", "commit")},
+        "dkv_raft_is_leader": lambda status: status["role"] == "leader",
+        "dkv_raft_has_leader": lambda status: status["leader"] != "",
+        "dkv_raft_members": lambda status: len(status["members"]),
+        "dkv_raft_differing_members": lambda status: len(status.get("differing", ())),
+        "dkv_raft_last_index": "last",
+        "dkv_raft_saved_index": "saved",
+        "dkv_raft_commit_index": "commit",
     },
     "log": {
         "dkv_log_base_index": "base",
@@ -186,20 +235,29 @@ _GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
     "machine": {
         "dkv_state_applied_index": "applied",
         "dkv_state_compacted_revision": "compacted",
-        **{f"dkv_state_{fact}": fact for fact in ("revision", "keys", "sessions", "leases")},
-        **{f"dkv_state_{fact}": fact for fact in ("watches", "checking", "quota_reached")},
+        "dkv_state_revision": "revision",
+        "dkv_state_keys": "keys",
+        "dkv_state_sessions": "sessions",
+        "dkv_state_leases": "leases",
+        "dkv_state_watches": "watches",
+        "dkv_state_checking": "checking",
+        "dkv_state_quota_reached": "quota_reached",
     },
     "gateway": {
         "dkv_gateway_in_flight_requests": "in_flight",
         "dkv_gateway_in_flight_bytes": "in_flight_bytes",
-        **{f"dkv_access_{fact}": fact for fact in ("grants", "revocations")},
+        "dkv_access_grants": "grants",
+        "dkv_access_revocations": "revocations",
     },
     "connections": {
-        f"dkv_connections_{fact}": fact for fact in ("clients", "clients_max", "full", "peers")
+        "dkv_connections_clients": "clients",
+        "dkv_connections_clients_max": "clients_max",
+        "dkv_connections_full": "full",
+        "dkv_connections_peers": "peers",
     },
 }
-# Counters that have a metric of their own: (actor, name).
-_NAMED = {
+# Counters with their own metric, by actor and counter name. Others go into dkv_actor_events_total.
+_DEDICATED_COUNTERS = {
     ("consensus", "pre_elections"): "dkv_raft_pre_elections_total",
     ("consensus", "elections"): "dkv_raft_elections_total",
     ("consensus", "elections_won"): "dkv_raft_elections_won_total",
@@ -209,17 +267,31 @@ _NAMED = {
     ("gateway", "denied"): "dkv_access_denied_total",
     ("gateway", "admin_actions"): "dkv_admin_actions_total",
 }
-_OF_TURNS = ("turns", "letters", "busy_us", "turn_us_max")
-_REFUSED = "refused_"  # prefix of the gateway's counters
+# "letters" is the stable, exported name for the number of messages that an actor has handled.
+_EVENT_LOOP_COUNTERS = ("turns", "letters", "busy_us", "turn_us_max")
+_REFUSAL_PREFIX = "refused_"
 
 
 class MetricSources(NamedTuple):
-    """Where the numbers come from. The functions must be safe on any thread, and never wait."""
+    """Where the metrics are read from. The functions must be thread-safe and must not block.
+
+    Attributes:
+        node: The node's name.
+        counters: Event counters by actor name.
+        status: Returns a section of the node's status, for each actor and for "connections".
+        histograms: Returns the current histogram, by metric name.
+        requests: The gateway's request statistics.
+        handshakes: The counters of the connection authenticator.
+        certificate_expiries: Returns each certificate's expiry in Unix seconds.
+        directory: The data directory.
+        etcd_restarts: Returns how often the etcd port's process has failed.
+        stalled: Returns the node's stalled parts.
+    """
 
     node: str
-    counters: Mapping[str, Counters]  # by actor
-    status: Mapping[str, Callable[[], dict[str, Any]]]  # by actor, and of the "connections"
-    histograms: Mapping[str, Callable[[], Histogram]]  # by metric
+    counters: Mapping[str, Counters]
+    status: Mapping[str, Callable[[], dict[str, Any]]]
+    histograms: Mapping[str, Callable[[], Histogram]]
     requests: RequestStats
     handshakes: Counters
     certificate_expiries: Callable[[], dict[str, int]]
@@ -228,8 +300,8 @@ class MetricSources(NamedTuple):
     stalled: Callable[[], list[str]] = list
 
 
-class Exposition(Collector):
-    """The metrics of a node. `text` reads them anew at each call."""
+class MetricsCollector(Collector):
+    """The Prometheus collector for one node."""
 
     def __init__(self, sources: MetricSources) -> None:
         self._sources = sources
@@ -239,105 +311,109 @@ class Exposition(Collector):
         ProcessCollector(registry=self._registry)
 
     def text(self) -> bytes:
+        """Return the current metrics in Prometheus' text format."""
         return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        families = {meaning.name: _family(meaning) for meaning in METRICS}
+        """Yield a metric family for each entry of `METRICS`."""
+        families = {description.name: _create_family(description) for description in METRICS}
         for name, labels, value in self._samples():
             families[name].add_metric(labels, value)
         for name, labels, histogram in self._histograms():
             families[name].add_metric(labels, *_buckets(histogram))
         yield from families.values()
 
-    def _samples(self) -> Iterator[tuple[str, list[str], float]]:
+    def _samples(self) -> Iterator[_Sample]:
         sources = self._sources
-        yield "dkv_build_info", [__version__, sources.node], 1
+        yield _Sample("dkv_build_info", [__version__, sources.node], 1)
         for source, read in sources.status.items():
-            facts = read()
-            for name, fact in _GAUGES[source].items():
-                yield name, [], int(facts[fact]) if isinstance(fact, str) else int(fact(facts))
+            status = read()
+            for name, field in _GAUGES[source].items():
+                yield _Sample(
+                    name, [], int(status[field]) if isinstance(field, str) else int(field(status))
+                )
         for actor, counters in sources.counters.items():
-            yield from _counts(actor, counters.as_dict())
+            yield from _counter_samples(actor, counters.as_dict())
         for (op, outcome), count in sources.requests.counts().items():
-            yield "dkv_gateway_requests_total", [op, outcome], count
-        yield "dkv_gateway_slow_requests_total", [], sources.requests.slow
+            yield _Sample("dkv_gateway_requests_total", [op, outcome], count)
+        yield _Sample("dkv_gateway_slow_requests_total", [], sources.requests.slow)
         for event, count in sources.handshakes.as_dict().items():
-            yield "dkv_handshakes_total", [event], count
-        for certificate, end in sources.certificate_expiries().items():
-            yield "dkv_certificate_end_timestamp_seconds", [certificate], end
-        yield "dkv_etcd_restarts_total", [], sources.etcd_restarts()
+            yield _Sample("dkv_handshakes_total", [event], count)
+        for certificate, expiry_s in sources.certificate_expiries().items():
+            yield _Sample("dkv_certificate_end_timestamp_seconds", [certificate], expiry_s)
+        yield _Sample("dkv_etcd_restarts_total", [], sources.etcd_restarts())
         stalled = sources.stalled()
         for part in PARTS:
-            yield "dkv_stalled", [part], part in stalled
+            yield _Sample("dkv_stalled", [part], part in stalled)
         yield from self._storage_samples()
 
-    def _storage_samples(self) -> list[tuple[str, list[str], float]]:
-        """Ask the file system on another thread, because this one also serves the probes."""
-        samples: list[tuple[str, list[str], float]] = []
+    def _storage_samples(self) -> list[_Sample]:
+        """Query the file system on another thread, so that a hung disk cannot block the probes."""
+        samples: list[_Sample] = []
         if self._storage_reader is None or not self._storage_reader.is_alive():
-            unread = _storage(self._sources.directory)
-            self._storage_reader = Thread(target=samples.extend, args=(unread,), daemon=True)
+            lazy_samples = _read_storage_samples(self._sources.directory)
+            self._storage_reader = Thread(target=samples.extend, args=(lazy_samples,), daemon=True)
             self._storage_reader.start()
             self._storage_reader.join(_STORAGE_TIMEOUT_S)
         return samples.copy()
 
     def _histograms(self) -> Iterator[tuple[str, list[str], Histogram]]:
-        for name, find in self._sources.histograms.items():
-            yield name, [], find()
+        for name, get_histogram in self._sources.histograms.items():
+            yield name, [], get_histogram()
         for route, histogram in self._sources.requests.durations.items():
             yield "dkv_gateway_request_seconds", [route], histogram
 
 
-def _family(meaning: MetricDescription) -> Any:
+def _create_family(description: MetricDescription) -> Any:
     kinds = {
         "counter": CounterMetricFamily,
         "gauge": GaugeMetricFamily,
         "histogram": HistogramMetricFamily,
     }
-    return kinds[meaning.kind](meaning.name, meaning.help, labels=meaning.labels)
+    return kinds[description.kind](description.name, description.help, labels=description.labels)
 
 
-def _counts(actor: str, facts: Mapping[str, int]) -> Iterator[tuple[str, list[str], float]]:
-    yield "dkv_actor_turns_total", [actor], facts.get("turns", 0)
-    yield "dkv_actor_letters_total", [actor], facts.get("letters", 0)
-    yield "dkv_actor_busy_seconds_total", [actor], facts.get("busy_us", 0) / _MICRO
-    yield "dkv_actor_turn_max_seconds", [actor], facts.get("turn_us_max", 0) / _MICRO
-    for (owner, counter), name in _NAMED.items():
+def _counter_samples(actor: str, counts: Mapping[str, int]) -> Iterator[_Sample]:
+    yield _Sample("dkv_actor_turns_total", [actor], counts.get("turns", 0))
+    yield _Sample("dkv_actor_letters_total", [actor], counts.get("letters", 0))
+    yield _Sample("dkv_actor_busy_seconds_total", [actor], counts.get("busy_us", 0) / SECOND)
+    yield _Sample("dkv_actor_turn_max_seconds", [actor], counts.get("turn_us_max", 0) / SECOND)
+    for (owner, counter), name in _DEDICATED_COUNTERS.items():
         if owner == actor:
-            yield name, [], facts.get(counter, 0)
-    for event, count in facts.items():
-        if event.startswith(_REFUSED) and actor == "gateway":
-            yield "dkv_refusals_total", [event.removeprefix(_REFUSED)], count
-        elif not (event in _OF_TURNS or (actor, event) in _NAMED):
-            yield "dkv_actor_events_total", [actor, event], count
+            yield _Sample(name, [], counts.get(counter, 0))
+    for event, count in counts.items():
+        if event.startswith(_REFUSAL_PREFIX) and actor == "gateway":
+            yield _Sample("dkv_refusals_total", [event.removeprefix(_REFUSAL_PREFIX)], count)
+        elif not (event in _EVENT_LOOP_COUNTERS or (actor, event) in _DEDICATED_COUNTERS):
+            yield _Sample("dkv_actor_events_total", [actor, event], count)
 
 
-def _storage(directory: Path) -> Iterator[tuple[str, list[str], float]]:
-    """File sizes and free space. Files that disappear meanwhile are left out."""
-    for path in _files(directory):
+def _read_storage_samples(directory: Path) -> Iterator[_Sample]:
+    """Yield file sizes and free space, skipping files that disappear in the meantime."""
+    for path in _database_files(directory):
         try:
-            yield "dkv_storage_file_bytes", [path.name], path.stat().st_size
+            yield _Sample("dkv_storage_file_bytes", [path.name], path.stat().st_size)
         except OSError:
             continue
     try:
-        found = statvfs(directory)
+        stats = statvfs(directory)
     except OSError:
         return
-    yield "dkv_storage_free_bytes", [], found.f_bavail * found.f_frsize
+    yield _Sample("dkv_storage_free_bytes", [], stats.f_bavail * stats.f_frsize)
 
 
-def _files(directory: Path) -> Iterable[Path]:
-    """The files of log and state, with their WALs."""
+def _database_files(directory: Path) -> Iterable[Path]:
+    """Return the database files of the log and the state, including their WALs."""
     return sorted([*directory.glob("log.db*"), *directory.glob("state*.db*")])
 
 
 def _buckets(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:
-    """Prometheus' cumulative buckets, and the sum in seconds."""
+    """Return Prometheus' cumulative buckets, and the sum in seconds."""
     counts = histogram.counts.copy()
-    below = sum(counts[:_FIRST])
+    cumulative = sum(counts[:_FIRST_BUCKET])
     buckets: list[tuple[str, float]] = []
-    for bits in range(_FIRST, _LAST + 1):
-        below += counts[bits]
-        buckets.append((repr((1 << bits) / _MICRO), below))
+    for bits in range(_FIRST_BUCKET, _LAST_BUCKET + 1):
+        cumulative += counts[bits]
+        buckets.append((repr((1 << bits) / SECOND), cumulative))
     buckets.append(("+Inf", sum(counts)))
-    return buckets, histogram.sum_us / _MICRO
+    return buckets, histogram.sum_us / SECOND

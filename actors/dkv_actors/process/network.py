@@ -1,5 +1,4 @@
-"""Opens and closes the node's sockets: the ZAP handler, the two ports, the links to other members,
-and the event loop that serves them."""
+"""Opens and closes a node's ZeroMQ sockets."""
 
 import threading
 from collections.abc import Callable
@@ -20,11 +19,27 @@ from dkv_actors.process.event_loop import EventLoop
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 
-_LAST_REPLIES_S = 0.6
+_CLOSE_TIMEOUT_S = 0.6
 
 
 class Network:
-    """The open sockets. Nothing reads them until `loop` runs."""
+    """The peer and client ports, and the objects that serve them.
+
+    Args:
+        settings: The node's settings.
+        credentials: The node's certificates and keys.
+        members: The addresses of the other members.
+        actors: The actors for the event loop to run.
+        report: Receives messages for the main thread. It is called from several threads.
+
+    Attributes:
+        zap_handler: Authenticates new connections (ZAP is ZeroMQ's authentication protocol).
+        links: The outgoing connections to other members.
+        loop: The event loop. The sockets are not read until the caller runs it.
+
+    Raises:
+        FatalError: A port is already in use.
+    """
 
     def __init__(
         self,
@@ -34,8 +49,6 @@ class Network:
         actors: Actors,
         report: Callable[[Any], None],
     ) -> None:
-        """`report` gets letters for the node, from any thread. Raises `Fault` if a port is
-        taken."""
         seed_ids()
         context: Context = zmq.Context(io_threads=2)
         self._context = context
@@ -49,7 +62,7 @@ class Network:
         )
         connections = self.zap_handler.connections
         connections[CLIENT_DOMAIN].ended = actors.gateway.connection_ended
-        self.zap_handler.start()  # before the ports, which admit nobody without it
+        self.zap_handler.start()  # The ports reject all connections until the handler runs.
         frame_bytes_max = max_peer_frame_bytes(actors.limits)
         peer_port = PeerPort(
             context,
@@ -86,14 +99,15 @@ class Network:
         self._ports = peer_port, client_port
 
     def close(self) -> None:
-        """Close the sockets, after the event loop has ended. The last replies get 0.6 s to leave.
+        """Close the sockets after the event loop has stopped, briefly waiting for unsent responses.
 
-        A handshake that waits for the ZAP handler, which has ended, would block the context for
-        ever (measured), and nothing is left to lose."""
+        The wait is bounded because terminating the context can block forever if a handshake is
+        waiting for the ZAP handler, which has already stopped.
+        """
         for port in self._ports:
             port.close()
         self.links.close()
         self.loop.close()
-        terminating = threading.Thread(target=self._context.term, name="context", daemon=True)
-        terminating.start()
-        terminating.join(_LAST_REPLIES_S)
+        thread = threading.Thread(target=self._context.term, name="context", daemon=True)
+        thread.start()
+        thread.join(_CLOSE_TIMEOUT_S)

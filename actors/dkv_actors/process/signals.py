@@ -1,8 +1,7 @@
-"""Receives signals to the process on a thread of its own.
+"""Receives the process's signals on a dedicated thread.
 
-Python runs signal handlers on the main thread, which goes on sleeping if the kernel delivers the
-signal to another thread. So a node sometimes ignored SIGTERM: this happened when the thread of a
-health probe ended at the same moment.
+Python runs signal handlers only on the main thread, and a sleeping main thread is not woken if the
+kernel delivers the signal to another thread. An ordinary handler could therefore miss SIGTERM.
 """
 
 import os
@@ -13,34 +12,45 @@ from collections.abc import Callable
 
 
 class SignalThread(threading.Thread):
-    """The thread. Create it on the main thread before any other thread: all later threads inherit
-    the signals that it blocks."""
+    """A thread that waits for signals.
 
-    def __init__(self, numbers: tuple[int, ...], handle: Callable[[int], None]) -> None:
-        """`handle` is called on this thread, with the number of each signal."""
+    Create it on the main thread before starting other threads, so that they inherit the signal mask.
+
+    Args:
+        signals: The signals to block and wait for.
+        handle: Called on this thread with the number of each signal.
+    """
+
+    def __init__(self, signals: tuple[int, ...], handle: Callable[[int], None]) -> None:
         super().__init__(name="signals", daemon=True)
-        self._numbers = numbers
+        self._signals = signals
         self._on_signal = handle
-        self._is_wanted = True
-        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        self._keep_running = True
+        signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 
     def run(self) -> None:
-        while self._is_wanted:
-            self._on_signal(signal.sigwait(self._numbers))
+        """Handle signals until `reexec` is called."""
+        while self._keep_running:
+            self._on_signal(signal.sigwait(self._signals))
 
     def reexec(self) -> None:
-        """Replace the process by `exec` of its own command line. No signal is lost: one that this
-        thread has taken is handled first, and a later one stays blocked until the new program
-        waits for it. SIGHUP wakes the thread, so it must be one of its signals, and harmless."""
-        self._is_wanted = False
+        """Replace the process with a new run of the same command line.
+
+        No signal is lost: a signal that this thread has received is handled first, and a later
+        signal stays pending until the new program waits for it. SIGHUP is used to wake the thread,
+        so it must be among `signals` and harmless to handle.
+        """
+        self._keep_running = False
         os.kill(os.getpid(), signal.SIGHUP)
         self.join()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
-def exit_with_signal(number: int) -> None:
-    """End the process at once, as if by this signal. Supervisors accept that as an orderly end, but
-    take exit code 143 for a failure. Call this on the signals' thread."""
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
-    signal.raise_signal(number)
-    os._exit(128 + number)  # for SIGINT, which Python handles itself without ending
+def exit_with_signal(signum: int) -> None:
+    """Terminate immediately through the signal's default action. Call this on the signal thread.
+
+    Supervisors treat death by SIGTERM as a clean stop, but exit code 143 as a failure.
+    """
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signum})
+    signal.raise_signal(signum)
+    os._exit(128 + signum)  # Reached for SIGINT, which Python's own handler catches.

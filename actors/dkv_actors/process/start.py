@@ -1,10 +1,10 @@
-"""Starts a node from its files: decides whether it founds or joins, and builds the four actors.
+"""Decides whether a starting node resumes, bootstraps or joins, and builds its actors.
 
-its log has a configuration   It is a member.
-else, a founder               It begins to found at once. That needs the vote of every founder,
-                              so it cannot succeed beside a cluster that exists. Meanwhile the
-                              node looks for such a cluster (`detect_existing_cluster`).
-else, or once disowned        It waits until a cluster takes it in.
+* If its log contains a cluster configuration, the node resumes as a member.
+* Otherwise, a node listed in --initial-cluster starts to bootstrap. Bootstrapping needs the vote of
+  every initial member, so it cannot create a second cluster next to an existing one. Meanwhile
+  `detect_existing_cluster` checks whether the cluster already exists.
+* Any other node, including one that was evicted earlier, waits until it can join a cluster.
 """
 
 import time
@@ -22,7 +22,7 @@ from dkv.security.certificate import serial_of
 from dkv_actors.assembly import Actors, Plan, assemble, is_formed, lacks_own_entry, open_log
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import ClusterInfo, JoinClient, JoinPendingError
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import log_event
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 from dkv_actors.storage import archive
@@ -30,48 +30,63 @@ from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import LogStore, WatermarkStore
 from dkv_actors.storage.log_db import WAL_BYTES
 
-_PAUSE_S = 1.0  # between two attempts to join
-_LOOK_EVERY_S = 2.0  # most clusters have formed by then, and nobody is asked
+_JOIN_RETRY_S = 1.0
+_DISCOVERY_INTERVAL_S = 2.0  # Most clusters finish bootstrapping before the first attempt.
 
 
 def start(
     settings: Settings,
     credentials: NodeCredentials,
     directory: DataDirectory,
-    joining: JoinClient | None,
-    logger: Logger,
+    join_client: JoinClient | None,
     report: Callable[[LogLine], None],
-    facts: Callable[[], dict[str, Any]],
-    waits: Callable[[str], None],
+    process_status: Callable[[], dict[str, Any]],
+    on_join_pending: Callable[[str], None],
 ) -> tuple[MemberAddresses, Actors]:
-    """Return the members and the actors. A node that has yet to join waits here until the cluster
-    has taken it in, and tells `waits` why after each attempt. `report` takes log lines from other
-    threads. `facts` returns what `status` says about the process.
+    """Open the data directory's files and build the actors. Blocks while waiting to join.
 
-    Raises `Fault` or `Misconfigured` if the files, the settings or the cluster refuse the node."""
-    # First, because it frees the reserve on a full disk.
+    Args:
+        settings: The node's settings.
+        credentials: The node's certificates and keys.
+        directory: The locked data directory.
+        join_client: Contacts an existing cluster. None if no other member is known.
+        report: Receives log lines from other threads.
+        process_status: Returns the process's section of the `status` response.
+        on_join_pending: Called with the reason after each unsuccessful attempt to join.
+
+    Returns:
+        The members' addresses and the actors.
+
+    Raises:
+        FatalError: The files are unusable, or the cluster rejects this node.
+        Misconfigured: The settings do not match the data directory.
+    """
+    # This comes first because it deletes the reserve file if the disk is full.
     disk_space = directory.disk_space(
         lambda message: report(LogLine("warning", "unprotected", message))
     )
-    if kept := archive.archive_evicted(directory.path):
-        message = f"the cluster does not count this node's old data any more; it is in {kept} now"
-        logger.say("warning", "set_aside", message)
+    if archive_path := archive.archive_evicted(directory.path):
+        message = (
+            f"the cluster does not count this node's old data any more; it is in {archive_path} now"
+        )
+        log_event("warning", "set_aside", message)
     log_store = directory.log_store()
     is_member = is_formed(log_store)
-    if (hard := log_store.hard_state()) is not None:
-        settings = settings._replace(joining=hard.joining)
+    if (hard_state := log_store.hard_state()) is not None:
+        settings = settings._replace(joining=hard_state.joining)
     elif settings.joining or archive.was_evicted(directory.path):
         settings = settings._replace(joining=True)
-    members = MemberAddresses(settings, logger, is_member=is_member)
+    members = MemberAddresses(settings, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
-    if hard is None or (
-        members.join_config and not members.join_config.is_member(hard.name, hard.disk_id)
+    if hard_state is None or (
+        members.join_config
+        and not members.join_config.is_member(hard_state.name, hard_state.disk_id)
     ):
-        members.join_config = None  # it was saved for another disk
-    # A node that was stopped while it caught up continues with the saved configuration. Asking
-    # again needs a leader, and the election may need this node's vote.
+        members.join_config = None  # The saved configuration belongs to another disk id.
+    # A node that was stopped while catching up continues with the saved configuration. Joining
+    # again would need a leader, and electing a leader may need this node's vote.
     must_join = settings.joining and members.join_config is None and lacks_own_entry(log_store)
-    if must_join and joining is None:
+    if must_join and join_client is None:
         raise Misconfigured(
             f"the node in {directory.path} must join a cluster, but knows no member to ask: name "
             "the members in --initial-cluster. If it has lost its data, also run `dkvctl member "
@@ -79,24 +94,26 @@ def start(
             "and no --initial-cluster-state"
         )
     watermark_store = directory.watermark_store()
-    if joining is not None and (must_join or (settings.joining and not is_member)):
+    if join_client is not None and (must_join or (settings.joining and not is_member)):
         while True:
             try:
-                introduction, joined = _join(
-                    settings, seed.authority, joining, log_store, watermark_store
+                cluster, config = _join(
+                    settings, seed.authority, join_client, log_store, watermark_store
                 )
                 break
-            except JoinPendingError as why:
-                waits(str(why))
-                time.sleep(_PAUSE_S)
-        seed = introduction.seed
-        settings = settings._replace(limits=introduction.limits)
-        members.adopt(joined)
+            except JoinPendingError as error:
+                on_join_pending(str(error))
+                time.sleep(_JOIN_RETRY_S)
+        seed = cluster.seed
+        settings = settings._replace(limits=cluster.limits)
+        members.adopt(config)
         members.save()
         message = f"{settings.name} is a member now, as a learner until it has caught up"
-        logger.say("info", "joining", message)
+        log_event("info", "joining", message)
 
-    plan = Plan(settings, seed, members.peer_list(credentials.keys), members.join_config, facts)
+    plan = Plan(
+        settings, seed, members.peer_list(credentials.keys), members.join_config, process_status
+    )
     if credentials.is_secure:
         plan = plan._replace(
             verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
@@ -109,43 +126,48 @@ def start(
 def _join(
     settings: Settings,
     authority: bytes,
-    joining: JoinClient,
+    join_client: JoinClient,
     log_store: LogStore,
     watermark_store: WatermarkStore,
 ) -> tuple[ClusterInfo, Configuration]:
-    """Try both steps once: the cluster may have changed since the last attempt."""
-    introduction = joining.discover()
-    seed = introduction.seed
+    """Attempt to join once. Discovery is repeated because the cluster may have changed."""
+    cluster = join_client.discover()
+    seed = cluster.seed
     if seed.authority != authority:
         raise FatalError(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
-    plan = Plan(settings._replace(limits=introduction.limits), seed, PeerList(()))
-    hard = open_log(plan, log_store, watermark_store, SystemRandom())
-    if hard.genesis_checksum != genesis(seed, introduction.limits).checksum:
+    plan = Plan(settings._replace(limits=cluster.limits), seed, PeerList(()))
+    hard_state = open_log(plan, log_store, watermark_store, SystemRandom())
+    if hard_state.genesis_checksum != genesis(seed, cluster.limits).checksum:
         raise EvictedError(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
-    return introduction, joining.join(hard.disk_id, introduction)
+    return cluster, join_client.join(hard_state.disk_id, cluster)
 
 
 def detect_existing_cluster(
-    actors: Actors, joining: JoinClient, found: Callable[[EvictedError], None]
+    actors: Actors, join_client: JoinClient, on_evicted: Callable[[EvictedError], None]
 ) -> None:
-    """While a founder's log has no configuration, ask whether its cluster is open already, and tell
-    `found` if so. Run this on a thread of its own.
+    """While this node is bootstrapping, check whether its cluster is already running.
 
-    A cluster opens only when every founder has stored its first configuration, so this disk is then
-    not the founder's. A restored directory heeds only its own cluster: the one that it replaces may
-    still run."""
-    ours = actors.seed
+    Bootstrap only completes once every initial member has stored the first configuration. If the
+    cluster is running and this node lacks that configuration, its data directory must have been
+    wiped or replaced, and `on_evicted` is called. A restored node ignores clusters with another
+    salt, because the cluster that it replaces may still be running.
+
+    This function blocks, so it needs its own thread.
+    """
+    local_seed = actors.seed
     while True:
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_DISCOVERY_INTERVAL_S)
         if not actors.consensus.is_bootstrapping():
             return
         with suppress(JoinPendingError, DkvError):
-            answer = joining.discover()
-            theirs = answer.seed
-            is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
-            is_ours = is_ours and ours.salt in (b"", theirs.salt)
-            if is_ours and actors.consensus.is_bootstrapping():
-                found(
+            remote_seed = join_client.discover().seed
+            is_same_cluster = (
+                remote_seed.authority == local_seed.authority
+                and remote_seed.token == local_seed.token
+                and local_seed.salt in (b"", remote_seed.salt)
+            )
+            if is_same_cluster and actors.consensus.is_bootstrapping():
+                on_evicted(
                     EvictedError(ExitCode.DISK_REPLACED, "the cluster has formed without this disk")
                 )
                 return

@@ -63,12 +63,12 @@ class Joiner:
             {m["name"]: m["key"] for m in members if m["key"]},
         )
 
-    def join(self, disk: int, introduction: ClusterInfo) -> Configuration:
+    def join(self, disk_id: int, cluster: ClusterInfo) -> Configuration:
         settings, (peer, client) = self._settings, self._own_addresses()
         where = {"peer_address": peer, "client_address": client}
         level = settings.raft.release.level
-        response = self._ask("join", name=settings.name, disk=disk, level=level, **where)
-        return configuration_in(response, introduction.keys)
+        response = self._ask("join", name=settings.name, disk=disk_id, level=level, **where)
+        return configuration_in(response, cluster.keys)
 
     def _own_addresses(self) -> tuple[str, str]:
         """Where other nodes and where clients reach this node."""

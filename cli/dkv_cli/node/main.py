@@ -40,7 +40,6 @@ from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE
 if TYPE_CHECKING:
     from dkv_actors.process.child import ChildSpec
     from dkv_actors.process.crash_dump import ActorCrashError
-    from dkv_actors.process.logger import Logger
 
 WAYS = """\
 dkv starts a node. Three ways to begin:
@@ -365,7 +364,7 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
         click.echo(WAYS, nl=False)
         return
     from dkv_actors.process.crash_dump import ActorCrashError
-    from dkv_actors.process.logger import Logger
+    from dkv_actors.process.logger import configure_logging
     from dkv_actors.process.node import Node  # here, because only a node needs most of dkv
     from dkv_cli.node.join import Joiner
 
@@ -384,11 +383,11 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
         if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
             os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
     restore_default_signals()
-    logger = Logger(settings.name, given["log_level"], given["log_format"])
+    log_handler = configure_logging(settings.name, given["log_level"], given["log_format"])
     try:
-        Node(settings, logger, etcd).run(Joiner(settings) if settings.contacts else None)
+        Node(settings, log_handler, etcd).run(Joiner(settings) if settings.contacts else None)
     except (DkvError, ActorCrashError) as error:
-        _end(error, logger)
+        _end(error, given["log_format"])
 
 
 for deferred in (
@@ -544,15 +543,17 @@ def _files(given: dict[str, Any]) -> CertificateFiles | None:
 
 
 # -- the end of a run ----------------------------------------------------------------------------
-def _end(error: "DkvError | ActorCrashError", logger: "Logger | None" = None) -> None:
+def _end(error: "DkvError | ActorCrashError", log_format: str = "text") -> None:
     """Print why the run failed, and end the process without waiting for the node's threads.
 
     With `--log-format json` the sentence is a line of the log, for programs that read it."""
     is_refusal = isinstance(error, DkvError)
     code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_refusal else 1
     sys.stdout.flush()
-    if logger is not None and logger.form == "json":
-        logger.say("error", "ended", str(error))
+    if log_format == "json":
+        from dkv_actors.process.logger import log_event
+
+        log_event("error", "ended", str(error))
     else:
         sys.stderr.write(f"dkv: {printable(redact(str(error)))}\n")
         sys.stderr.flush()

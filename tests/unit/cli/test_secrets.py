@@ -26,7 +26,7 @@ from dkv.packing import pack
 from dkv.redaction import redact
 from dkv_actors.net.sockets import KeyPair
 from dkv_actors.process.crash_dump import write_crash_dump
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import Exit
@@ -273,7 +273,8 @@ def test_every_kind_of_key_is_removed_from_log_lines(
 ) -> None:
     for key_file in certs.rglob("*.key"):
         for secret in mangled(key_file.read_text(), body_of(key_file)):
-            Logger("n1", "info").say("error", "ended", f"{secret.given!r} does not exist")
+            configure_logging("n1", "info")
+            log_event("error", "ended", f"{secret.given!r} does not exist")
             line = capsys.readouterr().err
             assert not secret.is_in(line), key_file.name
             assert line.endswith(" does not exist\n")

@@ -37,8 +37,9 @@ from dkv.protocol.operations import TABLE
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
 from dkv_actors.consensus.consensus import Consensus
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import configure_logging, log_event
 from tests.support.gateway_harness import GatewayHarness
+from tests.support.node_logging import configure_logging_with_clock
 from tests.support.operator import key_of
 from tests.support.raft_harness import FORMED, log_of, row_of, start_of
 
@@ -338,9 +339,9 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
     misfit = ClusterMismatched((ESCAPE,), bytes(8), b"", ())
     out = peering.take(LEADER._replace(cluster_id=bytes(16)), misfit)
     said = [x for _to, x in out if isinstance(x, LogLine)]
-    logger = Logger("n1", "debug")
+    configure_logging("n1", "debug")
     for say in said:
-        logger.say(say.severity, say.reason, say.message)
+        log_event(say.severity, say.reason, say.message)
     shown = capsys.readouterr().err
     assert "belongs to another cluster" in shown
     assert shown.rstrip("\n").isprintable()
@@ -349,10 +350,10 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
 def test_the_last_line_about_the_leader_is_always_written(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    logger = Logger("n1", "info", clock=lambda: 1_700_000_000)
+    configure_logging_with_clock(lambda: 1_700_000_000)
     for words in ("no leader is known", "n2 leads"):
-        logger.say("info", "leader", words)
-        logger.say("info", "open", words)
+        log_event("info", "leader", words)
+        log_event("info", "open", words)
     assert capsys.readouterr().err.count("n2 leads") == 1
 
 

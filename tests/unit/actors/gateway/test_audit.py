@@ -4,8 +4,9 @@ import pytest
 
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.protocol.operations import operation
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import log_event
 from tests.support.gateway_harness import GatewayHarness
+from tests.support.node_logging import configure_logging_with_clock
 
 PUT = ("put", b"k" * 1_000, b"v")
 COMPACT = ("compact", 1)
@@ -28,9 +29,9 @@ def test_a_flood_of_refusals_is_counted_and_hides_no_action(
     made.send(("put", b"k", b"v"), COMPACT, COMPACT, user="r", session=1, first=1, lowest=1)
     made.wait(SECOND)
     made.send(PUT, user="w")
-    logger = Logger("n1", "info", clock=lambda: 5.0)
+    configure_logging_with_clock(lambda: 5.0)
     for line in made.said:
-        logger.say(*line)
+        log_event(line.severity, line.reason, line.message, line.request_id)
     lines = capsys.readouterr().err.splitlines()
     reasons = [line.split()[3] for line in lines]
     assert reasons == ["denied:"] * MAX_DENIED_LINES_PER_S + ["admin:", "admin:", "denied:"]

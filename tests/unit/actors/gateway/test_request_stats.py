@@ -10,9 +10,10 @@ from dkv.messages.messages import Applied, LeaderChanged, Stop
 from dkv.protocol.operations import operation
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.process.logger import Logger
+from dkv_actors.process.logger import log_event
 from dkv_actors.unsent import Unsent
 from tests.support.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
+from tests.support.node_logging import configure_logging_with_clock
 
 PUT = ("put", b"the-key", b"the-value")
 
@@ -83,12 +84,13 @@ def test_quick_requests_are_not_logged_and_slow_ones_at_most_once_a_second() -> 
 def test_a_json_line_is_an_object_with_fixed_fields(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    logger = Logger("n1", "info", "json", (1_700_000_000 + s for s in (0.25, 0.5, 1, 3)).__next__)
-    logger.say("info", "open", 'n2 "serves"\x1b')
-    logger.say("info", "open", "again")  # left out
-    logger.say("warning", "slow_request", "put", b"\x00\xff")
-    logger.say("debug", "quiet", "below the level")
-    logger.say("info", "open", "n1 serves")
+    times = (1_700_000_000 + offset_s for offset_s in (0.25, 0.5, 1, 3))
+    configure_logging_with_clock(lambda: next(times), "json")
+    log_event("info", "open", 'n2 "serves"\x1b')
+    log_event("info", "open", "again")  # left out
+    log_event("warning", "slow_request", "put", b"\x00\xff")
+    log_event("debug", "quiet", "below the level")
+    log_event("info", "open", "n1 serves")
     first, second, third = [json.loads(line) for line in capsys.readouterr().err.splitlines()]
     assert first == {
         "ts": "2023-11-14T22:13:20.250Z",
@@ -102,9 +104,8 @@ def test_a_json_line_is_an_object_with_fixed_fields(
 
 
 def test_a_line_for_people_names_the_request(capsys: pytest.CaptureFixture[str]) -> None:
-    Logger("n1", "info", clock=lambda: 1_700_000_001).say(
-        "warning", "slow_request", "put", b"\x00\xff"
-    )
+    configure_logging_with_clock(lambda: 1_700_000_001)
+    log_event("warning", "slow_request", "put", b"\x00\xff")
     shown = capsys.readouterr().err
     assert shown == "2023-11-14T22:13:21.000Z n1 warning slow_request: put [request 00ff]\n"
 

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
 from dkv_actors.gateway.request_stats import ROUTES
-from dkv_actors.process.metrics import METRICS, Exposition, MetricSources
+from dkv_actors.process.metrics import METRICS, MetricsCollector, MetricSources
 from tests.support.gateway_harness import DONE, GatewayHarness, other_facts
 
 
@@ -50,7 +50,7 @@ def test_a_duration_is_counted_in_the_bucket_of_its_length() -> None:
 
 
 def test_buckets_are_cumulative_and_end_with_everything(tmp_path: Path) -> None:
-    found = samples(Exposition(sources(tmp_path)).text())
+    found = samples(MetricsCollector(sources(tmp_path)).text())
     bucket = {
         dict(labels)["le"]: value
         for (name, labels), value in found.items()
@@ -65,11 +65,13 @@ def test_buckets_are_cumulative_and_end_with_everything(tmp_path: Path) -> None:
 
 def test_every_sample_belongs_to_a_row_of_the_table(tmp_path: Path) -> None:
     (tmp_path / "log.db-wal").write_bytes(b"1234")
-    families = list(text_string_to_metric_families(Exposition(sources(tmp_path)).text().decode()))
+    families = list(
+        text_string_to_metric_families(MetricsCollector(sources(tmp_path)).text().decode())
+    )
     told = {f.name for f in families if not f.name.startswith("process_")}
     assert told == {m.name.removesuffix("_total") for m in METRICS}
     assert all(f.documentation for f in families)
-    found = samples(Exposition(sources(tmp_path)).text())
+    found = samples(MetricsCollector(sources(tmp_path)).text())
     assert found["dkv_storage_file_bytes", (("file", "log.db-wal"),)] == 4
     assert found["dkv_raft_term", ()] == 7
 
@@ -91,7 +93,7 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     front.send(("put", b"k", bytes(2 * 1024 * 1024)))  # refused at admission
     front.send(("put", b"k", b"v"))
     front.wait(10_000_000)  # no answer comes before its deadline
-    text = Exposition(sources(tmp_path, front)).text()
+    text = MetricsCollector(sources(tmp_path, front)).text()
     found = samples(text)
     requests = "dkv_gateway_requests_total"
     assert found[requests, (("op", "put"), ("outcome", "ok"))] == 1
@@ -104,5 +106,5 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_each_kind_of_request_has_its_durations(tmp_path: Path, route: str) -> None:
-    found = samples(Exposition(sources(tmp_path)).text())
+    found = samples(MetricsCollector(sources(tmp_path)).text())
     assert ("dkv_gateway_request_seconds_count", (("kind", route),)) in found

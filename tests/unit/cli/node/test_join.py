@@ -9,7 +9,6 @@ from dkv.limits import SECOND
 from dkv.messages.messages import PeerList
 from dkv.raft.configuration import initial_configuration
 from dkv_actors.assembly import lacks_own_entry
-from dkv_actors.process.logger import Logger
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 from dkv_cli.node.join import configuration_in
@@ -28,12 +27,11 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
     if is_leader_of_0_4:
         del response["configuration"]
     settings = Settings("n2", tmp_path)
-    logger = Logger("n2", "error", "text")
-    members = MemberAddresses(settings, logger, is_member=False)
+    members = MemberAddresses(settings, is_member=False)
     members.adopt(configuration_in(response, {"n1": key_of("n1")}))
     members.save()
     members.close()
-    restarted = MemberAddresses(settings, logger, is_member=True)
+    restarted = MemberAddresses(settings, is_member=True)
     restarted.close()
 
     outdated = PeerList(

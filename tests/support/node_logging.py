@@ -1,0 +1,17 @@
+"""Configures a node's logging with timestamps that the test controls."""
+
+import logging
+from collections.abc import Callable
+
+from dkv_actors.process.logger import configure_logging
+
+
+def configure_logging_with_clock(clock: Callable[[], float], log_format: str = "text") -> None:
+    """Log as node n1 at level info, taking each record's Unix time from `clock`."""
+
+    def set_timestamp(record: logging.LogRecord) -> bool:
+        record.created = clock()
+        return True
+
+    # The timestamp must be set before the rate limit sees the record.
+    configure_logging("n1", "info", log_format).filters.insert(0, set_timestamp)
