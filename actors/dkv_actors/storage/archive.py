@@ -63,7 +63,7 @@ def _examine(directory: Path) -> tuple[int, bool]:
     if not (directory / "log.db").exists():
         return 0, False
     with closing(SqliteLogStore(directory / "log.db")) as log:
-        hard = log.hard()
+        hard = log.hard_state()
         if hard is None:
             return 0, False
         return hard.disk_id, hard.base.index > 0 or bool(list(log.entries(2, 2)))
