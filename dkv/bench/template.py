@@ -7,7 +7,7 @@ import struct
 from typing import Any, NamedTuple
 
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.operations import operation
 
 KEY_DIGITS = 8
@@ -36,7 +36,7 @@ class OperationBytes(NamedTuple):
         """Return a message with this operation for each key. `number` is its id."""
         start = _HEAD.pack(
             _ARRAY_OF_7,
-            PROTOCOL,
+            PROTOCOL_VERSION,
             _INT_64,
             number,
             _INT_64,

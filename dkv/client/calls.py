@@ -30,8 +30,8 @@ from dkv.client.results import (
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, end_of_prefix, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, end_of_prefix, operation
 from dkv.redaction import redact
 
 Key = str | bytes
@@ -73,7 +73,7 @@ class ListOptions(PageOptions, total=False):
 class CallSpec(NamedTuple, Generic[T]):
     """An operation to be sent, and how its answer is read."""
 
-    op: Op
+    op: RawOp
     parse: Callable[[CallResult], T]
     endpoint: int | None = None  # the number of the endpoint to ask; None: any
     kind: str | None = None  # of the calls that may share its message; None: by its name
@@ -300,9 +300,9 @@ def members() -> CallSpec[ClusterInfo]:
 
 def execute(op: str, values: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
     """Any operation, with arguments in their order or by name."""
-    if op not in TABLE:
+    if op not in OPERATIONS:
         raise TypeError(f"there is no operation {op!r}")
-    names = [each.name for each in TABLE[op].arguments[: len(values)]]
+    names = [each.name for each in OPERATIONS[op].arguments[: len(values)]]
     if len(names) < len(values):
         raise TypeError(f"{op} has only {len(names)} arguments")
     kwargs = dict(**dict(zip(names, values, strict=True)), **kwargs)

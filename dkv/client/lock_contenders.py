@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 
 
 def contender_key(name: bytes, lease: int) -> bytes:
@@ -46,7 +46,7 @@ class QueuePosition(Compare):
         self.version = item.version
         self.revision = revision
 
-    def _parts(self) -> tuple[Op, ...]:
+    def _parts(self) -> tuple[RawOp, ...]:
         return (
             ("created", "=", self.token, self.key),
             ("lease", "=", self.lease, self.key),

@@ -45,7 +45,7 @@ from dkv.errors import (
     request_error,
 )
 from dkv.limits import MIB, MS, NEVER_US
-from dkv.protocol.frames import Op, Reply, pack_message, read_replies
+from dkv.protocol.frames import RawOp, Reply, pack_message, read_replies
 
 _ATTEMPT_TIMEOUT_US = 1_500 * MS  # after this time without an answer, another node is asked
 _SHORT_ATTEMPTS = 2  # later attempts may take twice the time
@@ -135,7 +135,7 @@ class RetryEngine:
 
     # -- calls -----------------------------------------------------------------------------------
     def start(
-        self, op: Op, done: DoneCallback, timeout_us: int, pinned_endpoint: int | None = None
+        self, op: RawOp, done: DoneCallback, timeout_us: int, pinned_endpoint: int | None = None
     ) -> Call:
         """Make a call and begin it. `done` will get the answer or the error. `pinned_endpoint`: the endpoint
         that must be asked."""

@@ -13,9 +13,9 @@ from dkv.client.grouping import ALONE, PUTS, WRITES, CallResult
 from dkv.client.results import Difference, Item, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import end_of_prefix
-from dkv.protocol.txn import Traits, Txn, pack_txn, traits_of
+from dkv.protocol.txn import Txn, WriteFlags, classify_txn, pack_txn
 
 _REVERT_BYTES = 256 * KIB  # per transaction
 
@@ -39,7 +39,7 @@ class Compare:
     def __init__(self, *fields: Any) -> None:
         self._fields = fields
 
-    def _parts(self) -> tuple[Op, ...]:
+    def _parts(self) -> tuple[RawOp, ...]:
         """Return the compares of the protocol that it stands for."""
         return (self._fields,)
 
@@ -147,7 +147,7 @@ class Do:
     """An operation of a transaction. Each method makes one, and says what its result is."""
 
     def __init__(
-        self, op: Op, read: Callable[[CallResult], Any] = lambda response: response[0]
+        self, op: RawOp, read: Callable[[CallResult], Any] = lambda response: response[0]
     ) -> None:
         self._op = op
         self._read = read
@@ -166,7 +166,7 @@ class Do:
     ) -> "Do":
         """Set a key; the result is 1. The value None keeps the present one. `stamp` appends the
         revision and the place in it to the key, so that such keys are unique and in order."""
-        op: Op = "put", as_bytes(key), b"" if value is None else as_bytes(value)
+        op: RawOp = "put", as_bytes(key), b"" if value is None else as_bytes(value)
         options = None, lease_id(lease), keep_lease, value is None, stamp
         return Do(op + options if any(options) else op)
 
@@ -245,7 +245,7 @@ def _listed(given: Any, kind: type, name: str) -> tuple[Any, ...]:
 def transact(do: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
     """The call for what `Do.txn` has made. Without writes it is a read, which needs no log
     entry."""
-    traits = traits_of(do._op[1])
+    traits = classify_txn(do._op[1])
     body = pack_txn(do._op[1])
 
     def read(response: CallResult) -> Outcome:
@@ -257,8 +257,8 @@ def transact(do: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]
     return CallSpec(("txn", body), read, kind=_kind_of(traits))
 
 
-def _kind_of(traits: Traits) -> str:
-    return ALONE if traits.is_alone else PUTS if traits.grows else WRITES
+def _kind_of(traits: WriteFlags) -> str:
+    return ALONE if traits.must_be_alone else PUTS if traits.needs_space else WRITES
 
 
 def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[results.Response]:
@@ -268,7 +268,7 @@ def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[
         kwargs["body"] = pack_txn(body)
     sent, _read, only, kind, wait_us, _timeout = calls.execute(op, (), kwargs)
     if op == "txn" and isinstance(body, Txn):
-        kind = _kind_of(traits_of(body))
+        kind = _kind_of(classify_txn(body))
     return CallSpec(sent, _whole, only, kind, wait_us, timeout)
 
 

@@ -321,7 +321,9 @@ class AsyncWatch:
         if held and events and events[0][1].revision == held[-1][1].revision:
             held[-1] = held[-1][0], held[-1][1]._replace(last=False)
         events = held + events
-        if self._progress and not events and cursor.is_whole:  # else later events may be known
+        if (
+            self._progress and not events and cursor.is_at_revision_end
+        ):  # else later events may be known
             events = [(cursor.version_id, Event("progress", revision=through))]
         self._events += [each for each in events if each[1].revision <= through]
         self._partial = [each for each in events if each[1].revision > through]

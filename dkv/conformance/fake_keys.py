@@ -11,8 +11,8 @@ import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import InvalidRequestError, arguments_of
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import InvalidRequestError, named_arguments
 
 _AUTHOR = "app"
 _WALL_MS = 1_700_000_000_000
@@ -69,7 +69,7 @@ class FakeKeys:
         self.keys: dict[bytes, Key] = {}
         self.leases: dict[int, int] = {}
         self.history: list[Change] = []
-        self.executed: list[Op] = []
+        self.executed: list[RawOp] = []
         self._changes: list[Change] = []  # of the operation that is being executed
 
     def execute(self, *op: Any) -> Any:
@@ -94,9 +94,9 @@ class FakeKeys:
         self.revision += bool(self._changes)
         self.history += self._changes
 
-    def _result(self, op: Op) -> Any:
+    def _result(self, op: RawOp) -> Any:
         """Return the result that an operation has in a transaction."""
-        given = arguments_of(op)
+        given = named_arguments(op)
         match op[0]:
             case "get":
                 known = self._as_of(given["revision"]).get(given["key"])
@@ -119,7 +119,7 @@ class FakeKeys:
         raise RefusedOperation("unsupported")
 
     # -- writes ----------------------------------------------------------------------------------
-    def _write(self, op: Op, given: dict[str, Any]) -> int:
+    def _write(self, op: RawOp, given: dict[str, Any]) -> int:
         key = given["key"]
         lease = given.get("lease") or 0
         known = self.keys.get(key, _ABSENT)
@@ -202,7 +202,7 @@ class FakeKeys:
         last = found[limit].version_id - 1 if len(found) > limit else max(passed, newest)
         cursor = Cursor(_CLUSTER, last)
         events = [(c.key, *c.after.fields, c.sub, None) for c in found[:limit]]
-        return events, cursor.pack(), cursor.through, cursor.is_whole
+        return events, cursor.pack(), cursor.through, cursor.is_at_revision_end
 
 
 def _holds(keys: dict[bytes, Key], target: str, relation: str, operand: Any, *where: bytes) -> bool:

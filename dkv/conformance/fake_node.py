@@ -17,16 +17,16 @@ from dkv.limits import (
     SEQUENCE_WINDOW,
     ClusterLimits,
 )
-from dkv.protocol.checking import Checker
-from dkv.protocol.frames import Op, RequestMessage, Unanswerable, read_message
-from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
-from dkv.protocol.txn import read_txn, traits_of
+from dkv.protocol.frames import RawOp, RequestMessage, UnreadableFrameError, read_message
+from dkv.protocol.operations import OPERATIONS, InvalidRequestError, named_arguments
+from dkv.protocol.txn import classify_txn, read_txn
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from dkv.security.armor import unarmored
 from dkv.security.certificate import LABEL, Certificate
 from dkv.security.errors import Damaged
 
-_CHECKER = Checker(ClusterLimits(), CURRENT_RELEASE.level)
+_CHECKER = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # a poll stops waiting so long before the end of its `ttl_ms`
 
 
@@ -44,7 +44,7 @@ class Seen(NamedTuple):
     span: int
 
     @property
-    def op(self) -> Op:
+    def op(self) -> RawOp:
         return self.message.ops[self.place]
 
     @property
@@ -53,7 +53,7 @@ class Seen(NamedTuple):
 
     @property
     def arguments(self) -> dict[str, Any]:
-        return arguments_of(self.op)
+        return named_arguments(self.op)
 
     @property
     def sequence(self) -> int:
@@ -184,9 +184,9 @@ class FakeNode:
         """Return the replies and when to send them. `frames` are those after the routing id."""
         try:
             if len(frames) != 1:
-                raise Unanswerable
+                raise UnreadableFrameError
             number, message = read_message(frames[0])
-        except Unanswerable:
+        except UnreadableFrameError:
             why = transcript.why_no_message(frames)
             self._broken("C1", why)
             self.note(now_s, f"got {why}")
@@ -211,11 +211,11 @@ class FakeNode:
         """Raise `InvalidRequestError` for what a real node would refuse, and note the rule."""
         for op in message.ops:
             row = _CHECKER.check(op)
-            if message.session and not row.numbered:
+            if message.session and not row.is_sequenced:
                 why = f"{op[0]} has no sequence number: it is sent with `session` 0"
                 raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
             if op[0] in ("txn", "read"):
-                is_alone = traits_of(read_txn(op[1], _CHECKER)).is_alone
+                is_alone = classify_txn(read_txn(op[1], _CHECKER)).must_be_alone
                 if is_alone and message.session and len(message.ops) > 1:
                     why = "a transaction with a read or a range must be alone in its message"
                     raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
@@ -234,10 +234,10 @@ class FakeNode:
 
         def kind(place: int) -> Any:
             op = message.ops[place]
-            if TABLE[op[0]].route == "write":
+            if OPERATIONS[op[0]].route == "write":
                 return "write"
             together = op[0] == "get" and not self.splits
-            return arguments_of(op)["serializable"] if together else place
+            return named_arguments(op)["serializable"] if together else place
 
         pieces = []
         for _kind, places in groupby(range(len(message.ops)), kind):

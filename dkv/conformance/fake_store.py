@@ -4,7 +4,7 @@ from typing import Any
 
 from dkv.conformance.fake_keys import FakeKeys, RefusedOperation
 from dkv.limits import SEQUENCE_WINDOW
-from dkv.protocol.frames import Op, RequestMessage
+from dkv.protocol.frames import RawOp, RequestMessage
 
 
 class FakeSession:
@@ -12,7 +12,7 @@ class FakeSession:
     was last used."""
 
     def __init__(self, now_s: float) -> None:
-        self.answers: dict[int, tuple[tuple[Op, ...], list[Any]]] = {}
+        self.answers: dict[int, tuple[tuple[RawOp, ...], list[Any]]] = {}
         self.lowest = 1
         self.used_s = now_s
 
@@ -34,7 +34,7 @@ class FakeStore(FakeKeys):
         self.sessions: dict[int, FakeSession] = {}
         self.opened = 0
 
-    def carry_out(self, message: RequestMessage, ops: tuple[Op, ...], now_s: float) -> list[Any]:
+    def carry_out(self, message: RequestMessage, ops: tuple[RawOp, ...], now_s: float) -> list[Any]:
         """Return the results of these operations of a message; a `RefusedOperation` stands for each
         that is refused. Raises `StoreRefusal`."""
         if not message.session:
@@ -63,7 +63,7 @@ class FakeStore(FakeKeys):
         session.used_s = now_s
         return session
 
-    def _execute(self, op: Op, now_s: float) -> Any:
+    def _execute(self, op: RawOp, now_s: float) -> Any:
         try:
             match op[0]:
                 case "open_session":

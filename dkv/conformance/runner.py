@@ -26,7 +26,7 @@ from dkv.conformance.driver import Broken
 from dkv.conformance.fake_node import Breach
 from dkv.conformance.harness import Harness
 from dkv.conformance.rules import ADVISED, OF_MESSAGES
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 
 # Importing these declares their cases.
 SUBJECTS = (
@@ -166,7 +166,7 @@ def _breaches(harness: Harness) -> Iterator[Breach]:
             if place in ids:
                 yield Breach("C2", f"{name} got the id {place[1]} twice")
             ids.add(place)
-    known: dict[tuple[int, int], tuple[Op, int, int]] = {}
+    known: dict[tuple[int, int], tuple[RawOp, int, int]] = {}
     for seen in harness.seen:
         message = seen.message
         if not message.session:

@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.frames import PROTOCOL, RequestMessage
+from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage
 
 _SHOWN = 24  # bytes of a frame
 
@@ -56,6 +56,6 @@ def why_no_message(frames: tuple[bytes, ...]) -> str:
         return f"a message with a str that is not UTF-8 (keys and values are bin): {shown}"
     except Exception:
         return f"a message that is not msgpack: {shown}"
-    if not isinstance(found, list) or found[:1] != [PROTOCOL]:
-        return f"a message that is no array beginning with {PROTOCOL}: {shown}"
+    if not isinstance(found, list) or found[:1] != [PROTOCOL_VERSION]:
+        return f"a message that is no array beginning with {PROTOCOL_VERSION}: {shown}"
     return f"a message whose id is no int from 0 to 2^63-1: {shown}"

@@ -7,8 +7,8 @@ from dkv.etcd.budgets import Account, Budgets, Window, Work, size_in_memory
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import Message, NodeView
 from dkv.etcd.transport.connection import Connection
-from dkv.protocol.operations import TABLE
-from dkv.protocol.txn import traits_of
+from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.txn import classify_txn
 
 __all__ = ["Call", "Message"]
 
@@ -89,6 +89,6 @@ class Call:
 def _work_of(op: str, arguments: dict[str, Any]) -> Work:
     if op == "renew":
         return Work.RENEWAL
-    if op == "txn" and traits_of(arguments["body"]).reads:
+    if op == "txn" and classify_txn(arguments["body"]).reads:
         return Work.READING_WRITE
-    return Work.WRITE if TABLE[op].is_change else Work.READ
+    return Work.WRITE if OPERATIONS[op].is_mutation else Work.READ

@@ -1,7 +1,7 @@
 """Who may do what: grants on prefixes, revoked certificates, users, and the one check.
 
 All of it is one record of the state, and an immutable value: a change makes a new `Access`. The
-check knows no operation by name. It follows what the table of operations declares (`Touch`), and
+check knows no operation by name. It follows what the table of operations declares (`Scope`), and
 takes whatever declares nothing as touching all keys. docs/access.md has the rules for users.
 """
 
@@ -20,7 +20,7 @@ from dkv.kv.response import OperationRejectedError
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
 from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import pack, unpack
-from dkv.protocol.operations import TABLE, OperationKind, Touch, end_of_prefix
+from dkv.protocol.operations import OPERATIONS, OperationKind, Scope, end_of_prefix
 from dkv.protocol.txn import TARGETS, Txn
 from dkv.security.certificate import CLIENT_ROLES
 
@@ -31,9 +31,9 @@ _SHOWN_BYTES = 80
 _NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
 _NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
 # an enum's members are slow
-_KEY = Touch.KEY
-_LEASE = Touch.LEASE
-_NOTHING = Touch.NOTHING
+_KEY = Scope.KEY
+_LEASE = Scope.LEASE
+_NOTHING = Scope.NOTHING
 
 
 class Grant(NamedTuple):
@@ -171,22 +171,22 @@ class MissingGrant(NamedTuple):
 Denial = Revoked | ForeignLease | MissingGrant
 
 
-def _plan(kind: OperationKind) -> tuple[tuple[int, Touch], ...]:
+def _plan(kind: OperationKind) -> tuple[tuple[int, Scope], ...]:
     """Return what an operation touches, with the place of the argument that says where."""
     declared = [
-        (place, argument.touches or (Touch.ALL if argument.type is bytes else _NOTHING))
+        (place, argument.scope or (Scope.ALL if argument.type is bytes else _NOTHING))
         for place, argument in enumerate(kind.arguments, 1)
     ]
     found = [each for each in declared if each[1] is not _NOTHING]
-    if kind.touches is not _NOTHING and (kind.touches or not found):
-        found.append((0, Touch.ALL))
+    if kind.scope is not _NOTHING and (kind.scope or not found):
+        found.append((0, Scope.ALL))
     return tuple(found)
 
 
 # By operation: whether it writes what it touches, and its plan. A compare is the range at place 3,
 # or the key there.
-_PLANS = {name: (kind.route == "write", _plan(kind)) for name, kind in TABLE.items()}
-_COMPARES = {4: (False, ((3, _KEY),)), 5: (False, ((3, Touch.RANGE),))}  # by their length
+_PLANS = {name: (kind.route == "write", _plan(kind)) for name, kind in OPERATIONS.items()}
+_COMPARES = {4: (False, ((3, _KEY),)), 5: (False, ((3, Scope.RANGE),))}  # by their length
 
 
 class Access:
@@ -442,7 +442,7 @@ def _check(
     name: str,
     rights: Permissions | None,
     op: tuple[Any, ...],
-    plan: tuple[bool, tuple[tuple[int, Touch], ...]],
+    plan: tuple[bool, tuple[tuple[int, Scope], ...]],
     leases: Mapping[int, LeaseRecord],
 ) -> Denial | None:
     is_write, touches = plan
@@ -457,7 +457,7 @@ def _check(
                 return ForeignLease(name, value)
             if value and rights is not None and not rights.bounds[True]:
                 return MissingGrant(name, rights.summary(), op[0], True, None)
-        elif touch is Touch.BODY:
+        elif touch is Scope.BODY:
             txn: Txn = op[place]
             for part in txn.parts():
                 of_part = _COMPARES[len(part)] if part[0] in TARGETS else _PLANS[part[0]]
@@ -465,17 +465,17 @@ def _check(
                     return found
         elif rights is not None:
             start, end = _range(op, place, touch)
-            write = is_write and (touch is not Touch.SOURCE or any(op[place + 2 :]))
+            write = is_write and (touch is not Scope.SOURCE or any(op[place + 2 :]))
             if not rights.covers(start, end, write):
                 return MissingGrant(name, rights.summary(), op[0], write, (start, end))
     return None
 
 
-def _range(op: tuple[Any, ...], place: int, touch: Touch) -> tuple[bytes, bytes]:
-    if touch is Touch.ALL:
+def _range(op: tuple[Any, ...], place: int, touch: Scope) -> tuple[bytes, bytes]:
+    if touch is Scope.ALL:
         return b"", b""
     start, end = (*op[place : place + 2], None, None)[:2]
-    return start or b"", (end or b"") if touch is Touch.RANGE else end_of_prefix(start or b"")
+    return start or b"", (end or b"") if touch is Scope.RANGE else end_of_prefix(start or b"")
 
 
 # -- sentences -----------------------------------------------------------------------------------

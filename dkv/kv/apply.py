@@ -38,9 +38,9 @@ from dkv.messages.entries import (
     read_state_hash,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.protocol.checking import Checker
-from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
+from dkv.protocol.operations import OPERATIONS, InvalidRequestError, named_arguments
 from dkv.protocol.txn import Txn, read_txn
+from dkv.protocol.validation import Validator
 from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
@@ -91,7 +91,9 @@ class Applier:
             "txn": self._transact,
             "renew": self._renew,
             **{name: partial(self._alone, name) for name in ("add", "copy", "grant", "revoke")},
-            **{name: partial(self._change_access, name) for name in TABLE if "access_" in name},
+            **{
+                name: partial(self._change_access, name) for name in OPERATIONS if "access_" in name
+            },
             "access_token_key": self._set_token_key,
         }
 
@@ -182,7 +184,7 @@ class Applier:
             # whose tombstones an old backup lacks. So history now begins with the next one.
             state.revision = max(state.revision, state.compacted_revision + 1)
             self._compact(state.compacted_revision + 1)
-        state.checker = Checker(state.limits, level)
+        state.checker = Validator(state.limits, level)
 
     def _delete_orphaned_keys(self) -> None:
         """Delete restored keys whose lease is not in the backup, as if it had expired."""
@@ -283,7 +285,7 @@ class Applier:
         return self._state.revision
 
     def _delete_range(self, *values: Any) -> tuple[int, bool]:
-        start, end, limit = arguments_of(("delete_range", *values)).values()
+        start, end, limit = named_arguments(("delete_range", *values)).values()
         if end and end <= start:
             raise OperationRejectedError(Code.INVALID)
         if self._is_over_budget():
@@ -350,7 +352,7 @@ class Applier:
         state = self._state
         stamp = (self._author, self._wall)
         old: Access = state.access
-        values = [*arguments_of(op).values()]
+        values = [*named_arguments(op).values()]
         if op[0] == "access_grant":
             access = old.grant(values[0], Grant._make((*values[1:], *stamp)))
         elif op[0] == "access_remove":

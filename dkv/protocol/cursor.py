@@ -23,7 +23,7 @@ class Cursor(NamedTuple):
         return (self.version_id + 1) // MAX_SUB_REVISIONS - 1
 
     @property
-    def is_whole(self) -> bool:
+    def is_at_revision_end(self) -> bool:
         """Whether it is at the end of a revision, and not inside the one after `through`."""
         return (self.version_id + 1) % MAX_SUB_REVISIONS == 0
 

@@ -22,11 +22,11 @@ from dkv.limits import (
 from dkv.packing import Unpacker, UnpackError, new, pack, unpack, unpack_fast
 from dkv.protocol.operations import InvalidRequestError
 
-PROTOCOL = 2  # the first element of every frame
+PROTOCOL_VERSION = 2  # the first element of every frame
 
 # An operation: a tuple of its name and its arguments, if the client is right. A request keeps
 # invalid operations too, and compiled code would raise TypeError at a narrower type.
-Op = Any
+RawOp = Any
 
 
 class RequestMessage(NamedTuple):
@@ -37,7 +37,7 @@ class RequestMessage(NamedTuple):
     first: int
     lowest: int
     ttl_ms: int
-    ops: tuple[Op, ...]
+    ops: tuple[RawOp, ...]
     user: str = ""
     serial: int = 0
     password_id: bytes = b""
@@ -45,16 +45,16 @@ class RequestMessage(NamedTuple):
 
 def pack_message(
     number: int,
-    ops: tuple[Op, ...],
+    ops: tuple[RawOp, ...],
     session: int = 0,
     first: int = 0,
     lowest: int = 0,
     ttl_ms: int = DEFAULT_REQUEST_TTL_MS,
 ) -> bytes:
-    return pack((PROTOCOL, number, session, first, lowest, ttl_ms, ops))
+    return pack((PROTOCOL_VERSION, number, session, first, lowest, ttl_ms, ops))
 
 
-class Unanswerable(Exception):
+class UnreadableFrameError(Exception):
     """A frame does not begin like a message of this protocol, with an id. It gets no answer."""
 
 
@@ -87,7 +87,7 @@ class ArrayLimit:
 
 def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestError]:
     """Read a client's frame: the message's id, and the message or what is wrong with it. Its
-    operations are not checked yet, and there is at least one. Raises `Unanswerable`."""
+    operations are not checked yet, and there is at least one. Raises `UnreadableFrameError`."""
     arrays_max = _ARRAYS_MAX if len(frame) <= MAX_MESSAGE_BYTES else _ARRAYS_OF_ONE
     try:
         found = unpack_fast(
@@ -102,8 +102,8 @@ def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestErro
         version, number, *fields = found
     except Exception:  # see `UnpackError`
         return read_id(frame), _why_unreadable(len(frame))
-    if version != PROTOCOL or type(number) is not int or not 0 <= number <= INT_MAX:
-        raise Unanswerable
+    if version != PROTOCOL_VERSION or type(number) is not int or not 0 <= number <= INT_MAX:
+        raise UnreadableFrameError
     if len(fields) == 5:
         fields += ("", 0, b"")
     elif len(fields) == 7:
@@ -142,7 +142,7 @@ def refuse_type(*_value: Any) -> None:
 
 
 def read_id(frame: bytes) -> int:
-    """Read only the id of a frame, which may be very large. Raises `Unanswerable`."""
+    """Read only the id of a frame, which may be very large. Raises `UnreadableFrameError`."""
     unpacker = Unpacker(max_buffer_size=_PEEK_BYTES)
     unpacker.feed(frame[:_PEEK_BYTES])
     try:
@@ -150,9 +150,9 @@ def read_id(frame: bytes) -> int:
         version = unpacker.unpack()
         number = unpacker.unpack()
     except Exception as error:
-        raise Unanswerable from error
-    if version != PROTOCOL or type(number) is not int or not 0 <= number <= INT_MAX:
-        raise Unanswerable
+        raise UnreadableFrameError from error
+    if version != PROTOCOL_VERSION or type(number) is not int or not 0 <= number <= INT_MAX:
+        raise UnreadableFrameError
     return number
 
 
@@ -220,7 +220,7 @@ def read_replies(frame: bytes) -> list[Reply]:
         found = unpack(frame, use_list=False)
     except UnpackError:
         return []
-    if type(found) is not tuple or not found or found[0] != PROTOCOL:
+    if type(found) is not tuple or not found or found[0] != PROTOCOL_VERSION:
         return []
     replies = []
     for each in found[1:]:

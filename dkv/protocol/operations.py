@@ -1,7 +1,7 @@
 """The table of all operations that clients may ask for: arguments with their limits, required role,
 what they touch, form of the result.
 
-Nodes check operations with it (`dkv.protocol.checking`). docs/protocol.md explains what they do, and a
+Nodes check operations with it (`dkv.protocol.validation`). docs/protocol.md explains what they do, and a
 test compares its tables with this one.
 
 An operation is an array: its name, then its arguments in the order of the table. Arguments that are
@@ -40,7 +40,7 @@ class Role(IntEnum):
     ADMIN = 3
 
 
-class Touch(Enum):
+class Scope(Enum):
     """What an argument names, or an operation touches beside its arguments. A write needs a grant
     to write it, a read one to read it (`dkv.kv.access`)."""
 
@@ -63,12 +63,12 @@ class Argument(NamedTuple):
 
     name: str
     type: Any  # bytes, int, str or bool
-    limit: int | str = INT_MAX  # a number, or the name of a field of ClusterLimits
+    maximum: int | str = INT_MAX  # a number, or the name of a field of ClusterLimits
     default: Any = None
-    least: int = 0
+    minimum: int = 0
     required: bool = False
     level: int = BOOTSTRAP_LEVEL
-    touches: Touch | None = None
+    scope: Scope | None = None
 
 
 class OperationKind(NamedTuple):
@@ -86,16 +86,16 @@ class OperationKind(NamedTuple):
     role: Role
     arguments: tuple[Argument, ...]
     returns: str
-    grows: bool = False  # refused while disks are low
-    numbered: bool = False  # in a session it has a sequence number, and is executed once
-    nodes: bool = False  # allowed with a node's certificate, and with an admin's
-    waits: bool = False  # it may wait for news, so a long duration does not count as slow
+    needs_space: bool = False  # refused while disks are low
+    is_sequenced: bool = False  # in a session it has a sequence number, and is executed once
+    allows_nodes: bool = False  # allowed with a node's certificate, and with an admin's
+    is_long_poll: bool = False  # it may wait for news, so a long duration does not count as slow
     level: int = BOOTSTRAP_LEVEL
     weight: int = 0  # work that its size does not show, in operations: part of a request's cost
-    touches: Touch | None = None
+    scope: Scope | None = None
 
     @property
-    def is_change(self) -> bool:
+    def is_mutation(self) -> bool:
         """Whether it may change something. If so, a lost answer leaves the outcome unknown."""
         return self.route == "write" or (self.route == "lead" and self.name != "member_list")
 
@@ -112,27 +112,27 @@ class InvalidRequestError(Exception):
 
 def _plain(*fields: Any, **more: Any) -> Argument:
     """Return an argument that names no key, or none beyond those of the others."""
-    return Argument(*fields, **more)._replace(touches=Touch.NOTHING)
+    return Argument(*fields, **more)._replace(scope=Scope.NOTHING)
 
 
 _COSTLY = 255  # the leader works on it, or its answer is large
-_KEY = Argument("key", bytes, "key_bytes_max", least=1, required=True, touches=Touch.KEY)
+_KEY = Argument("key", bytes, "key_bytes_max", minimum=1, required=True, scope=Scope.KEY)
 _VALUE = _plain("value", bytes, "value_bytes_max", required=True)
 _EXPECTED = Argument("expected", int)
-_START = Argument("start", bytes, "key_bytes_max", b"", touches=Touch.RANGE)
+_START = Argument("start", bytes, "key_bytes_max", b"", scope=Scope.RANGE)
 _END = _plain("end", bytes, "key_bytes_max", b"")  # empty: no end
-_SESSION = Argument("session", int, least=1, required=True)
+_SESSION = Argument("session", int, minimum=1, required=True)
 _REVISION = Argument("revision", int, default=0)
 _SERIALIZABLE = Argument("serializable", bool, default=False)
-_NAME = Argument("name", str, MAX_NAME_BYTES, least=1, required=True)
+_NAME = Argument("name", str, MAX_NAME_BYTES, minimum=1, required=True)
 _PEER = Argument("peer_address", str, 300, "")
 _CLIENT = Argument("client_address", str, 300, "")
 _FORCE = Argument("force", bool, default=False)
 _WRITE = Argument("write", bool, default=False)
-_LEASE = Argument("lease", int, MAX_LEASE_ID, least=1, required=True, touches=Touch.LEASE)
-_ANY_LEASE = Argument("lease", int, MAX_LEASE_ID, 0, touches=Touch.LEASE)
+_LEASE = Argument("lease", int, MAX_LEASE_ID, minimum=1, required=True, scope=Scope.LEASE)
+_ANY_LEASE = Argument("lease", int, MAX_LEASE_ID, 0, scope=Scope.LEASE)
 _TOKEN = _plain("token", bytes, 2 * 4096, b"")
-_BODY = Argument("body", bytes, "request_bytes_max", required=True, touches=Touch.BODY)
+_BODY = Argument("body", bytes, "request_bytes_max", required=True, scope=Scope.BODY)
 _OUTCOME = "[succeeded bool, results array, revision int, changes int]"
 _ROWS = "[rows array, token bin]"
 _MEMBERS = (
@@ -155,19 +155,19 @@ def _route(route: str, **usual: Any) -> Callable[..., OperationKind]:
     return make
 
 
-_write = _route("write", role=Role.WRITER, returns="int", numbered=True)
+_write = _route("write", role=Role.WRITER, returns="int", is_sequenced=True)
 _read = _route("read", role=Role.READER)
-_session = _route("write", role=Role.WRITER, returns="nil", touches=Touch.NOTHING)
+_session = _route("write", role=Role.WRITER, returns="nil", scope=Scope.NOTHING)
 _access = _route(
     "write",
     role=Role.ADMIN,
     returns="bool",
-    numbered=True,
+    is_sequenced=True,
     level=FEATURE_LEVEL_3,
-    touches=Touch.NOTHING,
+    scope=Scope.NOTHING,
 )
-_here = _route("here", role=Role.READER, touches=Touch.NOTHING)
-_lead = _route("lead", role=Role.ADMIN, returns=_MEMBERS, weight=_COSTLY, touches=Touch.NOTHING)
+_here = _route("here", role=Role.READER, scope=Scope.NOTHING)
+_lead = _route("lead", role=Role.ADMIN, returns=_MEMBERS, weight=_COSTLY, scope=Scope.NOTHING)
 
 _OPERATIONS = (
     _write(
@@ -177,7 +177,7 @@ _OPERATIONS = (
         _EXPECTED,
         _ANY_LEASE._replace(level=TXN_LEVEL),
         *_flags("keep_lease", "keep_value", "stamp"),
-        grows=True,
+        needs_space=True,
     ),
     _write("delete", _KEY, _EXPECTED),
     _write(
@@ -194,25 +194,29 @@ _OPERATIONS = (
         Argument("keep", int),
         returns="[compacted int]",
         role=Role.ADMIN,
-        touches=Touch.NOTHING,  # leaders ask for it too, under no name
+        scope=Scope.NOTHING,  # leaders ask for it too, under no name
     ),
     _write("txn", _BODY, returns=_OUTCOME, level=TXN_LEVEL),
     _write(
-        "add", _KEY, Argument("by", int, default=1, least=-INT_MAX - 1), grows=True, level=TXN_LEVEL
+        "add",
+        _KEY,
+        Argument("by", int, default=1, minimum=-INT_MAX - 1),
+        needs_space=True,
+        level=TXN_LEVEL,
     ),
     _write(
         "copy",
-        _KEY._replace(name="prefix", touches=Touch.SOURCE),
-        _KEY._replace(name="to", touches=Touch.PREFIX),
+        _KEY._replace(name="prefix", scope=Scope.SOURCE),
+        _KEY._replace(name="to", scope=Scope.PREFIX),
         *_flags("move"),
-        grows=True,
+        needs_space=True,
         level=TXN_LEVEL,
     ),
     _write(
         "grant", _LEASE, Argument("ttl_ms", int, MAX_LEASE_TTL_MS, required=True), level=TXN_LEVEL
     ),
     _write("revoke", _LEASE, level=TXN_LEVEL, weight=15),
-    _write("renew", _LEASE, numbered=False, level=TXN_LEVEL),
+    _write("renew", _LEASE, is_sequenced=False, level=TXN_LEVEL),
     _session("open_session", returns="[session int, ttl_ms int]"),
     _session("keep_alive", _SESSION),
     _session("close_session", _SESSION),
@@ -244,19 +248,19 @@ _OPERATIONS = (
     _access(
         "access_token_key",
         _NAME,
-        _plain("password_id", bytes, 32, least=32, required=True),
-        _plain("public_key", bytes, 32, least=32, required=True),
+        _plain("password_id", bytes, 32, minimum=32, required=True),
+        _plain("public_key", bytes, 32, minimum=32, required=True),
         returns="nil",
-        numbered=False,
+        is_sequenced=False,
         level=FEATURE_LEVEL_4,
     ),
-    _write("begin", returns="nil", level=FEATURE_LEVEL_3, role=Role.ADMIN, touches=Touch.NOTHING),
+    _write("begin", returns="nil", level=FEATURE_LEVEL_3, role=Role.ADMIN, scope=Scope.NOTHING),
     _read(
         "access",
         _SERIALIZABLE,
         returns="{required bool, names array, revoked array, users array, version int}",
         level=FEATURE_LEVEL_3,
-        touches=Touch.NOTHING,
+        scope=Scope.NOTHING,
     ),
     _read(
         "get",
@@ -283,7 +287,7 @@ _OPERATIONS = (
     _read(
         "watch",
         _START,
-        _END._replace(limit=4096 + 1),  # the end of the longest key's range
+        _END._replace(maximum=4096 + 1),  # the end of the longest key's range
         _REVISION,
         _plain("cursor", bytes, 64, b""),
         Argument("wait_ms", int, MAX_WATCH_WAIT_MS, 0),
@@ -292,7 +296,7 @@ _OPERATIONS = (
         *_flags("previous"),
         Argument("access", int, default=0, level=FEATURE_LEVEL_3),  # it adds a part to the result
         returns="[events array, cursor bin, through int, whole bool]",
-        waits=True,
+        is_long_poll=True,
         level=TXN_LEVEL,
     ),
     # It writes no entry, but a message of a session may carry it into the log, where all members
@@ -309,19 +313,19 @@ _OPERATIONS = (
     ),
     _read(
         "leases",
-        _ANY_LEASE._replace(touches=Touch.NOTHING),
+        _ANY_LEASE._replace(scope=Scope.NOTHING),
         _TOKEN,
         _SERIALIZABLE,
         returns=_ROWS,
         level=TXN_LEVEL,
-        touches=Touch.NOTHING,  # it shows only keys that the caller may read
+        scope=Scope.NOTHING,  # it shows only keys that the caller may read
     ),
     _read(
         "hash",
         Argument("index", int, default=0),
         _SERIALIZABLE,
         returns="[index int, hash str]",
-        touches=Touch.ALL,  # a short value can be guessed from two hashes
+        scope=Scope.ALL,  # a short value can be guessed from two hashes
     ),
     _read(
         "snapshot",
@@ -331,11 +335,11 @@ _OPERATIONS = (
         _SERIALIZABLE,
         returns="[versions array, next int, of map]",
         role=Role.ADMIN,
-        touches=Touch.ALL,
+        scope=Scope.ALL,
     ),
     _read(
         "space",
-        Argument("prefix", bytes, "key_bytes_max", b"", touches=Touch.PREFIX),
+        Argument("prefix", bytes, "key_bytes_max", b"", scope=Scope.PREFIX),
         Argument("depth", int, MAX_SPACE_DEPTH, 1),
         _plain("token", bytes, 64, b""),
         _SERIALIZABLE,
@@ -363,9 +367,9 @@ _OPERATIONS = (
         returns="{items array, after int, first int, applied int, cluster bin, role str, "
         "leader str, term int, last int, saved int, commit int, after_term int, settled int}",
         role=Role.ADMIN,
-        waits=True,
+        is_long_poll=True,
         weight=_COSTLY,
-        touches=Touch.ALL,
+        scope=Scope.ALL,
     ),
     _lead("member_list", role=Role.READER),
     _lead("member_add", _NAME, _PEER, _CLIENT, Argument("learner", bool, default=False)),
@@ -377,12 +381,12 @@ _OPERATIONS = (
     _lead(
         "join",
         _NAME,
-        Argument("disk", int, least=1, required=True),
+        Argument("disk", int, minimum=1, required=True),
         _PEER,
         _CLIENT,
         Argument("level", int, default=BOOTSTRAP_LEVEL),
         role=Role.GUEST,
-        nodes=True,
+        allows_nodes=True,
         weight=16 * _COSTLY,  # the key of a node that was never invited may ask for it
     ),
     _here(
@@ -390,17 +394,17 @@ _OPERATIONS = (
         returns="{authority bin, token str, names array, salt bin, limits map, members array, "
         "open bool, backup bin}",
         role=Role.GUEST,
-        nodes=True,
+        allows_nodes=True,
     ),
     _here(
         "present",
-        _plain("certificate", bytes, 4096, least=1, required=True),
+        _plain("certificate", bytes, 4096, minimum=1, required=True),
         returns="{name str, role str, not_after int}",
         role=Role.GUEST,
         weight=31,  # a signature is checked
     ),
 )
-TABLE: dict[str, OperationKind] = {operation.name: operation for operation in _OPERATIONS}
+OPERATIONS: dict[str, OperationKind] = {operation.name: operation for operation in _OPERATIONS}
 _DEFAULTS = {
     kind.name: {each.name: each.default for each in kind.arguments} for kind in _OPERATIONS
 }
@@ -409,7 +413,7 @@ _DEFAULTS = {
 def operation(name: str, /, **arguments: Any) -> tuple[Any, ...]:
     """Return an operation as it is sent: `operation("put", key=b"k", value=b"v")`. Arguments that
     are None have their default. Raises `TypeError` for an unknown argument."""
-    values = [arguments.pop(each.name, None) for each in TABLE[name].arguments]
+    values = [arguments.pop(each.name, None) for each in OPERATIONS[name].arguments]
     if arguments:
         raise TypeError(f"{name} has no argument {', '.join(arguments)}")
     while values and values[-1] is None:
@@ -417,7 +421,7 @@ def operation(name: str, /, **arguments: Any) -> tuple[Any, ...]:
     return name, *values
 
 
-def arguments_of(op: tuple[Any, ...]) -> dict[str, Any]:
+def named_arguments(op: tuple[Any, ...]) -> dict[str, Any]:
     """Return the arguments of an operation by name, defaults included. The operation must have been
     checked."""
     defaults = _DEFAULTS[op[0]]

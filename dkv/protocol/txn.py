@@ -20,9 +20,9 @@ from dkv.limits import (
     MAX_TXN_PARTS,
 )
 from dkv.packing import UNPACK_ERRORS, Unpacker, UnpackError, pack, unpack
-from dkv.protocol.checking import Checker
-from dkv.protocol.frames import ArrayLimit, Op, refuse_type
+from dkv.protocol.frames import ArrayLimit, RawOp, refuse_type
 from dkv.protocol.operations import InvalidRequestError, check_range
+from dkv.protocol.validation import Validator
 
 TARGETS: dict[str, Any] = {"value": bytes} | dict.fromkeys(
     ("version", "created", "revision", "lease", "count"), int
@@ -47,11 +47,11 @@ _TOO_LARGE = (
 class Txn(NamedTuple):
     """A transaction. In its branches a nested one is `("txn", Txn)`."""
 
-    compares: tuple[Op, ...]
-    then: tuple[Op, ...]
-    otherwise: tuple[Op, ...]
+    compares: tuple[RawOp, ...]
+    then: tuple[RawOp, ...]
+    otherwise: tuple[RawOp, ...]
 
-    def parts(self) -> Iterator[Op]:
+    def parts(self) -> Iterator[RawOp]:
         """Yield all compares and operations, those of nested transactions in place of these."""
         yield from self.compares
         for op in self.then + self.otherwise:
@@ -61,27 +61,27 @@ class Txn(NamedTuple):
                 yield op
 
 
-class Traits(NamedTuple):
+class WriteFlags(NamedTuple):
     """What a write may do, whichever branch is taken. `grows`: write a value. `is_heavy`: visit
     thousands of keys, or write a value that it does not carry, although it has only a few bytes.
     `revokes`: visit the keys of a lease and then be refused, so that it can do so again.
     `parts`: how many compares and operations its transactions have."""
 
     writes: bool = True
-    grows: bool = False
+    needs_space: bool = False
     reads: bool = False
     is_heavy: bool = False
     revokes: bool = False
     parts: int = 0
 
     @property
-    def is_alone(self) -> bool:
+    def must_be_alone(self) -> bool:
         """Whether it must be the only operation of a request. A request is applied and answered as
         a whole, so a thousand of these would take seconds and gigabytes."""
         return self.reads or self.is_heavy
 
 
-def traits_of(txn: Txn) -> Traits:
+def classify_txn(txn: Txn) -> WriteFlags:
     """Return the traits of a transaction."""
     writes = grows = reads = is_heavy = revokes = False
     parts = list(txn.parts())
@@ -96,15 +96,15 @@ def traits_of(txn: Txn) -> Traits:
             grows |= name in _GROWING
             is_heavy |= name == "delete_range" or copies(part)
             revokes |= name == "revoke"
-    return Traits(writes, grows, reads, is_heavy, revokes, len(parts))
+    return WriteFlags(writes, grows, reads, is_heavy, revokes, len(parts))
 
 
-def parts_within(packed: bytes) -> int:
+def estimate_part_count(packed: bytes) -> int:
     """About how many compares and operations these bytes can hold, if they cannot be counted."""
     return min(len(packed), MAX_MESSAGE_BYTES) // 12
 
 
-def copies(op: Op) -> bool:
+def copies(op: RawOp) -> bool:
     """Whether an operation writes values that it reads from the store."""
     return op[0] == "copy" or (len(op) > _KEEP_VALUE and op[0] == "put" and bool(op[_KEEP_VALUE]))
 
@@ -117,12 +117,12 @@ def pack_txn(txn: Txn) -> bytes:
     return pack((txn.compares, *branches))
 
 
-def read_txn(body: bytes, checker: Checker) -> Txn:
+def read_txn(body: bytes, checker: Validator) -> Txn:
     """Read a body from untrusted bytes. Raises `InvalidRequestError`."""
     return _read(body, checker, 1, [0, 0])
 
 
-def _read(body: bytes, checker: Checker, depth: int, counts: list[int]) -> Txn:
+def _read(body: bytes, checker: Validator, depth: int, counts: list[int]) -> Txn:
     """`counts` are the compares and operations that were read so far."""
     compares, then, otherwise = _unpack(body)
     counts[0] += len(compares)
@@ -201,13 +201,13 @@ def _check_compare(compare: Any) -> None:
         check_range(*keys)
 
 
-def _check_inside(op: Op) -> None:
+def _check_inside(op: RawOp) -> None:
     """Refuse what an operation may do only outside a transaction."""
     name = op[0]
     if name not in _ALLOWED:
         raise InvalidRequestError(Code.BAD_REQUEST, f"{name} cannot be part of a transaction")
     if name in ("list", "delete_range"):
-        start, end, limit, token = (*op, None, None, None, None)[1:5]  # `arguments_of` is slow
+        start, end, limit, token = (*op, None, None, None, None)[1:5]  # `named_arguments` is slow
         check_range(start or b"", end or b"")
         if token or (name == "delete_range" and limit):
             message = "in a transaction, list has no `token` and delete_range has no `limit`"

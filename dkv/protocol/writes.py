@@ -8,28 +8,28 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.limits import MAX_CONDITION_BYTES
-from dkv.protocol.checking import Checker
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, InvalidRequestError
-from dkv.protocol.txn import Traits, Txn, copies, parts_within, read_txn, traits_of
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, InvalidRequestError
+from dkv.protocol.txn import Txn, WriteFlags, classify_txn, copies, estimate_part_count, read_txn
+from dkv.protocol.validation import Validator
 
 UNKNOWN = "unknown"  # the name of every operation that the table does not have
-_PLAIN = Traits()
-_GROWING = Traits(grows=True)
+_PLAIN = WriteFlags()
+_GROWING = WriteFlags(needs_space=True)
 _ALONE = (
     "in a session, a write must be alone in its message if it copies or keeps values, or is a "
     "transaction with reads or ranges"
 )
 
 
-def name_of(op: Any) -> str:
+def operation_name(op: Any) -> str:
     """Return an operation's name in the table, or UNKNOWN."""
-    if type(op) is tuple and op and type(op[0]) is str and op[0] in TABLE:
+    if type(op) is tuple and op and type(op[0]) is str and op[0] in OPERATIONS:
         return op[0]
     return UNKNOWN
 
 
-def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
+def classify_writes(ops: tuple[RawOp, ...], newest: Validator) -> WriteFlags:
     """Return what the writes of a request may do at any feature level; `newest` checks by the
     highest one. Raises `InvalidRequestError` if one of several must be alone, or if the only one is invalid.
 
@@ -46,27 +46,27 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
         try:
             kind = newest.check(op)
             if kind.name == "txn":
-                unread = parts_within(op[1])
+                unread = estimate_part_count(op[1])
                 txn = read_txn(op[1], newest)
-                traits = traits_of(txn)
-                carried += 0 if traits.grows else len(op[1]) - _deleted_key_bytes(txn)
+                traits = classify_txn(txn)
+                carried += 0 if traits.needs_space else len(op[1]) - _deleted_key_bytes(txn)
             else:
-                traits = Traits(grows=kind.grows, is_heavy=copies(op))
+                traits = WriteFlags(needs_space=kind.needs_space, is_heavy=copies(op))
         except InvalidRequestError:
             if len(ops) == 1:
                 raise
             grows = True
             parts = parts + unread
             continue
-        grows |= traits.grows or carried > MAX_CONDITION_BYTES
+        grows |= traits.needs_space or carried > MAX_CONDITION_BYTES
         if len(ops) == 1:
-            return traits if traits.grows == grows else traits._replace(grows=grows)
-        if traits.is_alone:
+            return traits if traits.needs_space == grows else traits._replace(needs_space=grows)
+        if traits.must_be_alone:
             raise InvalidRequestError(Code.BAD_REQUEST, _ALONE)
         revokes |= traits.revokes
         parts += traits.parts
     if parts:
-        return Traits(grows=grows, revokes=revokes, parts=parts)
+        return WriteFlags(needs_space=grows, revokes=revokes, parts=parts)
     return _GROWING if grows else _PLAIN
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dkv.errors import Misconfigured
 from dkv.ids import INSECURE_PRINCIPAL, check_name
 from dkv.limits import ClusterLimits
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import Role
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_actors.gateway.pending import EVERYBODY, Principal
@@ -44,20 +44,20 @@ class Certificates:
         """See `dkv_actors.gateway.admission.Verifier`."""
         return self.owners[user]
 
-    def revocation(self, name: str) -> Op:
+    def revocation(self, name: str) -> RawOp:
         """Return the operation that revokes all certificates that `name` has so far."""
         if name == INSECURE_PRINCIPAL or all(each.name != name for each in self.owners.values()):
             raise Misconfigured(f"no client has the name {name!r}: use `cluster.client(name=…)`")
         return "access_revoke", name, self._serial, EVERYBODY.not_after
 
 
-def build_grants(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[Op]:
+def build_grants(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[RawOp]:
     """Return the operations that grant these prefixes. Raises `Misconfigured`."""
     if read is None and write is None:
         return []
     if owner.role is Role.ADMIN:
         raise Misconfigured("an admin is never restricted: give a name, and another role")
-    grants: list[Op] = [
+    grants: list[RawOp] = [
         ("access_grant", owner.name, _prefix(each), is_write)
         for is_write, given in ((False, read), (True, write))
         for each in ([given] if isinstance(given, str | bytes) else given or ())

@@ -19,7 +19,13 @@ from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, RequestMessage, Unanswerable, read_message, read_replies
+from dkv.protocol.frames import (
+    PROTOCOL_VERSION,
+    RequestMessage,
+    UnreadableFrameError,
+    read_message,
+    read_replies,
+)
 from dkv.testing.certificates import build_grants
 from dkv.testing.node import MemoryNode
 from dkv_actors.gateway import replies
@@ -214,7 +220,7 @@ class MemoryCluster:
             return None
         sender, frame, *_more = port.recv_multipart()
         connection = number.to_bytes(4) + sender
-        with suppress(Unanswerable):
+        with suppress(UnreadableFrameError):
             message = read_message(frame)[1] if self._to_lose > 0 else None
             if isinstance(message, RequestMessage) and message.session:
                 self._to_lose -= 1
@@ -232,7 +238,7 @@ class MemoryCluster:
             lost = {reply.id for reply in found if (connection, reply.id) in self._losing}
             self._losing -= {(connection, each) for each in lost}
             frame = pack(
-                (PROTOCOL, *[(r.id, 0, _LOST, 0, ()) if r.id in lost else r for r in found])
+                (PROTOCOL_VERSION, *[(r.id, 0, _LOST, 0, ()) if r.id in lost else r for r in found])
             )
         self._ports[number].send_multipart((receiver, frame))
 

@@ -33,7 +33,7 @@ from dkv.messages.messages import (
     ReadIndexResponse,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv.release import CURRENT_RELEASE
 from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore
@@ -112,7 +112,7 @@ class MemoryNode:
             self.run()
         self.replies.remove(answers[0])
 
-    def write(self, *ops: Op, user: str = "") -> None:
+    def write(self, *ops: RawOp, user: str = "") -> None:
         """Execute operations that no client has sent: as `user`, or else as the node itself."""
         caller = self.certificates.owners[user].caller if user else NO_CERTIFICATE._replace(name="")
         request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))

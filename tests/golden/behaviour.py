@@ -30,9 +30,9 @@ from dkv.kv.steps import run_to_completion
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.entries import Caller, Entry, read_genesis
-from dkv.protocol.checking import Checker
-from dkv.protocol.operations import InvalidRequestError, arguments_of
+from dkv.protocol.operations import InvalidRequestError, named_arguments
 from dkv.protocol.txn import read_txn
+from dkv.protocol.validation import Validator
 from tests.support.replica import Replica
 
 Record = dict[str, Any]
@@ -86,7 +86,7 @@ def replay_log(records: list[Record]) -> Iterator[Any]:
 
 
 def _read(state: State, op: Any, caller: Caller) -> bytes:
-    if op[0] == "get" and not arguments_of(op)["revision"]:
+    if op[0] == "get" and not named_arguments(op)["revision"]:
         response, _remaining = get(state, (op,), caller, INT_MAX)
         return response
     return run_to_completion(execute_read(state, op, caller))
@@ -95,7 +95,7 @@ def _read(state: State, op: Any, caller: Caller) -> bytes:
 def _poll(state: State, op: Any) -> bytes:
     """Return the response to a watch that catches up from history."""
     try:
-        poll = WatchPoll(state, arguments_of(op))
+        poll = WatchPoll(state, named_arguments(op))
     except OperationRejectedError as error:
         return error.pack_response(state.revision)
     version_ids = poll.ids_by_keys(state)
@@ -106,8 +106,8 @@ def _poll(state: State, op: Any) -> bytes:
 
 def validate_operations(records: list[Record]) -> Iterator[Any]:
     """Yield each operation's verdict, or its verdicts at levels 3 and 4 if they differ."""
-    level_3 = Checker(VALIDATION_LIMITS, 3)
-    level_4 = Checker(VALIDATION_LIMITS, 4)
+    level_3 = Validator(VALIDATION_LIMITS, 3)
+    level_4 = Validator(VALIDATION_LIMITS, 4)
     for record in records:
         op = unpack_input(record["op"])
         old = _verdict(level_3, op)
@@ -115,7 +115,7 @@ def validate_operations(records: list[Record]) -> Iterator[Any]:
         yield [old] if old == new else [old, new]
 
 
-def _verdict(checker: Checker, op: Any) -> str:
+def _verdict(checker: Validator, op: Any) -> str:
     try:
         checker.check(op)
         if op[0] in ("txn", "read"):

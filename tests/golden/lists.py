@@ -18,7 +18,7 @@ import dkv.client
 import dkv.testing
 from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.messages.messages import Reason
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from dkv_actors.process import metrics
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli
@@ -86,8 +86,8 @@ def log_lines() -> Iterator[str]:
 # -- for programs --------------------------------------------------------------------------------
 def protocol() -> Iterator[str]:
     """Yield the operations, with arguments and results in their order, and the error codes."""
-    for name, row in TABLE.items():
-        yield f"{name}, for {'node' if row.nodes else row.role.name.lower()}"
+    for name, row in OPERATIONS.items():
+        yield f"{name}, for {'node' if row.allows_nodes else row.role.name.lower()}"
         for place, each in enumerate(row.arguments, 1):
             default = "required" if each.required else f"default {each.default!r}"
             yield f"{name} argument {place}: {each.name} {each.type.__name__}, {default}"

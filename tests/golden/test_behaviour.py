@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.messages.messages import PEER_MESSAGE_TYPES
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 
 
@@ -28,10 +28,10 @@ def test_every_peer_message_is_recorded() -> None:
 
 def test_every_operation_has_a_recorded_verdict() -> None:
     valid = [record for record in load("validation.jsonl") if record["expected"][-1] == "ok"]
-    assert {unpack_input(record["op"])[0] for record in valid} == set(TABLE)
+    assert {unpack_input(record["op"])[0] for record in valid} == set(OPERATIONS)
 
 
 def test_every_read_has_a_recorded_response() -> None:
     reads = [record["read"] for record in load("log_level_4.jsonl") if "read" in record]
     recorded = {unpack_input(read)[0] for read in reads}
-    assert recorded >= {name for name, kind in TABLE.items() if kind.route == "read"}
+    assert recorded >= {name for name, kind in OPERATIONS.items() if kind.route == "read"}

@@ -8,9 +8,9 @@ from dkv.client.retries import RetryEngine
 from dkv.errors import RULES, Applied, Code, RequestError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.packing import pack
-from dkv.protocol.checking import Checker
-from dkv.protocol.frames import PROTOCOL, RequestMessage, read_message
+from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
 from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 
 NODES = ("n1", "n2", "n3")
@@ -57,7 +57,7 @@ class ClientHarness:
         self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
         self.outcomes: list[tuple[CallResult | None, RequestError | None]] = []
         self._silent = silent
-        self._checker = Checker(ClusterLimits(), CURRENT_RELEASE.level)
+        self._checker = Validator(ClusterLimits(), CURRENT_RELEASE.level)
         self._asked: list[Sent] = []  # questions for the members
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
         self.retries = RetryEngine(
@@ -181,7 +181,7 @@ class ClientHarness:
 
 
 def packed(*replies: Any) -> bytes:
-    return pack((PROTOCOL, *replies))
+    return pack((PROTOCOL_VERSION, *replies))
 
 
 def reply(sent: Sent, *results: Any) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from dkv.messages.messages import (
     Read,
     ReadIndex,
 )
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv.protocol.operations import InvalidRequestError, Role
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
@@ -121,7 +121,9 @@ class GatewayHarness:
     def frame(self, frame: bytes, user: str = "insecure", client: bytes = b"c1") -> None:
         self.handle(FromClient(client, user, frame))
 
-    def send(self, *ops: Op, user: str = "insecure", client: bytes = b"c1", **header: int) -> int:
+    def send(
+        self, *ops: RawOp, user: str = "insecure", client: bytes = b"c1", **header: int
+    ) -> int:
         """Send operations in one message, and return its id. `header` has session, first, lowest
         and ttl_ms."""
         self._sent += 1

@@ -12,15 +12,15 @@ from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message
-from dkv.protocol.operations import TABLE, Argument, Role
+from dkv.protocol.operations import OPERATIONS, Argument, Role
 from dkv_actors.gateway.pending import Principal
 from tests.support.operator import key_of
 from tests.support.thief import AUTHOR
 
 GUEST = ""  # it shows no certificate
 INTRUDERS = (f"{AUTHOR}:reader", f"{AUTHOR}:node", GUEST)
-_WRITES = [name for name, row in TABLE.items() if row.route == "write"]
-_OTHERS = [name for name in TABLE if name not in _WRITES and name != "present"]
+_WRITES = [name for name, row in OPERATIONS.items() if row.route == "write"]
+_OTHERS = [name for name in OPERATIONS if name not in _WRITES and name != "present"]
 _JUNK = (None, True, 0, -1, INT_MAX, "", "x", b"", b"put", bytes(5_000), (), ("put", b"k", b"v"))
 
 
@@ -66,7 +66,7 @@ def _other(dice: Random, name: str) -> Any:
 
 
 def _unsound(dice: Random, _name: str) -> Any:
-    return dice.choice((*TABLE, *_JUNK)), *dice.choices(_JUNK, k=dice.randrange(4))
+    return dice.choice((*OPERATIONS, *_JUNK)), *dice.choices(_JUNK, k=dice.randrange(4))
 
 
 def _unknown(dice: Random, _name: str) -> Any:
@@ -74,7 +74,7 @@ def _unknown(dice: Random, _name: str) -> Any:
 
 
 def _sound(dice: Random, op: str, name: str) -> Any:
-    return op, *(_value(dice, each, name) for each in TABLE[op].arguments if each.required)
+    return op, *(_value(dice, each, name) for each in OPERATIONS[op].arguments if each.required)
 
 
 def _value(dice: Random, argument: Argument, name: str) -> Any:

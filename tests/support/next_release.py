@@ -30,9 +30,9 @@ _ADDITIONS = {
     "dkv.protocol.operations": f"""
 
 _BEFORE = Argument("before", int, level={NEXT.level})
-TABLE["delete"] = TABLE["delete"]._replace(arguments=(*TABLE["delete"].arguments, _BEFORE))
-TABLE["put_new"] = TABLE["put"]._replace(
-    name="put_new", arguments=TABLE["put"].arguments[:2], level={NEXT.level}
+OPERATIONS["delete"] = OPERATIONS["delete"]._replace(arguments=(*OPERATIONS["delete"].arguments, _BEFORE))
+OPERATIONS["put_new"] = OPERATIONS["put"]._replace(
+    name="put_new", arguments=OPERATIONS["put"].arguments[:2], level={NEXT.level}
 )
 """,
     "dkv.kv.apply": """
@@ -52,7 +52,7 @@ class Applier(Applier):
 }
 _NUMBERS = {
     "dkv": f'\n__version__ = "{NEXT.version}"\n',
-    "dkv.release": f"\nTHIS = Release({NEXT.level}, __version__)\n",
+    "dkv.release": f"\nCURRENT_RELEASE = Release({NEXT.level}, __version__)\n",
 }
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from dkv.limits import INT_MAX
 from dkv.packing import pack
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, Argument
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, Argument
 from dkv.protocol.txn import RELATIONS, TARGETS
 
 KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")
@@ -25,9 +25,9 @@ class RandomOperations:
         self._revision = revision
         self.tokens: dict[str, list[bytes]] = defaultdict(lambda: [b""])
 
-    def op(self, names: tuple[str, ...], depth: int = 0) -> Op:
+    def op(self, names: tuple[str, ...], depth: int = 0) -> RawOp:
         name = self.dice.choice(names)
-        return name, *(self._argument(name, each, depth) for each in TABLE[name].arguments)
+        return name, *(self._argument(name, each, depth) for each in OPERATIONS[name].arguments)
 
     def _argument(self, name: str, argument: Argument, depth: int) -> Any:
         dice = self.dice
@@ -40,7 +40,7 @@ class RandomOperations:
         if argument.name == "revision" and dice.random() < 0.9:
             return max(self._revision() + dice.randint(-20, 1), 0)
         if argument.type is int:
-            return dice.choice((1, 1, 1, 2, 2, 3, argument.least, argument.limit))
+            return dice.choice((1, 1, 1, 2, 2, 3, argument.minimum, argument.maximum))
         keys = (b"", b"7", b"x", b"%d" % INT_MAX) if argument.name == "value" else KEYS
         values: dict[Any, Any] = {bytes: keys, str: ("puts", "deletes", "x"), bool: (True, False)}
         return dice.choice(values[argument.type])
@@ -51,7 +51,7 @@ class RandomOperations:
         branches = [[self.op(names, depth) for _ in range(count(4))] for _ in range(2)]
         return pack(([self._compare() for _ in range(count(3))], *branches))
 
-    def _compare(self) -> Op:
+    def _compare(self) -> RawOp:
         dice = self.dice
         target = dice.choice([*TARGETS])
         keys = sorted(dice.sample(KEYS, dice.randint(1, 2)))

@@ -12,7 +12,7 @@ from zmq.utils import z85
 
 from dkv.host.resolver import first_reachable, look_up_with_timeout
 from dkv.ids import parse_address
-from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.operations import operation
 from dkv.security.identity import Identity
 from dkv.security.secrets import CurvePair
@@ -86,7 +86,7 @@ class Caller:
         are `id` and `ttl_ms`. Raises `TimeoutError` if none comes."""
         number = fields.get("id", next(self._ids))
         head = (session, first, first if lowest is None else lowest, fields.get("ttl_ms", 5_000))
-        self.send_frames(msgpack.packb((PROTOCOL, number, *head, ops)))
+        self.send_frames(msgpack.packb((PROTOCOL_VERSION, number, *head, ops)))
         return self.answer(number, len(ops) or 1)
 
     def answer(self, number: int, count: int) -> MessageAnswer:
@@ -96,7 +96,7 @@ class Caller:
                 raise TimeoutError(f"no answer within {self.timeout_s:g} s")
             (frame,) = self._socket.recv_multipart()
             version, *replies = msgpack.unpackb(frame)
-            assert version == PROTOCOL
+            assert version == PROTOCOL_VERSION
             for answered, *reply in replies:
                 assert answered == number, f"asked under the id {number}, answered under {answered}"
                 found.add(*reply)

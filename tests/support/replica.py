@@ -19,7 +19,7 @@ from dkv.messages.entries import (
     pack_batch,
     pack_request,
 )
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv_actors.state_machine.state_check import check_store
 from tests.support.stores import MemoryStateStore, SimDisk
@@ -50,7 +50,7 @@ def answers_of(packed: bytes) -> list[Answer]:
     return answers
 
 
-def _answer(state: State, ops: tuple[Op, ...]) -> Steps[bytes]:
+def _answer(state: State, ops: tuple[RawOp, ...]) -> Steps[bytes]:
     if ops[0][0] == "get" and not any(ops[0][3:]):
         return get(state, ops, NO_CERTIFICATE, INT_MAX)[0]
     return (yield from execute_read(state, ops[0], NO_CERTIFICATE))
@@ -59,7 +59,7 @@ def _answer(state: State, ops: tuple[Op, ...]) -> Steps[bytes]:
 class OpenRead:
     """A read that a test advances step by step."""
 
-    def __init__(self, state: State, ops: tuple[Op, ...]) -> None:
+    def __init__(self, state: State, ops: tuple[RawOp, ...]) -> None:
         self._steps = _answer(state, ops)
 
     def step(self) -> bytes | None:
@@ -85,7 +85,7 @@ class Replica:
 
     def request(
         self,
-        *ops: Op,
+        *ops: RawOp,
         author: str = "anna",
         session: int = 0,
         first: int = 0,

@@ -4,24 +4,26 @@ from collections.abc import Sequence
 from typing import Any
 
 from dkv.packing import pack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from tests.support.outcome import Outcome
 from tests.support.world import World
 
 
-def txn(*then: Op, when: Sequence[Op] = (), otherwise: Sequence[Op] = (), name: str = "txn") -> Op:
+def txn(
+    *then: RawOp, when: Sequence[RawOp] = (), otherwise: Sequence[RawOp] = (), name: str = "txn"
+) -> RawOp:
     return name, pack((when, then, otherwise))
 
 
-def leased(key: bytes, lease: int) -> Op:
+def leased(key: bytes, lease: int) -> RawOp:
     return "put", key, b"v", None, lease
 
 
-def do(world: World, node: str, op: Op, **header: int) -> Outcome:
+def do(world: World, node: str, op: RawOp, **header: int) -> Outcome:
     return world.reply(world.send(node, op, **header))
 
 
-def do_all(world: World, node: str, ops: list[Op]) -> None:
+def do_all(world: World, node: str, ops: list[RawOp]) -> None:
     """Execute many writes, which must succeed."""
     for at in range(0, len(ops), 128):
         assert do(world, node, txn(*ops[at : at + 128])).ok

@@ -49,7 +49,7 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv.protocol.operations import operation
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
@@ -563,7 +563,7 @@ class World(Members, Network):
         """Send an operation, and return the id of its message. `header`: as for `send`."""
         return self.send(node, operation(op, **values), **(header or {}))
 
-    def send(self, node: str, *ops: Op, **header: int) -> int:
+    def send(self, node: str, *ops: RawOp, **header: int) -> int:
         """Send operations in one message, and return its id. `header` has session, first, lowest
         and ttl_ms."""
         self._asked += 1
@@ -575,7 +575,7 @@ class World(Members, Network):
         """Call `do` with the outcomes of a message's `count` operations when all have arrived."""
         self._waiters[number] = count, do
 
-    def outcomes(self, node: str, *ops: Op, **header: int) -> list[Outcome]:
+    def outcomes(self, node: str, *ops: RawOp, **header: int) -> list[Outcome]:
         """Send operations in one message, and return what came of each."""
         number = self.send(node, *ops, **header)
         told = self.told_of

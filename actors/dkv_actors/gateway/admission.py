@@ -30,19 +30,25 @@ from dkv.limits import (
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
 from dkv.packing import new
-from dkv.protocol.checking import Checker, OfLaterLevel
 from dkv.protocol.frames import (
-    Op,
+    RawOp,
     RequestMessage,
-    Unanswerable,
+    UnreadableFrameError,
     peek_operations,
     peek_user,
     read_id,
     read_message,
 )
-from dkv.protocol.operations import TABLE, InvalidRequestError, OperationKind, Role, arguments_of
-from dkv.protocol.txn import Traits, copies
-from dkv.protocol.writes import traits_of_writes
+from dkv.protocol.operations import (
+    OPERATIONS,
+    InvalidRequestError,
+    OperationKind,
+    Role,
+    named_arguments,
+)
+from dkv.protocol.txn import WriteFlags, copies
+from dkv.protocol.validation import FeatureLevelError, Validator
+from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
 from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, PendingRequest, Principal, ReplyAddress
 
@@ -63,8 +69,8 @@ class Refusal(NamedTuple):
 
 
 GUESTS = "the group of guests"  # they share one account; no certificate can have this name
-_PLAIN = Traits()
-_SESSION = TABLE["open_session"]._replace(name="a session")
+_PLAIN = WriteFlags()
+_SESSION = OPERATIONS["open_session"]._replace(name="a session")
 _OPEN = ("open_session",)
 _SESSIONS_MAX = 16  # that one message may open; each may end another one of the same name
 _SCALARS = frozenset((bytes, int, str, bool, type(None)))
@@ -74,11 +80,11 @@ class Admission:
     def __init__(self, limits: ClusterLimits, verify: Verifier | None, counters: Counters) -> None:
         """If `verify` is None, there is no security, and all clients are admins."""
         self._limits = limits
-        self.checker = Checker(limits, BOOTSTRAP_LEVEL)
+        self.checker = Validator(limits, BOOTSTRAP_LEVEL)
         self.is_level_stale = True  # see `LeaderChanged`
         self.access = UNRESTRICTED  # see `AccessChanged`
         self.is_access_current = verify is None
-        self._newest = Checker(limits, INT_MAX)
+        self._newest = Validator(limits, INT_MAX)
         self._verify = verify
         self._counters = counters
         self._principals: OrderedDict[str, Principal] = OrderedDict()  # also revoked ones
@@ -103,7 +109,7 @@ class Admission:
     def rise(self, level: int) -> None:
         """Note the cluster's committed feature level: operations of it may be used now."""
         if level != self.checker.level:
-            self.checker = Checker(self._limits, level)
+            self.checker = Validator(self._limits, level)
 
     def owner_of(self, user: str) -> Principal | None:
         """Whose certificate this key has shown, unless it is revoked. Any thread may call this."""
@@ -138,7 +144,7 @@ class Admission:
                 message = self._not_shown(msg.user_id)
             else:
                 number, message = read_message(msg.frame)
-        except Unanswerable:
+        except UnreadableFrameError:
             self._counters.add("client_messages_malformed")
             return ()
         whole = new(ReplyAddress, (msg.client, number, 0, True, msg.address))
@@ -168,7 +174,7 @@ class Admission:
         """Refuse a client's message without a look at its operations."""
         try:
             whole = ReplyAddress(msg.client, read_id(msg.frame))
-        except Unanswerable:
+        except UnreadableFrameError:
             self._counters.add("client_messages_malformed")
             return ()
         return (self._refuse(whole, InvalidRequestError(code, message)),)
@@ -191,16 +197,16 @@ class Admission:
             except InvalidRequestError:
                 if len(ops) == 1 or not _is_flat(op):
                     raise
-                if op[0] in TABLE:
-                    kinds[op[0]] = TABLE[op[0]]
+                if op[0] in OPERATIONS:
+                    kinds[op[0]] = OPERATIONS[op[0]]
         if not kinds:
             check(ops[0])  # no operation is known: this raises
         for kind in kinds.values():
-            if not kind.numbered:
+            if not kind.is_sequenced:
                 why = f"{kind.name} has no sequence: send it without a session"
                 raise InvalidRequestError(Code.BAD_REQUEST, why)
             _check_rights(principal, kind, ops[0])
-        traits = traits_of_writes(ops, self._newest)
+        traits = classify_writes(ops, self._newest)
         first = next(iter(kinds.values()))
         return PendingRequest(whole, principal, message, first, ops, traits, now_us)
 
@@ -232,19 +238,19 @@ class Admission:
         principal: Principal,
         message: RequestMessage,
         kind: OperationKind | InvalidRequestError,
-        ops: tuple[Op, ...],
+        ops: tuple[RawOp, ...],
         now_us: int,
     ) -> PendingRequest | Refusal:
         """Admit or refuse neighbours of one kind. `kind` is what `_check_one` says of the first."""
         try:
             if isinstance(kind, InvalidRequestError):
                 raise kind
-            traits = traits_of_writes(ops, self._newest) if kind.route == "write" else _PLAIN
+            traits = classify_writes(ops, self._newest) if kind.route == "write" else _PLAIN
         except InvalidRequestError as error:
             return self._refuse(reply_to, error, principal, ops[0])
         return PendingRequest(reply_to, principal, message, kind, ops, traits, now_us)
 
-    def _check_one(self, principal: Principal, op: Op) -> OperationKind | InvalidRequestError:
+    def _check_one(self, principal: Principal, op: RawOp) -> OperationKind | InvalidRequestError:
         try:
             kind = self.checker.check(op)
             _check_rights(principal, kind, op)
@@ -262,7 +268,9 @@ class Admission:
         # The traceback refers to stack frames that hold both the error and the client's message.
         # That cycle would keep megabytes per rejected message until the next garbage collection.
         error.__traceback__ = None
-        if self.is_level_stale and isinstance(error, OfLaterLevel):  # the client must not give up
+        if self.is_level_stale and isinstance(
+            error, FeatureLevelError
+        ):  # the client must not give up
             error = InvalidRequestError(
                 Code.NOT_READY, "the cluster's feature level is not known here yet"
             )
@@ -336,7 +344,7 @@ class Admission:
         )
 
 
-def _group_of(placed: tuple[int, OperationKind | InvalidRequestError, Op]) -> Any:
+def _group_of(placed: tuple[int, OperationKind | InvalidRequestError, RawOp]) -> Any:
     """Neighbours of the same kind are answered together: simple writes, renewals, and gets of the
     present with one consistency."""
     place, kind, op = placed
@@ -356,8 +364,8 @@ def _is_flat(op: Any) -> bool:
     return type(op) is tuple and bool(op) and _SCALARS.issuperset(map(type, op))
 
 
-def _check_rights(principal: Principal, kind: OperationKind, op: Op) -> None:
-    if kind.nodes or principal.is_node:
+def _check_rights(principal: Principal, kind: OperationKind, op: RawOp) -> None:
+    if kind.allows_nodes or principal.is_node:
         _check_node(principal, kind, op)
     if principal.role < kind.role:
         message = (
@@ -367,10 +375,10 @@ def _check_rights(principal: Principal, kind: OperationKind, op: Op) -> None:
         raise InvalidRequestError(Code.DENIED, message)
 
 
-def _check_node(principal: Principal, kind: OperationKind, op: Op) -> None:
+def _check_node(principal: Principal, kind: OperationKind, op: RawOp) -> None:
     """Check the rights of nodes' certificates: they may only let their own node join. What nodes
     ask for is open to them and to admins."""
-    if not kind.nodes:
+    if not kind.allows_nodes:
         if kind.name != "present":
             message = f"{principal.name}'s certificate is a node's, so it may only join"
             raise InvalidRequestError(
@@ -379,7 +387,7 @@ def _check_node(principal: Principal, kind: OperationKind, op: Op) -> None:
     elif not principal.is_node:
         if principal.role < Role.ADMIN:
             raise InvalidRequestError(Code.DENIED, f"{kind.name} needs a node's certificate")
-    elif arguments_of(op).get("name", principal.name) != principal.name:
+    elif named_arguments(op).get("name", principal.name) != principal.name:
         raise InvalidRequestError(
             Code.DENIED, f"the certificate is {principal.name}'s, so only that node may join"
         )

@@ -8,8 +8,8 @@ from dkv.errors import Code
 from dkv.kv.response import NIL, OperationFailure, unpack_response
 from dkv.limits import MAX_DETAILED_ERRORS, MS
 from dkv.messages.entries import Caller
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, InvalidRequestError
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, InvalidRequestError
 from dkv.protocol.txn import read_txn
 from dkv_actors.gateway import replies
 from dkv_actors.gateway.admission import Admission, Refusal
@@ -34,7 +34,11 @@ _REASONS = {
         "key, or a key is not at `expected`"
     ),
     (Code.TOO_LARGE, ""): "a key or value that it would write is too long",
-    **{(Code.INVALID, op): "no certificate can have this name" for op in TABLE if "access_" in op},
+    **{
+        (Code.INVALID, op): "no certificate can have this name"
+        for op in OPERATIONS
+        if "access_" in op
+    },
     (Code.TOO_LARGE, "access_grant"): "all grants together have at most 1 MiB: forget some names",
     (Code.TOO_LARGE, "access_remove"): "all grants together have at most 1 MiB: forget some names",
     (
@@ -123,7 +127,7 @@ class Answers:
         return replies.refused(pending.reply_to, found, revision, results)
 
     def _error_at(
-        self, pending: PendingRequest, refused: OperationFailure, ops: tuple[Op, ...]
+        self, pending: PendingRequest, refused: OperationFailure, ops: tuple[RawOp, ...]
     ) -> dict[str, Any]:
         """The error of one operation among others, explained if these are given in `ops`."""
         assert refused.index is not None
@@ -140,7 +144,7 @@ class Answers:
         op = op or (pending.names[place],)
         self.audit.refused(pending.principal.name, pending.reply_to, op, code, message)
 
-    def _explain(self, caller: Caller, op: Op, code: Code) -> str:
+    def _explain(self, caller: Caller, op: RawOp, code: Code) -> str:
         """What was wrong with an operation of `caller`. The state machines say only a code."""
         name = caller.name
         if code is Code.SESSIONS_FULL:
@@ -171,7 +175,7 @@ class Answers:
             return "yes"
         again = (
             pending.posted > 1
-            and pending.operation.is_change
+            and pending.operation.is_mutation
             and code in (Code.SESSION_LOST, Code.STALE, Code.DENIED)
         )
         return "unknown" if again else "no"
@@ -222,7 +226,7 @@ class Answers:
         """Answer a request whose deadline has passed, or that must not be tried again."""
         if pending.operation.route == "write" and not pending.posted and self._turn.led.leader:
             self.fail(pending, Code.BUSY, "")  # it has waited for other writes
-        elif not pending.operation.is_change or pending.surely_not_applied:
+        elif not pending.operation.is_mutation or pending.surely_not_applied:
             self.fail(pending, pending.refused_code, pending.refused_words)
         else:
             self.fail(pending, Code.TIMEOUT, "no answer within the deadline", "unknown")

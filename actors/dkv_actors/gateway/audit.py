@@ -14,13 +14,15 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.messages.messages import Reason
-from dkv.protocol.operations import TABLE, Role
-from dkv.protocol.writes import UNKNOWN, name_of
+from dkv.protocol.operations import OPERATIONS, Role
+from dkv.protocol.writes import UNKNOWN, operation_name
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 from dkv_actors.gateway.turn import Turn
 
 # `tail` changes nothing and shows no values, and a dashboard asks for it all the time.
-ACTIONS = frozenset([name for name, kind in TABLE.items() if kind.role is Role.ADMIN]) - {"tail"}
+ACTIONS = frozenset([name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN]) - {
+    "tail"
+}
 _OF_KEYS = ("key", "start", "end", "prefix", "to", "lease", "revision", "keep")
 _OF_ACCESS = ("name", "role", "write", "on", "serial", "until")
 _SHOWN = frozenset((*_OF_KEYS, *_OF_ACCESS, "peer_address", "client_address", "learner", "force"))
@@ -29,11 +31,11 @@ _SHOWN_BYTES_MAX = 128  # of one argument
 
 def _text_of(op: Any) -> str:
     """An operation with its arguments, shortened and escaped. It may be invalid."""
-    name = name_of(op)
+    name = operation_name(op)
     if name == UNKNOWN:
         return "an unknown operation"
     words = [name]
-    for argument, value in zip(TABLE[name].arguments, op[1:], strict=False):
+    for argument, value in zip(OPERATIONS[name].arguments, op[1:], strict=False):
         if argument.name not in _SHOWN or type(value) is not argument.type:
             continue
         if name in ("access_revoke", "access_unrevoke") and argument.name == "key":

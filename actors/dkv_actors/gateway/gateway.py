@@ -89,7 +89,7 @@ def _needs_confirmation(pending: PendingRequest, leader: str) -> bool:
     because people then want to know what it has."""
     principal = pending.principal
     operation = pending.operation
-    is_risky = operation.is_change or (operation.name == "tail" and bool(leader))
+    is_risky = operation.is_mutation or (operation.name == "tail" and bool(leader))
     is_admin = principal.role is Role.ADMIN and principal is not EVERYBODY
     return pending.was_denied or (is_risky and (is_admin or principal.is_node))
 
@@ -221,7 +221,7 @@ class Gateway:
         if operation.route == "write":
             self._pending_requests.open(pending)
             self._writes.add(pending)
-        elif operation.route == "read" and not (operation.waits and is_poll(pending)):
+        elif operation.route == "read" and not (operation.is_long_poll and is_poll(pending)):
             self._pending_requests.open(pending)
             (self._reads.ready if pending.is_serializable else self._reads.new).append(pending)
         else:
@@ -271,7 +271,7 @@ class Gateway:
         elif operation.name == "status":
             is_full = shares.held_by(pending.client) >= MAX_REQUESTS_PER_CONNECTION
         else:
-            is_full = operation.route != "here" or operation.waits
+            is_full = operation.route != "here" or operation.is_long_poll
         return (Code.BUSY, message) if is_full else None
 
     def _check_connections(self) -> int:

@@ -21,8 +21,8 @@ from dkv.limits import (
 )
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import peek_operations
-from dkv.protocol.operations import TABLE
-from dkv.protocol.txn import parts_within
+from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.txn import estimate_part_count
 from dkv_actors.gateway.admission import GUESTS, Admission
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.fair_queue import FairQueue
@@ -125,8 +125,8 @@ class Intake:
                 is_refused = True
         if is_refused or not cost:
             operations, first = peek_operations(msg.frame)
-            cost += operations + parts_within(msg.frame) // 4
-            cost += TABLE[first].weight if first in TABLE else 0
+            cost += operations + estimate_part_count(msg.frame) // 4
+            cost += OPERATIONS[first].weight if first in OPERATIONS else 0
         return cost
 
     def _refuse(self, msg: FromClient, message: str) -> None:

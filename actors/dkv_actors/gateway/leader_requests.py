@@ -15,7 +15,7 @@ from dkv.limits import MS, NEVER_US
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
-from dkv.protocol.operations import InvalidRequestError, arguments_of
+from dkv.protocol.operations import InvalidRequestError, named_arguments
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
     HOLD_US,
@@ -59,7 +59,7 @@ class LeaderRequests:
             self._answers.fail(pending, error.code, error.message)
             return
         # What changes nothing is asked again if the leader changes, because it may be lost.
-        retry_us = NEVER_US if pending.operation.is_change else pending.deadline_us
+        retry_us = NEVER_US if pending.operation.is_mutation else pending.deadline_us
         number = self._pending_requests.hold(self, [pending], retry_us)
         pending.posted += 1
         ttl_ms = max((pending.deadline_us - self._turn.now.us) // MS, 1)
@@ -70,7 +70,7 @@ class LeaderRequests:
         not valid: once committed, every member must be able to read it."""
         name = pending.operation.name
         principal = pending.principal
-        fields = _with_addresses(arguments_of(pending.op))
+        fields = _with_addresses(named_arguments(pending.op))
         key = principal.key if principal.is_node else b""
         certificate = principal.certificate
         if name == "member_update" and fields["certificate"]:

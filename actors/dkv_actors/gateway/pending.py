@@ -26,9 +26,9 @@ from dkv.messages.entries import (
     join_request,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.protocol.frames import Op, RequestMessage
-from dkv.protocol.operations import TABLE, OperationKind, Role
-from dkv.protocol.txn import Traits
+from dkv.protocol.frames import RawOp, RequestMessage
+from dkv.protocol.operations import OPERATIONS, OperationKind, Role
+from dkv.protocol.txn import WriteFlags
 from dkv.protocol.writes import UNKNOWN
 from dkv_actors.shares import ClientLimiter
 
@@ -44,10 +44,10 @@ _BYTES_PER_US = 4  # retries wait longer for many bytes: a slow disk needs this 
 # access to an enum's member is slow
 _NO_LEADER = Code.NO_LEADER
 _ADMIN = Role.ADMIN
-_WEIGHTS = {name: kind.weight for name, kind in TABLE.items() if kind.weight}
+_WEIGHTS = {name: kind.weight for name, kind in OPERATIONS.items() if kind.weight}
 _SERIALIZABLE = {  # the place of this argument, by operation
     name: place
-    for name, kind in TABLE.items()
+    for name, kind in OPERATIONS.items()
     for place, argument in enumerate(kind.arguments, 1)
     if argument.name == "serializable" and kind.route == "read"
 }
@@ -119,8 +119,8 @@ class PendingRequest:
         principal: Principal,
         message: RequestMessage,
         operation: OperationKind,
-        ops: tuple[Op, ...],
-        traits: Traits,
+        ops: tuple[RawOp, ...],
+        traits: WriteFlags,
         now_us: int,
     ) -> None:
         self.reply_to = reply_to
@@ -129,12 +129,12 @@ class PendingRequest:
         self.client = reply_to.client
         self.account = "" if principal is EVERYBODY else principal.name
         self.traits = traits
-        self.op: Op = ops[0] if operation.route != "write" or traits.reads else ()
+        self.op: RawOp = ops[0] if operation.route != "write" or traits.reads else ()
         at = _SERIALIZABLE.get(operation.name, 0)
         self.is_serializable = 0 < at < len(self.op) and bool(self.op[at])
         self.names: list[str] = []
         for op in ops:
-            self.names.append(op[0] if op[0] in TABLE else UNKNOWN)
+            self.names.append(op[0] if op[0] in OPERATIONS else UNKNOWN)
         packed: bytes = _pack(ops)
         self.place: Place | None = None
         if operation.route == "write":
@@ -166,7 +166,7 @@ class PendingRequest:
         self.done = self.is_confirmed = self.was_denied = False
         self.confirms: PendingRequest | None = None
 
-    def writes(self) -> tuple[Op, ...]:
+    def writes(self) -> tuple[RawOp, ...]:
         """Return its operations if they are writes, else none."""
         is_write = self.operation.route == "write"
         return Request(*unpack_fast(self.packed, use_list=False)).ops if is_write else ()
@@ -176,7 +176,7 @@ class PendingRequest:
         does not matter: when it comes, this node knows all earlier changes of access. If it fails,
         the client is told that this request was refused."""
         ops = (("hash",),)
-        kind = TABLE["hash"]
+        kind = OPERATIONS["hash"]
         message = RequestMessage(0, 0, 0, 0, 0, ops)
         read = PendingRequest(
             self.reply_to, self.principal, message, kind, ops, self.traits, now_us

@@ -11,11 +11,11 @@ from dkv.errors import RULES, Applied, Code
 from dkv.limits import KIB, take_within_size
 from dkv.messages.address import ClientConnection, Outbox
 from dkv.packing import new, new_packer, pack_array_header
-from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv_actors.gateway.pending import ReplyAddress
 
 _pack = new_packer()
-_PROTOCOL = _pack(PROTOCOL)
+_PROTOCOL = _pack(PROTOCOL_VERSION)
 REPLIES_BYTES_MAX = 256 * KIB  # in one frame; a larger reply travels alone
 _REPLIES_MAX = 1_000  # in one frame
 

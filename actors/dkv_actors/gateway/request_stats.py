@@ -9,7 +9,7 @@ from collections import defaultdict
 from dkv.counters import Histogram
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from dkv.protocol.writes import UNKNOWN
 from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.turn import Turn
@@ -24,7 +24,7 @@ class RequestStats:
 
     def __init__(self, slow_us: int) -> None:
         self.durations = {route: Histogram() for route in ROUTES}
-        self.done: dict[str, int] = dict.fromkeys((*TABLE, UNKNOWN), 0)
+        self.done: dict[str, int] = dict.fromkeys((*OPERATIONS, UNKNOWN), 0)
         self.failed: defaultdict[tuple[str, str], int] = defaultdict(int)  # by op and code
         self.slow = 0
         self._slow_us = slow_us or 2**62
@@ -49,7 +49,7 @@ class RequestStats:
                 ended = codes.get(place, code) if codes else code
                 self.failed[name, ended.name.lower()] += 1
         operation = pending.operation
-        if operation.waits:
+        if operation.is_long_poll:
             return
         took_us = turn.now.us - pending.since_us
         durations = self.durations[operation.route]

@@ -14,7 +14,7 @@ from dkv.kv.reads.tail import AppliedEntries, TailQuery
 from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
 from dkv.messages.messages import Identified, PeerList
-from dkv.protocol.operations import arguments_of
+from dkv.protocol.operations import named_arguments
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
@@ -120,7 +120,7 @@ class LocalRequests:
 
     # -- following the log -----------------------------------------------------------------------
     def _add_tail(self, pending: PendingRequest) -> None:
-        fields = arguments_of(pending.op)
+        fields = named_arguments(pending.op)
         now_us = self._turn.now.us
         query = TailQuery(
             after=fields["after"] or self._applied.last,

@@ -24,7 +24,7 @@ from dkv.limits import (
 )
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
-from dkv.protocol.operations import arguments_of
+from dkv.protocol.operations import named_arguments
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn
@@ -91,7 +91,7 @@ class ClientWatches:
             self._shares.add(pending.client, pending.account, 1 + len(pending.packed) // KIB)
             self.deadline = min(self.deadline, self._leaderless_us)
             ttl_ms = (pending.deadline_us - now_us) // MS
-            wait_ms = min(arguments_of(pending.op)["wait_ms"], max(ttl_ms - WATCH_MARGIN_MS, 0))
+            wait_ms = min(named_arguments(pending.op)["wait_ms"], max(ttl_ms - WATCH_MARGIN_MS, 0))
             msg = AwaitChanges(batch, wait_ms, pending.packed, pending.principal.caller, ttl_ms)
             self._turn.out.append((Local.MACHINE, msg))
 

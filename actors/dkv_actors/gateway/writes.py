@@ -151,7 +151,7 @@ class ClientWrites:
         now_us = self._turn.now.us
         writes = self._answers.drop_late(writes)
         while writes:
-            grows = writes[0].traits.grows
+            grows = writes[0].traits.needs_space
             is_full = False
             members: list[PendingRequest] = []
             others: list[PendingRequest] = []
@@ -161,7 +161,7 @@ class ClientWrites:
                 if members and not is_full:
                     is_full = cost + pending.cost > MAX_COMMANDS_PER_ENTRY
                     is_full |= size + pending.size > MAX_ENTRY_BYTES
-                if is_full or pending.traits.grows != grows:
+                if is_full or pending.traits.needs_space != grows:
                     others.append(pending)
                     continue
                 members.append(pending)

@@ -21,7 +21,7 @@ from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_R
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, ReadResponse
 from dkv.packing import unpack_fast
-from dkv.protocol.operations import InvalidRequestError, arguments_of
+from dkv.protocol.operations import InvalidRequestError, named_arguments
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
@@ -41,7 +41,7 @@ class _Poll(WatchPoll):
         self.op = unpack_fast(msg.read, use_list=False)[0]
         if denial := state.check_access(self.caller, self.op):
             raise InvalidRequestError(Code.DENIED, denial.message())
-        super().__init__(state, arguments_of(self.op))
+        super().__init__(state, named_arguments(self.op))
         wait_ms = 0 if self.has_other_access(state) else msg.wait_ms
         self.batch = msg.batch
         self.until_us = now_us + wait_ms * MS

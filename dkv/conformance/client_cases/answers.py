@@ -20,7 +20,7 @@ from dkv.conformance.case import (
 from dkv.conformance.driver import Broken
 from dkv.conformance.fake_node import FakeReply, React, Seen
 from dkv.conformance.harness import Harness
-from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.frames import PROTOCOL_VERSION
 
 _BEYOND_DOUBLES = 2**53 + 1
 _MANY = 48
@@ -28,10 +28,10 @@ _LARGE_MS = 10_000
 _BEFORE_SILENCE_MS = 1_100  # a client that ignores the error notices the silence only after this
 _NO_REPLIES: tuple[tuple[Any, ...], ...] = (  # frames of one value, and of several
     ((),),
-    (PROTOCOL,),
+    (PROTOCOL_VERSION,),
     ({},),
-    ((PROTOCOL, 7, "x", None, (), {}, (1,), (1, 2, 3, 4)),),
-    ((PROTOCOL,), (PROTOCOL,)),
+    ((PROTOCOL_VERSION, 7, "x", None, (), {}, (1,), (1, 2, 3, 4)),),
+    ((PROTOCOL_VERSION,), (PROTOCOL_VERSION,)),
 )
 
 
@@ -159,7 +159,7 @@ def messages_that_are_no_reply(harness: Harness) -> None:
 
     def react(seen: Seen) -> list[FakeReply]:
         stranger = (seen.message.id, seen.place, None, 9, _WRONG)
-        others = ((3, stranger), ("DKV", stranger), (PROTOCOL, stranger[:4]))
+        others = ((3, stranger), ("DKV", stranger), (PROTOCOL_VERSION, stranger[:4]))
         for values in (*_NO_REPLIES, *((other,) for other in others)):
             harness.babble(seen, tuple(msgpack.packb(value) for value in values))
         harness.babble(seen, (b"\xc1\xff",))

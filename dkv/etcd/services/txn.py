@@ -15,9 +15,9 @@ from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError
 from dkv.etcd.services.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
 from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
-from dkv.protocol.txn import Txn, traits_of
+from dkv.protocol.txn import Txn, classify_txn
 
 # By the numbers of etcd's enums: dkv's target and etcd's field; dkv's relation and its meaning.
 _TARGETS = (
@@ -68,7 +68,7 @@ async def execute(call: Call, request: Message) -> tuple[Message, int]:
     longest = key_bytes_max(call)
     body = _translate(request, longest)
     try:
-        if traits_of(body).writes:
+        if classify_txn(body).writes:
             answer = await call.ask("txn", body=body)
         else:
             answer = await call.ask("read", body=body, serializable=_is_serializable(request))
@@ -101,7 +101,7 @@ def _translate(request: Message, longest: int) -> Txn:
     return Txn(tuple(compares), tuple(then), tuple(otherwise))
 
 
-def _compare(compare: Message, longest: int) -> Op:
+def _compare(compare: Message, longest: int) -> RawOp:
     target, field = _TARGETS[compare.get("target", 0)]
     relation, holds = _RELATIONS[compare.get("result", 0)]
     operand = compare.get(field, b"" if target == "value" else 0)
@@ -113,7 +113,7 @@ def _compare(compare: Message, longest: int) -> Op:
     return "count", "<", 2 if is_true else 0, compare["key"][:longest]
 
 
-def _branch(ops: list[Message], longest: int) -> Iterator[Op]:
+def _branch(ops: list[Message], longest: int) -> Iterator[RawOp]:
     """Yield one operation for each, except for the deletion of a range in which no key can be."""
     for op in ops:
         if put := op.get("request_put"):

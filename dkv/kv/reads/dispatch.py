@@ -15,7 +15,7 @@ from dkv.kv.response import OperationRejectedError, pack_rejection, pack_respons
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.messages.entries import Caller
-from dkv.protocol.operations import InvalidRequestError, arguments_of
+from dkv.protocol.operations import InvalidRequestError, named_arguments
 
 
 def execute_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[bytes]:
@@ -46,10 +46,10 @@ def execute_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byt
                 ),
             )
         if name == "leases":
-            return list_leases(state, arguments_of(op), caller)
+            return list_leases(state, named_arguments(op), caller)
         if name in _AT_ONCE:
-            return _AT_ONCE[name](state, arguments_of(op))
-        return (yield from _LONG[name](state, arguments_of(op)))
+            return _AT_ONCE[name](state, named_arguments(op))
+        return (yield from _LONG[name](state, named_arguments(op)))
     except InvalidRequestError as error:
         return pack_rejection(error.code, state.revision, error.message)
     except OperationRejectedError as refused:

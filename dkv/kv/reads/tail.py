@@ -14,10 +14,10 @@ from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import KIND_LABELS, Entry, read_batch
 from dkv.messages.messages import EntryTimes
-from dkv.protocol.checking import Checker
-from dkv.protocol.operations import InvalidRequestError, arguments_of
+from dkv.protocol.operations import InvalidRequestError, named_arguments
 from dkv.protocol.txn import READS, read_txn
-from dkv.protocol.writes import UNKNOWN, name_of
+from dkv.protocol.validation import Validator
+from dkv.protocol.writes import UNKNOWN, operation_name
 
 _OBJECT_BYTES = 128  # about the memory of a small object; an entry keeps six, each command one
 
@@ -38,7 +38,7 @@ class AppliedEntries:
     machine adds them; the gateway reads them."""
 
     def __init__(self, limits: ClusterLimits, applied: int) -> None:
-        self._checker = Checker(limits, INT_MAX)
+        self._checker = Validator(limits, INT_MAX)
         self._key_bytes_max = limits.key_bytes_max
         # By index: size, entry, results, times at consensus, when it was committed and applied.
         self._kept: dict[int, tuple[int, Entry, EntryResults, EntryTimes, int, int]] = {}
@@ -136,7 +136,7 @@ class AppliedEntries:
             self._checker.check(op)
         except InvalidRequestError:
             return b""
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         if "on" in fields:
             return b"on" if fields["on"] else b"off"
         name: bytes = fields["name"].encode()
@@ -152,7 +152,7 @@ class AppliedEntries:
 def _subject(op: Any) -> tuple[str, bytes]:
     """The name of an operation, and its key or the start of its range. Invalid operations are in
     the log, too."""
-    name = name_of(op)
+    name = operation_name(op)
     has_key = name != UNKNOWN and len(op) > 1 and type(op[1]) is bytes
     return name, op[1] if has_key else b""
 
@@ -173,7 +173,7 @@ def _outcomes(ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, str]]:
     for place, (op, result) in enumerate(zip(ops, results, strict=False)):
         code = codes.get(place) or codes.get(None, "ok")
         match result:
-            case int(own) if 0 < own <= revision and name_of(op) in ("put", "delete"):
+            case int(own) if 0 < own <= revision and operation_name(op) in ("put", "delete"):
                 yield own, code
             case (bool(), tuple(), int(own), *_):
                 yield own, code

@@ -18,14 +18,14 @@ from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
 from dkv.messages.entries import NO_CERTIFICATE
 from dkv.packing import unpack_fast
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import InvalidRequestError, arguments_of
-from dkv.protocol.txn import READS, Txn, read_txn, traits_of
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import InvalidRequestError, named_arguments
+from dkv.protocol.txn import READS, Txn, classify_txn, read_txn
 
 FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
 _OF_ANOTHER = "another write had this sequence number"
-_Read = tuple[Op, list[Any], int]  # a read, the results of its branch, and its place in them
-_ONE_KEY = arguments_of(("list",)) | {"full": True}
+_Read = tuple[RawOp, list[Any], int]  # a read, the results of its branch, and its place in them
+_ONE_KEY = named_arguments(("list",)) | {"full": True}
 
 
 def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
@@ -50,7 +50,7 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
     # Gets come first: a list can end early if the answer is full, a get cannot.
     for op, results, place in sorted(reads, key=lambda read: read[0][0] != "get"):
         is_get = op[0] == "get"
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         before = results[place]
         if is_get and room <= 0:
             raise InvalidRequestError(
@@ -112,7 +112,7 @@ def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the answer to a transaction without writes. Raises `InvalidRequestError` or
     `OperationRejectedError`."""
     txn = fields["body"]
-    if traits_of(txn).writes:
+    if classify_txn(txn).writes:
         raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
     outcome = [
         *TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn),

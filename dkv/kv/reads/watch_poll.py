@@ -129,7 +129,7 @@ class WatchPoll:
 
     def pack_response(self, state: State, events: list[tuple[Any, ...]]) -> bytes:
         cursor = Cursor(state.incarnation.cluster, self.after)
-        result = events, cursor.pack(), cursor.through, cursor.is_whole
+        result = events, cursor.pack(), cursor.through, cursor.is_at_revision_end
         more = (state.access.version,) if self._access else ()
         return pack_response(state.revision, ((*result, *more),))
 

@@ -15,8 +15,8 @@ import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, arguments_of
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, named_arguments
 from tests.simulation.permissions.named_world import NamedWorld
 from tests.simulation.permissions.reads import Moment, Reading
 from tests.simulation.random.checks.transactions import Asked
@@ -31,7 +31,7 @@ _UNHEARD = 4  # entries that a state machine has applied, and its gateway may no
 
 class Message(NamedTuple):
     who: Person
-    ops: tuple[Op, ...]
+    ops: tuple[RawOp, ...]
     session: int = 0
     first: int = 0
 
@@ -119,7 +119,7 @@ class Judge:
             elif told.code == "denied" and self.model.rules.is_revoked(who):
                 fits = True  # any node may say so at once, and no revocation of a seed is dropped
                 self.counts["revoked"] += 1
-            elif TABLE[op[0]].route == "write":
+            elif OPERATIONS[op[0]].route == "write":
                 fits = self._explains_write(message, place, sent, applied, told)
             else:
                 fits = self._explains_read(who, op, sent, applied, told)
@@ -135,9 +135,9 @@ class Judge:
         return [moment for moment in self._moments if moment.entry >= entry]
 
     def _explains_read(
-        self, who: Person, op: Op, sent: Moment, applied: int, told: Outcome
+        self, who: Person, op: RawOp, sent: Moment, applied: int, told: Outcome
     ) -> bool:
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         may_be_old = any(map(fields.get, ("serializable", "cursor"))) or (
             op[0] == "watch" and fields["revision"]
         )
@@ -152,7 +152,7 @@ class Judge:
         who = message.who
         op = message.ops[place]
         if op[0] == "put" and told.code == "invalid":  # the gateway may say so, before any rights
-            fields = arguments_of(op)
+            fields = named_arguments(op)
             return any(fields[f"keep_{what}"] and fields[what] for what in ("lease", "value"))
         logged = [x for x in self._logged[message] if x[0] > sent.entry]
         if message.session:  # a gateway also answers a retry when it hears of an earlier attempt
@@ -164,7 +164,9 @@ class Judge:
             for entry, results in logged
         )
 
-    def _fits(self, who: Person, op: Op, result: Any, later: list[Moment], told: Outcome) -> bool:
+    def _fits(
+        self, who: Person, op: RawOp, result: Any, later: list[Moment], told: Outcome
+    ) -> bool:
         if isinstance(result, Refused):
             if result.code == CONFLICT:  # a move with a foreign lease may be noticed first
                 return not told.ok and (told.code != "denied" or b"copy" in op[1])
@@ -178,7 +180,7 @@ class Judge:
         return told.ok and agrees(result, told.result) and may_read
 
 
-def _reads_told(op: Op, result: Any) -> Iterator[Op]:
+def _reads_told(op: RawOp, result: Any) -> Iterator[RawOp]:
     """Yield the reads in the branches that a transaction has taken."""
     if op[0] in ("get", "list"):
         yield op
@@ -188,7 +190,7 @@ def _reads_told(op: Op, result: Any) -> Iterator[Op]:
             yield from _reads_told(inner, its_result)
 
 
-def _shown(op: Op) -> Any:
+def _shown(op: RawOp) -> Any:
     if op[0] not in ("txn", "read"):
         return op
     compares, *branches = msgpack.unpackb(op[1], use_list=False)

@@ -4,7 +4,7 @@ from typing import Any
 
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.model.rights import Person
 from tests.support.outcome import Outcome
@@ -17,7 +17,7 @@ class NamedWorld(SeedWorld):
         super().__init__(*values, traced=False, **options)
         self._shown: set[tuple[Person, str, int]] = set()  # to which life of which node
 
-    def send_as(self, who: Person, node: str, *ops: Op, **header: int) -> int:
+    def send_as(self, who: Person, node: str, *ops: RawOp, **header: int) -> int:
         """As `send`, on this person's connection."""
         connection = who, node, self.nodes[node].life
         if connection not in self._shown:
@@ -29,10 +29,10 @@ class NamedWorld(SeedWorld):
         self.deliver(node, Local.GATEWAY, FromClient(user, user.decode(), frame))
         return self._asked
 
-    def do(self, who: Person, op: Op, node: str = "n1", **header: int) -> Outcome:
+    def do(self, who: Person, op: RawOp, node: str = "n1", **header: int) -> Outcome:
         return self.reply(self.send_as(who, node, op, **header))
 
-    def arrange(self, *ops: Op, who: Person = ROOT) -> None:
+    def arrange(self, *ops: RawOp, who: Person = ROOT) -> None:
         """Execute operations that must succeed."""
         for op in ops:
             told = self.do(who, op)

@@ -11,8 +11,8 @@ import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import arguments_of, end_of_prefix, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import end_of_prefix, named_arguments, operation
 from tests.support.model.drawing import KEYS, PREFIXES, ROOT, Drawing
 from tests.support.model.interpreter import Item
 from tests.support.model.rights import Person, RuledStore
@@ -36,7 +36,7 @@ class Questions(Drawing):
         self._who = Person("")
         self._pages: dict[str, list[tuple[dict[str, Any], bytes]]] = {}  # by operation
 
-    def writes(self, who: Person, *, several: bool) -> tuple[Op, ...]:
+    def writes(self, who: Person, *, several: bool) -> tuple[RawOp, ...]:
         """Return the writes of one message. `several`: the message has a session."""
         self._who = who
         if self._dice.random() < 0.45:
@@ -45,7 +45,7 @@ class Questions(Drawing):
             return tuple(map(self._operation, self._dice.choices(_SIMPLE, k=3)))
         return (self._operation(self._dice.choice((*_SIMPLE, *_ALONE))),)
 
-    def reads(self, who: Person) -> tuple[Op, ...]:
+    def reads(self, who: Person) -> tuple[RawOp, ...]:
         """Return the reads of one message, and rarely what only admins may do."""
         self._who, dice = who, self._dice
         if dice.random() < 0.05 and who.role != "admin":
@@ -55,7 +55,7 @@ class Questions(Drawing):
         count = dice.randint(1, 4) if name == "get" else 1
         return tuple(operation(name, **self._fields(name) | level) for _ in range(count))
 
-    def change(self, whom: Person) -> Op:
+    def change(self, whom: Person) -> RawOp:
         """Return an admin's operation that changes somebody's rights, or what they apply to."""
         dice = self._dice
         name = whom.name
@@ -74,11 +74,11 @@ class Questions(Drawing):
         }
         return dice.choices([*weights], [*weights.values()])[0]
 
-    def heard(self, op: Op, told: Outcome) -> None:
+    def heard(self, op: RawOp, told: Outcome) -> None:
         """Keep the token or cursor of an answer."""
         place = {"list": 2, "history": 1, "watch": 1}.get(op[0])
         if place and told.ok and told.result[place]:
-            self._pages.setdefault(op[0], []).append((arguments_of(op), told.result[place]))
+            self._pages.setdefault(op[0], []).append((named_arguments(op), told.result[place]))
 
     def _fields(self, name: str) -> dict[str, Any]:
         dice, (start, end) = self._dice, self._range()
@@ -99,7 +99,7 @@ class Questions(Drawing):
             case "history":
                 fields = {"key": self._item().key, "limit": limit}
             case "list":
-                fields = arguments_of(self._operation("list")) | {"limit": limit}
+                fields = named_arguments(self._operation("list")) | {"limit": limit}
             case _:
                 fields = {"start": start, "end": end, "limit": limit, "wait_ms": 900}
                 fields |= {"revision": max(self._store.revision + dice.randint(-6, 8), 0)}

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import arguments_of, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import named_arguments, operation
 from tests.support.model.interpreter import Interpreter, Refused, agrees, is_within, refuse_if
 from tests.support.model.rights import Person, RuledStore, Rules
 from tests.support.outcome import Outcome
@@ -35,14 +35,14 @@ class Reading:
         self._rules = moment.rules
         self._keys = model.past[moment.revision]
 
-    def explains(self, op: Op, told: Outcome) -> bool:
+    def explains(self, op: RawOp, told: Outcome) -> bool:
         try:
             refuse_if(not self._rules.allows(self._who, op), "denied")
             if op[0] in ("hash", "snapshot"):
                 return told.ok
             if op[0] == "watch":  # the judge compares its events
                 return told.revision == self._moment.revision if told.ok else told.code != "denied"
-            return bool(getattr(self, f"_{op[0]}")(told.result, **arguments_of(op))) and told.ok
+            return bool(getattr(self, f"_{op[0]}")(told.result, **named_arguments(op))) and told.ok
         except Refused as refused:
             return refused.code == told.code
 

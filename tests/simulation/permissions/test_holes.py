@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import KIB, MAX_SUB_REVISIONS, MS, SECOND
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import FAR_S
@@ -47,7 +47,7 @@ def arranged(world: NamedWorld) -> NamedWorld:
     return world
 
 
-def refused(world: NamedWorld, op: Op, who: Person = WEB, code: str = "denied") -> Outcome:
+def refused(world: NamedWorld, op: RawOp, who: Person = WEB, code: str = "denied") -> Outcome:
     """Check that an operation is refused, tells no secret value, and changes no key."""
     before = len(world.ever)
     told = world.do(who, op)
@@ -92,7 +92,7 @@ def test_a_key_that_is_attached_to_a_lease_does_not_block_its_owner(world: Named
 
 
 @pytest.mark.parametrize("inner", [("put", SECRET, b"v"), ("get", SECRET)], ids=["put", "get"])
-def test_a_transaction_inside_a_transaction_is_checked(world: NamedWorld, inner: Op) -> None:
+def test_a_transaction_inside_a_transaction_is_checked(world: NamedWorld, inner: RawOp) -> None:
     refused(world, txn(txn(txn(inner))))
     refused(world, txn(("put", b"web/a", b"v"), otherwise=[txn(otherwise=[inner])]))
 
@@ -125,7 +125,7 @@ def test_every_way_into_every_node_looks_at_the_revocations() -> None:
     polls = [waiting(world, node) for node in world.names]
     world.arrange(REVOKE_WEB)
     assert [world.reply(poll, SECOND).code for poll in polls] == ["denied"] * 3
-    ops: list[Op] = [("get", b"web/a"), ("get", b"web/a", True), ("put", b"web/a", b"v")]
+    ops: list[RawOp] = [("get", b"web/a"), ("get", b"web/a", True), ("put", b"web/a", b"v")]
     ops += [operation("list", **OWN), ("renew", WEBS), ("open_session",), ("leases",), ("access",)]
     for node in world.names:
         assert {world.do(WEB, op, node).code for op in ops} == {"denied"}
@@ -253,7 +253,7 @@ def test_a_refusal_tells_no_revision_and_not_whether_the_key_exists(world: Named
     assert [refused(world, op).error for op in ops] == errors
 
 
-def executed(world: NamedWorld, op: Op) -> dict[str, Any]:
+def executed(world: NamedWorld, op: RawOp) -> dict[str, Any]:
     """Let web execute a write in a session. Returns the header of its retry."""
     header = {"session": world.do(WEB, ("open_session",)).result[0], "first": 1, "lowest": 1}
     assert world.do(WEB, op, **header).ok

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from tests.simulation.permissions.judge import Judge, Message
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import Questions
@@ -51,7 +51,7 @@ class History:
         self.frames.append(frame)
         self.world._reply(frame)
 
-    def ask(self, who: Person, *ops: Op) -> list[Outcome]:
+    def ask(self, who: Person, *ops: RawOp) -> list[Outcome]:
         """A number in place of a key stands for a hidden key."""
         if ops[0][0] in ("put", "delete") and isinstance(ops[0][1], int):
             name, number, *rest = ops[0]
@@ -69,7 +69,7 @@ def nothing_leaks(seed: int) -> None:
     other = History(seed, 2)
     questions = Questions(dice, one.judge.model)
 
-    def ask(who: Person, *ops: Op) -> None:
+    def ask(who: Person, *ops: RawOp) -> None:
         questions.heard(ops[0], one.ask(who, *ops)[0])
         other.ask(who, *ops)
         told = [[*outcomes(x.frames[-1])] for x in (one, other) if x.frames]

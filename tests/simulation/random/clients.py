@@ -10,8 +10,8 @@ from random import Random
 
 from dkv.limits import MS, SECOND
 from dkv.linearizability import Operation
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import arguments_of, end_of_prefix, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import end_of_prefix, named_arguments, operation
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.support.outcome import Outcome
 from tests.support.world import World
@@ -73,7 +73,7 @@ class Client:
 class Call:
     """A message, until it is settled. `maybe`: an attempt may have been executed."""
 
-    def __init__(self, ops: tuple[Op, ...], deadline_us: int) -> None:
+    def __init__(self, ops: tuple[RawOp, ...], deadline_us: int) -> None:
         self.ops = ops
         self.op = ops[0][0]
         self.deadline_us = deadline_us
@@ -123,7 +123,7 @@ class Worker:
             return
         self._start(self._draw())
 
-    def _start(self, ops: tuple[Op, ...]) -> None:
+    def _start(self, ops: tuple[RawOp, ...]) -> None:
         patience = self.dice.choice((1_500, 4_000, 8_000)) * MS
         call = self.call = Call(ops, self.world.now_us + patience)
         client = self.client
@@ -136,7 +136,7 @@ class Worker:
         self._try(call)
 
     # -- what to do ------------------------------------------------------------------------------
-    def _draw(self) -> tuple[Op, ...]:
+    def _draw(self) -> tuple[RawOp, ...]:
         dice = self.dice
         client = self.client
         historian = client.historian
@@ -156,7 +156,7 @@ class Worker:
             return (operation("close_session", session=client.session.number),)
         return tuple(self._draw_write() for _ in range(dice.choice(_GATHERED)))
 
-    def _draw_write(self) -> Op:
+    def _draw_write(self) -> RawOp:
         dice = self.dice
         key = dice.choice(self.client.keys)
         if dice.random() < 0.15:
@@ -268,9 +268,9 @@ class Worker:
             else:
                 self.client.seen[op[1]] = outcome.result if op[0] == "put" else 0
 
-    def _operation(self, call: Call, op: Op, store: int | None = None) -> Operation:
+    def _operation(self, call: Call, op: RawOp, store: int | None = None) -> Operation:
         """Return a write for the history. Without `store` its outcome is unknown."""
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         expected = fields["expected"]
         return Operation(
             "cap" if op[0] == "put" and expected is not None else op[0],
@@ -285,7 +285,7 @@ class Worker:
 
     def _read(self, call: Call, key: bytes, value: bytes | None, revision: int, store: int) -> None:
         self.client.seen[key] = revision
-        if arguments_of(call.ops[0])["serializable"]:
+        if named_arguments(call.ops[0])["serializable"]:
             self.client.history.done += 1
             self.client.history.serializable_reads.append(
                 SerializableRead(key, value, revision, store)
@@ -315,7 +315,7 @@ class Worker:
             self._read(call, key, *rows.get(key, (None, 0)), reply.revision)
         self.client.history.done = before + 1
         if token:
-            self._turn_page(arguments_of(call.ops[0]), token, last)
+            self._turn_page(named_arguments(call.ops[0]), token, last)
 
     def _turn_page(self, fields: dict[str, object], token: bytes, after: bytes) -> None:
         """Read the next page. All pages show the revision of the first, to the end of the range,

@@ -13,7 +13,7 @@ from typing import Any
 from dkv.client import Do
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_NAMES, MS, SECOND
 from dkv.messages.address import Local
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_restored import restore, save
@@ -43,7 +43,7 @@ def fill(world: World) -> None:
         assert world.put("n1", b"k", value).ok
 
 
-def what_clients_keep(world: World) -> dict[str, Op]:
+def what_clients_keep(world: World) -> dict[str, RawOp]:
     """Begin everything that takes several requests, and return the next request of each."""
     session = world.open_session("n1")
     kept = {"session": operation("keep_alive", session=session)}
@@ -64,11 +64,11 @@ def what_clients_keep(world: World) -> dict[str, Op]:
     return kept | {"backup": operation("snapshot", **begun, after=after)}
 
 
-def codes(world: World, node: str, kept: dict[str, Op]) -> dict[str, str]:
+def codes(world: World, node: str, kept: dict[str, RawOp]) -> dict[str, str]:
     return {what: do(world, node, op).code for what, op in kept.items()}
 
 
-def check_accepted(world: World, node: str, kept: dict[str, Op]) -> None:
+def check_accepted(world: World, node: str, kept: dict[str, RawOp]) -> None:
     found = codes(world, node, kept)
     assert set(found.values()) == {"ok"}, f"{node} refuses what its own cluster gave out: {found}"
 
@@ -162,7 +162,7 @@ def check_made_anew(seed: int) -> None:
         assert not new.lock.lost.is_set()
 
 
-def _check_while_forming(world: World, dice: Random, poll: Op) -> None:
+def _check_while_forming(world: World, dice: Random, poll: RawOp) -> None:
     """Send the old cursor to a node that serves clients, but has not applied OPENED yet."""
     world.run(dice.randrange(1_000) * MS)
     world.restart(dice.choice(world.names))
@@ -175,7 +175,7 @@ def _check_while_forming(world: World, dice: Random, poll: Op) -> None:
     assert not do(world, late, poll).ok, "a node took the old cursor before it knew its cluster"
 
 
-def _check_refused(world: World, node: str, kept: dict[str, Op]) -> None:
+def _check_refused(world: World, node: str, kept: dict[str, RawOp]) -> None:
     own = what_clients_keep(world)
     assert own["session"][1] < _DOUBLE_MAX
     check_accepted(world, node, own)

@@ -9,8 +9,8 @@ from dkv.messages.address import Local
 from dkv.messages.entries import Request
 from dkv.messages.messages import Propose
 from dkv.packing import pack, unpack
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS
 from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.test_tail import Reader
 from tests.support.replica import Replica
@@ -21,7 +21,7 @@ PUT = ("put", b"k", b"v")
 GET = ("get", b"k")
 LIST = ("list", b"k")
 NEVER = (("version", "<", 0, b"k"),)
-ALONE: tuple[Op, ...] = (
+ALONE: tuple[RawOp, ...] = (
     PUT,
     ("put", b"k", b"v", INT_MAX),
     ("delete", b"k"),
@@ -41,7 +41,7 @@ ALONE: tuple[Op, ...] = (
     txn(GET, when=NEVER),
     txn(PUT, PUT),
 )
-SEVERAL: tuple[tuple[Op, ...], ...] = (
+SEVERAL: tuple[tuple[RawOp, ...], ...] = (
     (PUT, PUT),
     (("add", b"n"), txn(PUT)),
     (("revoke", 9), PUT),
@@ -76,9 +76,9 @@ def force_collisions(world: World) -> None:
 
 def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
     of_old = [
-        row for row in TABLE.values() if row.level < FEATURE_LEVEL_3
+        row for row in OPERATIONS.values() if row.level < FEATURE_LEVEL_3
     ]  # digests are short there
-    assert {op[0] for op in ALONE} == {row.name for row in of_old if row.numbered}
+    assert {op[0] for op in ALONE} == {row.name for row in of_old if row.is_sequenced}
     world = single_node()
     session = world.open_session("n1")
     state = world.nodes["n1"].state
@@ -99,7 +99,7 @@ def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
     assert all(0 <= row[3] <= state.revision for row in tail.commands)
     gateway = world.nodes["n1"].actors.gateway  # type: ignore[union-attr]
     assert gateway.facts()["in_flight"] == 0
-    assert {name for name, _code in gateway.stats.counts()} - TABLE.keys() == {"unknown"}
+    assert {name for name, _code in gateway.stats.counts()} - OPERATIONS.keys() == {"unknown"}
 
 
 def test_tail_shows_the_revision_of_a_retry_and_not_its_sum() -> None:

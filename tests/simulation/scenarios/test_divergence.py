@@ -7,7 +7,7 @@ from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.messages.messages import StateHashed
 from dkv.monitoring.health_rules import problem_seen_by_leader
-from dkv.protocol.checking import Checker
+from dkv.protocol.validation import Validator
 from tests.support.seeds import seeds
 from tests.support.world import World, everything
 
@@ -29,7 +29,7 @@ def test_a_replica_that_applied_differently_stops_and_the_others_go_on(victim: s
     world.run(SECOND)
     state = world.nodes[name].state
     smaller = LIMITS._replace(value_bytes_max=10)  # it refuses values that the others accept
-    state.checker = Checker(smaller, state.checker.level)
+    state.checker = Validator(smaller, state.checker.level)
     for number in range(40):
         world.ask(others[0], "put", key=b"%d" % number, value=b"a value of twenty by")
         world.run(SECOND // 10)

@@ -20,7 +20,7 @@ from dkv.limits import (
 from dkv.messages.address import Local
 from dkv.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv.messages.messages import Apply, FromClient
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.plans import changed
@@ -183,7 +183,7 @@ def test_a_leader_whose_state_db_hangs_lets_another_member_lead() -> None:
     assert world.leader() not in (None, leader)
 
 
-_FLOODS: tuple[tuple[Op, ...], ...] = (
+_FLOODS: tuple[tuple[RawOp, ...], ...] = (
     (("members",),),
     (("get", b"held"),),
     (("put", b"k", b"v"),),

@@ -20,16 +20,16 @@ from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.packing import pack
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, arguments_of, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, named_arguments, operation
 from tests.support.random_operations import KEYS, WRITES, RandomOperations
 from tests.support.requests import do, leased
 from tests.support.seeds import seeds
 from tests.support.world import World
 
-READS = tuple(name for name, kind in TABLE.items() if not kind.is_change)
+READS = tuple(name for name, kind in OPERATIONS.items() if not kind.is_mutation)
 TOKENS = {"token", "cursor"}
-PAGED = [name for name in READS if TOKENS & arguments_of((name,)).keys()]
+PAGED = [name for name in READS if TOKENS & named_arguments((name,)).keys()]
 ROUNDS = 6
 STEPS = 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
@@ -90,16 +90,16 @@ class Reading(RandomOperations):
             do(self.world, self.reader, op)
         self.world.run(dice.choice((0, 0, 200 * MS)))
 
-    def _read(self, op: Op) -> None:
+    def _read(self, op: RawOp) -> None:
         number = self.world.send(self.reader, op, ttl_ms=1_000)
         self.world.then(number, 1, lambda told: self._continue(op, told[0].ok, told[0].result))
 
-    def _continue(self, op: Op, is_ok: bool, result: Any) -> None:
+    def _continue(self, op: RawOp, is_ok: bool, result: Any) -> None:
         """Keep the tokens of a result for later reads, and sometimes ask for the next page."""
         if not is_ok:
             return
         name = op[0]
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         self.answered.add(name)
         if any(fields.get(each) for each in TOKENS):
             self.answered.add(f"{name} continued")

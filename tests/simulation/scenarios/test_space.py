@@ -33,7 +33,7 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
 )
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_machine import StateMachine
@@ -83,7 +83,7 @@ class Solo:
         row = (self.state.applied_index + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
         self._turn(Apply((create_entry(self.state.checksum, row),)))
 
-    def do(self, *ops: Op, session: int = 0, first: int = 0) -> None:
+    def do(self, *ops: RawOp, session: int = 0, first: int = 0) -> None:
         request = pack_request("anna", session, first, max(first, 1), ops)
         self.enter(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
@@ -105,7 +105,7 @@ class Solo:
         self._machine.handle([Stop()], Instant(self.now_us, 0))
 
 
-def put(key: bytes, value: bytes, **more: Any) -> Op:
+def put(key: bytes, value: bytes, **more: Any) -> RawOp:
     return operation("put", key=key, value=value, **more)
 
 

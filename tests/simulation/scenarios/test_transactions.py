@@ -5,7 +5,7 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import KIB, SECOND
 from dkv.messages.entries import EntryKind, pack_bootstrapped
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE
 from tests.support.next_release import NEXT
@@ -69,7 +69,7 @@ def test_attack_08_deleted_keys_count_against_no_limit() -> None:
         (("copy", b"a/", b"b/"), txn(("delete", b"b/k"))),
     ],
 )
-def test_attack_09_no_key_gets_two_versions_in_one_revision(ops: tuple[Op, ...]) -> None:
+def test_attack_09_no_key_gets_two_versions_in_one_revision(ops: tuple[RawOp, ...]) -> None:
     replica = opened()
     replica.put(b"a/k", b"v")
     assert replica.request(txn(*ops))[0][:2] == (Code.INVALID, 1)
@@ -124,7 +124,7 @@ def test_attack_26_all_reads_of_a_transaction_share_one_megabyte() -> None:
     "op",
     [("copy", b"a", b"b"), txn(("get", b"k")), txn(txn(when=(("count", "=", 0, b"", b""),)))],
 )
-def test_a_write_that_can_be_large_is_alone_in_its_request(op: Op) -> None:
+def test_a_write_that_can_be_large_is_alone_in_its_request(op: RawOp) -> None:
     world = World(4, ["n1"])
     world.serve()
     place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}

@@ -9,7 +9,7 @@ from dkv.limits import INT_MAX
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, Op
+from dkv.protocol.frames import PROTOCOL_VERSION, RawOp
 from dkv_actors.gateway.pending import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, verify
 from tests.support.outcome import Outcome
@@ -30,14 +30,16 @@ class WithPort(Secured):
     def send_for(
         self,
         user: str,
-        op: Op,
+        op: RawOp,
         node: str = "",
         by: str = PORT,
         serial: int = 5,
         password_id: bytes = b"",
     ) -> int:
         self._asked += 1
-        frame = pack((PROTOCOL, self._asked, 0, 0, 0, 5_000, (op,), user, serial, password_id))
+        frame = pack(
+            (PROTOCOL_VERSION, self._asked, 0, 0, 0, 5_000, (op,), user, serial, password_id)
+        )
         self.deliver(node or self.first, Local.GATEWAY, FromClient(by.encode(), by, frame))
         return self._asked
 
@@ -46,7 +48,7 @@ class WithPort(Secured):
         self.change("access_user", name="pg", role="writer", password=hashed)
         return access_from_dict(self.do(ROOT, self.first, "access").result).users["pg"].password_id
 
-    def do_for(self, user: str, op: Op, **more: Any) -> Outcome:
+    def do_for(self, user: str, op: RawOp, **more: Any) -> Outcome:
         return self.reply(self.send_for(user, op, **more))
 
 
@@ -79,7 +81,7 @@ def test_not_even_an_admin_can_act_for_a_user() -> None:
     ids=["removed", "another role", "revoked"],
 )
 def test_a_change_of_a_user_holds_at_a_gateway_that_has_not_heard_of_it(
-    op: Op, change: str, values: dict[str, Any]
+    op: RawOp, change: str, values: dict[str, Any]
 ) -> None:
     world = WithPort()
     world.lag()

@@ -13,7 +13,7 @@ from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import DiskSpaceChanged, Durable
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.client_process import ClientProcess
@@ -63,7 +63,7 @@ def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release
 
 
 # -- space -----------------------------------------------------------------------------------------
-def compare(size: int) -> Op:
+def compare(size: int) -> RawOp:
     return txn(DELETE, when=(("value", "=", bytes(size), b"k"),))
 
 

@@ -12,7 +12,7 @@ from dkv.messages import messages
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from tests.support.outcome import Outcome
 from tests.support.world import World
 
@@ -46,7 +46,7 @@ class Asked(NamedTuple):
 
     number: int  # the message's id
     called_us: int
-    ops: tuple[Op, ...]
+    ops: tuple[RawOp, ...]
     session: int
     first: int
 
@@ -60,7 +60,7 @@ class Answered(NamedTuple):
     """An operation and its answer."""
 
     asked: Asked
-    op: Op
+    op: RawOp
     outcome: Outcome
     when_us: int
 

@@ -43,7 +43,7 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
 )
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.raft.configuration import pack_members
 from dkv.release import CURRENT_RELEASE
@@ -201,7 +201,7 @@ class Life:
         ops = tuple(self._write_of_key() for _ in range(self.rng.choice((1, 1, 2))))
         return pack_request("", session, first, first, ops)
 
-    def _write_of_key(self) -> Op:
+    def _write_of_key(self) -> RawOp:
         rng = self.rng
         key = b"key/%d" % rng.randrange(40)
         draw = rng.random()
@@ -214,7 +214,7 @@ class Life:
         size = rng.choice(_SMALL) if rng.random() < 0.98 else 40_000
         return operation("put", key=key, value=rng.randbytes(size))
 
-    def _write_of_level_2(self, key: bytes) -> Op:
+    def _write_of_level_2(self, key: bytes) -> RawOp:
         rng = self.rng
         lease = rng.choice(_LEASES)
         ttl_ms = rng.choice((2_000, 20_000))
@@ -225,7 +225,7 @@ class Life:
             ("add", b"sum"), ("delete", key), when=[("count", "=", 1, key)], otherwise=puts
         )
         move = ("copy", key, b"key/%d" % rng.randrange(40), True)
-        ops: tuple[Op, ...] = (
+        ops: tuple[RawOp, ...] = (
             grant,
             grant,
             choice,

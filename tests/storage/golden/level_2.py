@@ -6,17 +6,17 @@ A step is the operations of one request, or the milliseconds that pass before a 
 from typing import Any
 
 from dkv.limits import INT_MAX, MAX_KEYS_PER_LEASE, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.protocol.txn import RELATIONS, TARGETS
 from tests.support.requests import txn
 
 
-def _put(key: bytes, value: bytes = b"", **options: Any) -> Op:
+def _put(key: bytes, value: bytes = b"", **options: Any) -> RawOp:
     return operation("put", key=key, value=value, **options)
 
 
-def _compares(*keys: bytes) -> list[Op]:
+def _compares(*keys: bytes) -> list[RawOp]:
     """Return a transaction for each target and relation."""
     return [
         txn(when=[(target, relation, b"1" if kind is bytes else 1, *keys)])
@@ -38,7 +38,7 @@ ONE_OF_EACH = (
     ("revoke", 1),
 )
 
-STEPS: dict[str, list[Op] | int] = {
+STEPS: dict[str, list[RawOp] | int] = {
     "leases are granted once": [("grant", 1, 30_000), ("grant", 1, 9), ("grant", MAX_LEASE_ID, 1)],
     "changes share a revision, and reads leave their place": [
         txn(_GET, _put(b"t/2", b"2"), _put(b"t/1", b"1", lease=1), ("list",), ("delete", b"q"))

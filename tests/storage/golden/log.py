@@ -25,7 +25,7 @@ from dkv.messages.entries import (
     read_genesis,
 )
 from dkv.packing import pack, unpack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE, FEATURE_LEVEL_3, TXN_LEVEL
@@ -124,7 +124,7 @@ class _Log:
 
 
 def _request(
-    *ops: Op,
+    *ops: RawOp,
     author: str = "anna",
     session: int = 0,
     first: int = 0,
@@ -139,7 +139,7 @@ def _request(
     return pack((author, session, first, lowest, int.from_bytes(digest[:7]), ops))
 
 
-def _by(caller: Caller, *ops: Op, session: int = 0, first: int = 0) -> bytes:
+def _by(caller: Caller, *ops: RawOp, session: int = 0, first: int = 0) -> bytes:
     """Return a request of level 3, which says more of its caller than the name."""
     request = _request(
         *ops, author=caller.name, session=session, first=first, level=FEATURE_LEVEL_3
@@ -147,7 +147,7 @@ def _by(caller: Caller, *ops: Op, session: int = 0, first: int = 0) -> bytes:
     return pack((*unpack(request)[:6], caller[1:]))
 
 
-def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> Op:
+def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
     return operation("put", key=key, value=value, expected=expected)
 
 

@@ -21,9 +21,9 @@ from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.entries import Entry, EntryKind, Request, read_batch
 from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.packing import unpack
-from dkv.protocol import checking
 from dkv.protocol import txn as bodies
-from dkv.protocol.operations import TABLE
+from dkv.protocol import validation as checking
+from dkv.protocol.operations import OPERATIONS
 from tests.storage.golden import RELEASES, letters, life, log
 from tests.support.processes.cluster import Cluster
 
@@ -83,7 +83,7 @@ def test_the_log_of_this_release_has_everything_that_can_be_applied() -> None:
         for place, op in enumerate(Request(*request).ops)
         if not {None, place} & {error[0] for error in errors}
     }
-    assert done == {name for name, row in TABLE.items() if row.route == "write"}
+    assert done == {name for name, row in OPERATIONS.items() if row.route == "write"}
     refused = {Code(error[1]).name for errors, *_rest in answers for error in errors}
     sources = "".join(map(getsource, (access, apply, state, sessions, checking, txn, bodies)))
     assert refused == set(re.findall(r"\bCode\.([A-Z_]+)", sources))

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgpack
 
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import end_of_prefix, operation
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
@@ -28,7 +28,7 @@ class Drawing:
         self._dice = dice
         self._model = model
 
-    def single(self) -> Op:
+    def single(self) -> RawOp:
         """Return a write that needs no transaction."""
         return self._operation(self._dice.choice((*_SINGLE, "renew")))
 
@@ -37,7 +37,7 @@ class Drawing:
         dice = self._dice
         names = (*_SINGLE, "delete_range", *_READS, *_READS) if writes else _READS
 
-        def one() -> Op:
+        def one() -> RawOp:
             if depth < 4 and dice.random() < 0.15:
                 return "txn", self.body(writes=writes, depth=depth + 1)
             return self._operation(dice.choice(names))
@@ -47,7 +47,7 @@ class Drawing:
         branches = [[one() for _ in range(dice.randint(depth == 1, 5 - depth))] for _ in range(2)]
         return bytes(msgpack.packb((compares, *branches)))
 
-    def _compare(self) -> Op:
+    def _compare(self) -> RawOp:
         dice = self._dice
         item = self._item()
         target = dice.choice(_TARGETS)
@@ -56,7 +56,7 @@ class Drawing:
         relation = dice.choice(("=", "=", "=", "!=", "<", ">"))
         return target, relation, b"1" if operand is None else operand, *keys
 
-    def _operation(self, name: str) -> Op:
+    def _operation(self, name: str) -> RawOp:
         dice = self._dice
         item = self._item()
         expected = self._rarely(dice.choice((item.revision, item.revision, 0)))

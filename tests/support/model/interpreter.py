@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.operations import arguments_of
+from dkv.protocol.operations import named_arguments
 
 CONFLICT = "conflict"  # any refusal is right: dkv may notice another mistake first
 
@@ -80,7 +80,7 @@ class Interpreter:
 
     def execute(self, op: tuple[Any, ...]) -> Any:
         """Return the result of an operation, or raise `Refused`."""
-        return getattr(self, f"_{op[0]}")(**arguments_of(op))
+        return getattr(self, f"_{op[0]}")(**named_arguments(op))
 
     def _txn(self, body: bytes) -> tuple[bool, tuple[Any, ...]]:
         compares, then, otherwise = msgpack.unpackb(body, use_list=False)

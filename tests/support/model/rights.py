@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.messages.entries import Entry
-from dkv.protocol.operations import arguments_of, end_of_prefix
+from dkv.protocol.operations import end_of_prefix, named_arguments
 from tests.support.model.interpreter import Refused, is_within
 from tests.support.model.store import ModelStore
 from tests.support.operator import key_of
@@ -84,7 +84,7 @@ class Rules(NamedTuple):
         return who.has_role_for(op) and not self.is_revoked(who) and all(self._needs(who, op))
 
     def _needs(self, who: Person, op: tuple[Any, ...]) -> Iterator[bool]:
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         match op[0]:
             case "get" | "history":
                 yield self.has_key(who, fields["key"])
@@ -118,7 +118,7 @@ class Rules(NamedTuple):
 
     def after(self, op: tuple[Any, ...]) -> "Rules":
         """Return the rules after an admin's operation."""
-        fields = arguments_of(op)
+        fields = named_arguments(op)
         grants = dict(self.grants)
         if op[0] == "access_require":
             return self._replace(required=fields["on"])

@@ -3,7 +3,7 @@
 from typing import Any
 
 from dkv.messages.entries import Entry
-from dkv.protocol.operations import arguments_of
+from dkv.protocol.operations import named_arguments
 from tests.support.model.interpreter import Interpreter, Item, Refused, refuse_if
 
 
@@ -30,7 +30,7 @@ class ModelStore:
         try:
             refuse_if(self.level < 4 and op[0] == "access_unrevoke", "unsupported")
             if op[0] == "compact":
-                return self._compact(**arguments_of(op))
+                return self._compact(**named_arguments(op))
             if op[0] == "renew":
                 return self._renew(op[1], entry.cluster_time_ms)
             return self._transact(op, author, entry)

@@ -20,7 +20,7 @@ from zmq.utils.monitor import recv_monitor_message
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import Envelope
-from dkv.protocol.frames import Op, Reply, pack_message, read_replies
+from dkv.protocol.frames import RawOp, Reply, pack_message, read_replies
 from dkv.protocol.operations import operation
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
@@ -137,7 +137,9 @@ class Caller(Dealer):
     def say(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
 
-    def send(self, *ops: Op, sequences: tuple[int, int, int] = NO_SESSION, ttl_ms: int = 0) -> int:
+    def send(
+        self, *ops: RawOp, sequences: tuple[int, int, int] = NO_SESSION, ttl_ms: int = 0
+    ) -> int:
         """Send a message with these operations, and return its id."""
         number = next(self._ids)
         self.say(pack_message(number, ops, *sequences, ttl_ms or DEFAULT_REQUEST_TTL_MS))

@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv.protocol.operations import operation
 from dkv_actors.net.descriptors import raise_limit
 from tests.support.processes.attackers import (
@@ -80,7 +80,9 @@ def test_requests_that_come_faster_than_they_are_read_fill_no_memory(node: Node)
 
 
 @pytest.mark.parametrize("op", [operation("put", key=b"k", value=b"v"), ()], ids=["put", "empty"])
-def test_a_small_message_does_not_wait_for_the_large_ones_of_all_others(node: Node, op: Op) -> None:
+def test_a_small_message_does_not_wait_for_the_large_ones_of_all_others(
+    node: Node, op: RawOp
+) -> None:
     """It did: beside a hundred bulk writers, single puts ended after 5 s without an answer. A
     message of empty operations has only 1 KiB, and costs as much."""
     frame = pack_message(1, (op,) * 1_024)

@@ -23,7 +23,7 @@ from dkv.errors import Code
 from dkv.limits import MIB, ClusterLimits, client_frame_bytes_max
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
-from dkv.protocol.frames import PROTOCOL, pack_message
+from dkv.protocol.frames import PROTOCOL_VERSION, pack_message
 from dkv.protocol.operations import InvalidRequestError
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission, Refusal
@@ -228,6 +228,6 @@ def test_another_version_gets_no_answer_and_is_counted(version: int) -> None:
     sound = _sound()
     for frame in sound:
         other = frame[:1] + bytes((version,)) + frame[2:]
-        assert frame[1] == PROTOCOL
+        assert frame[1] == PROTOCOL_VERSION
         assert list(admission.read(FromClient(b"c", "insecure", other), _NOW)) == []
     assert counters.as_dict() == {"client_messages_malformed": len(sound)}

@@ -15,8 +15,8 @@ from dkv.limits import (
     MAX_TXN_LIST_LENGTH,
     ClusterLimits,
 )
-from dkv.protocol.frames import PROTOCOL
-from dkv.protocol.operations import TABLE, operation
+from dkv.protocol.frames import PROTOCOL_VERSION
+from dkv.protocol.operations import OPERATIONS, operation
 from tests.support.raw_client import Caller, RawClient, done, open_session, refused
 from tests.support.requests import txn
 from tests.system.conformance.vectors import parts_of
@@ -42,11 +42,11 @@ def test_what_is_no_message_gets_no_answer_and_the_connection_goes_on(caller: Ca
     for values in (
         ((1, 5, *_HEAD, ops),),
         ((3, 5, *_HEAD, ops),),
-        ((PROTOCOL, -1, *_HEAD, ops),),
-        ((PROTOCOL, b"5", *_HEAD, ops),),
-        ((PROTOCOL,),),
+        ((PROTOCOL_VERSION, -1, *_HEAD, ops),),
+        ((PROTOCOL_VERSION, b"5", *_HEAD, ops),),
+        ((PROTOCOL_VERSION,),),
         ({"a": 1},),
-        ((PROTOCOL, 5, *_HEAD, ops), ()),
+        ((PROTOCOL_VERSION, 5, *_HEAD, ops), ()),
     ):
         caller.send_frames(*(msgpack.packb(value) for value in values))
     for frames in ((b"",), (b"\xc1",), (b"DKV1", b"id", b"\x80"), (b"\xdd\xff\xff\xff\xff\x02",)):
@@ -55,7 +55,7 @@ def test_what_is_no_message_gets_no_answer_and_the_connection_goes_on(caller: Ca
 
 
 def test_every_argument_of_every_operation_is_refused_with_another_type(caller: Caller) -> None:
-    for name, kind in TABLE.items():
+    for name, kind in OPERATIONS.items():
         valid = [_VALID[each.type] if each.required else None for each in kind.arguments]
         for place, each in enumerate(kind.arguments):
             for wrong in (_WRONG[each.type], None) if each.required else (_WRONG[each.type],):
@@ -94,7 +94,7 @@ def test_a_result_has_the_form_that_the_table_of_operations_says(caller: Caller)
     )
     for name, arguments in asked:
         found = done(caller.ask(name, **arguments))
-        for place, (part, kind) in enumerate(parts_of(TABLE[name].returns)):
+        for place, (part, kind) in enumerate(parts_of(OPERATIONS[name].returns)):
             value = found
             if part:
                 value = found.get(part) if type(found) is dict else found[place]
@@ -126,7 +126,7 @@ def test_nothing_is_done_of_a_message_that_is_bad_as_a_whole(caller: Caller) -> 
     refused(caller.send(put, ("put", key, [b"v"]), session=session, first=1), "bad_request")
     half = _put(key, bytes(MAX_MESSAGE_BYTES // 2))
     refused(caller.send(half, half), "too_large")
-    caller.send_frames(msgpack.packb((PROTOCOL, 0, *_HEAD)))
+    caller.send_frames(msgpack.packb((PROTOCOL_VERSION, 0, *_HEAD)))
     refused(caller.answer(0, 1), "bad_request")
     assert done(caller.ask("get", key=key)) is None, "some of a message that was refused is done"
     done(caller.send(*[("get", key)] * MAX_OPERATIONS_PER_MESSAGE))

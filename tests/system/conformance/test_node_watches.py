@@ -8,7 +8,7 @@ import msgpack
 from dkv.limits import (
     MAX_REQUEST_TTL_MS,
 )
-from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.operations import end_of_prefix, operation
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.raw_client import Caller, RawClient, done, refused
@@ -68,7 +68,9 @@ def test_a_watch_of_the_present_has_no_earlier_write_and_waits_for_the_next(
     assert through >= before
     with client.caller() as watcher:
         poll = _poll(key, cursor=cursor, wait_ms=60_000)
-        watcher.send_frames(msgpack.packb((PROTOCOL, 0, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,))))
+        watcher.send_frames(
+            msgpack.packb((PROTOCOL_VERSION, 0, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
+        )
         done(watcher.send(("get", key)))  # the poll has arrived, and must not be answered yet
         after = done(caller.send(("put", key, b"after")))
         events = done(watcher.answer(0, 1))[0]
@@ -121,7 +123,9 @@ def test_only_its_own_connection_withdraws_a_poll(client: RawClient, caller: Cal
     number = 2**40
     poll = _poll(key, cursor=done(caller.send(_poll(key)))[1], wait_ms=60_000)
     with client.caller() as watcher:
-        watcher.send_frames(msgpack.packb((PROTOCOL, number, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,))))
+        watcher.send_frames(
+            msgpack.packb((PROTOCOL_VERSION, number, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
+        )
         done(watcher.send(("get", key)))  # the poll has arrived
         assert done(caller.send(("withdraw", number))) is False
         assert done(watcher.send(("withdraw", number))) is True

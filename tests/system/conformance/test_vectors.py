@@ -9,17 +9,17 @@ import msgpack
 import pytest
 
 from dkv.limits import ClusterLimits
-from dkv.protocol.checking import Checker
 from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from dkv.protocol.txn import pack_txn, read_txn
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.system.conformance.vectors import from_json, kept
 
 ALL = {vector["name"]: vector for vectors in kept().values() for vector in vectors}
 MESSAGES = [name for name in ALL if name.startswith("message: ")]
 REPLIES = [name for name in ALL if name.startswith("reply: ")]
-CHECKER = Checker(ClusterLimits(), CURRENT_RELEASE.level)
+CHECKER = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 
 
 def read(name: str) -> tuple[bytes, Any]:
@@ -50,7 +50,7 @@ def test_each_vector_has_the_shortest_encoding(name: str) -> None:
     assert msgpack.packb(means) == frame
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("name", OPERATIONS)
 def test_each_operation_has_its_vectors(name: str) -> None:
     missing = {f"message: {name}", f"reply: {name}"} - ALL.keys()
     assert not missing, "make them, once: python -m tests.system.conformance.vectors NAME"

@@ -15,8 +15,8 @@ from typing import Any
 import msgpack
 
 from dkv.errors import Code
-from dkv.protocol.frames import PROTOCOL
-from dkv.protocol.operations import TABLE
+from dkv.protocol.frames import PROTOCOL_VERSION
+from dkv.protocol.operations import OPERATIONS
 from dkv_actors.gateway.replies import error
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
@@ -78,13 +78,16 @@ def parts_of(returns: str) -> list[tuple[str, str]]:
 
 
 def messages() -> Iterator[tuple[str, Any]]:
-    for name, row in TABLE.items():
+    for name, row in OPERATIONS.items():
         arguments = [_SPECIAL.get(each.name, _ARGUMENTS[each.type]) for each in row.arguments]
         if name in ("access_revoke", "access_unrevoke"):
             arguments[-1] = _REVOCATION[3]
-        yield name, (PROTOCOL, 1, 0, 0, 0, 5_000, ((name, *arguments),))
-    yield "writes of a session", (PROTOCOL, 2**63 - 1, 7, 12, 9, 2_500, _PUTS)
-    yield "arguments left out", (PROTOCOL, 0, 0, 0, 0, 0, (("list", b"a", None, 10), ("get", b"a")))
+        yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, ((name, *arguments),))
+    yield "writes of a session", (PROTOCOL_VERSION, 2**63 - 1, 7, 12, 9, 2_500, _PUTS)
+    yield (
+        "arguments left out",
+        (PROTOCOL_VERSION, 0, 0, 0, 0, 0, (("list", b"a", None, 10), ("get", b"a"))),
+    )
     for name, op in {
         "a nested transaction": ("txn", BODY),
         "a negative amount": ("add", b"n", -(2**63)),
@@ -93,29 +96,29 @@ def messages() -> Iterator[tuple[str, Any]]:
         "a full list with its total": ("list", *[None] * 8, True, True),
         "a watch with a cursor": ("watch", b"a", b"a\0", None, _CURSOR, 4_000),
     }.items():
-        yield name, (PROTOCOL, 1, 0, 0, 0, 5_000, (op,))
+        yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, (op,))
 
 
 def replies() -> Iterator[tuple[str, Any]]:
-    for name, row in TABLE.items():
+    for name, row in OPERATIONS.items():
         parts = {part: _PARTS[kind] for part, kind in parts_of(row.returns)}
         result = {"[": [*parts.values()], "{": parts}.get(row.returns[0], parts.get(""))
-        yield name, (PROTOCOL, (1, 0, None, 300, (result,)))
-    yield "items of a list", (PROTOCOL, (1, 0, None, 7, ((_ITEMS, 2, b""),)))
-    yield "serializable gets", (PROTOCOL, (1, 2, None, 7, (None, None), 40))
-    yield "one of three refused", (PROTOCOL, (1, 0, (_FAILED,), 8, (7, None, 8)))
+        yield name, (PROTOCOL_VERSION, (1, 0, None, 300, (result,)))
+    yield "items of a list", (PROTOCOL_VERSION, (1, 0, None, 7, ((_ITEMS, 2, b""),)))
+    yield "serializable gets", (PROTOCOL_VERSION, (1, 2, None, 7, (None, None), 40))
+    yield "one of three refused", (PROTOCOL_VERSION, (1, 0, (_FAILED,), 8, (7, None, 8)))
     for code, applied in ((Code.BUSY, "no"), (Code.TIMEOUT, "unknown")):
         told = error(code, "", applied, "n1")  # type: ignore[arg-type]
-        yield f"all refused: {code.name.lower()}", (PROTOCOL, (1, 0, (told,), 0, ()))
-    yield "to several messages", (PROTOCOL, (3, 1, None, 9, (9,)), (2, 0, None, 8, (8, 0)))
+        yield f"all refused: {code.name.lower()}", (PROTOCOL_VERSION, (1, 0, (told,), 0, ()))
+    yield "to several messages", (PROTOCOL_VERSION, (3, 1, None, 9, (9,)), (2, 0, None, 8, (8, 0)))
     newer = ((b"v", 5, 5, 1, "app", 1_700_000_000_000, "novel"), {"novel": 1})
-    yield "of a newer node", (PROTOCOL, (1, 0, None, 300, newer, None, "novel"))
+    yield "of a newer node", (PROTOCOL_VERSION, (1, 0, None, 300, newer, None, "novel"))
     yield from _replies_of_level_2()
     names = (("old", ()), ("web", ((b"apps/web/", True, "admin", 1_700_000_000_000),)))
     access = {"required": True, "names": names, "revoked": (_REVOCATION,)}
     user = "web", "writer", "", 1_700_000_000_000, "admin", 1_700_000_000_000
     access |= {"users": (user,), "version": 7}
-    yield "grants and revocations", (PROTOCOL, (1, 0, None, 9, (access,)))
+    yield "grants and revocations", (PROTOCOL_VERSION, (1, 0, None, 9, (access,)))
 
 
 def _replies_of_level_2() -> Iterator[tuple[str, Any]]:
@@ -127,13 +130,13 @@ def _replies_of_level_2() -> Iterator[tuple[str, Any]]:
         "versions of a key": ((_EXPIRED, _VERSION), b""),
         "rows of leases": (((9, 10_000, 7_500, "app", 1, (b"a",)),), b""),
     }.items():
-        yield name, (PROTOCOL, (1, 0, None, 9, (result,)))
+        yield name, (PROTOCOL_VERSION, (1, 0, None, 9, (result,)))
     for name, told in {
         "a transaction is refused": error(Code.NO_SUCH_LEASE, "", "no", "n1", place=0, at=2),
         "a watch is compacted": error(Code.COMPACTED, "", "no", "n1", first=7),
         "an answer is dropped": error(Code.ANSWER_DROPPED, "", "yes", "n1"),
     }.items():
-        yield name, (PROTOCOL, (1, 0, (told,), 9, (None,) if "place" in told else ()))
+        yield name, (PROTOCOL_VERSION, (1, 0, (told,), 9, (None,) if "place" in told else ()))
 
 
 # -- files -----------------------------------------------------------------------------------------

@@ -17,8 +17,8 @@ from dkv.limits import (
     ClusterLimits,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import Op, pack_message
-from dkv.protocol.operations import Argument, OperationKind, Touch, end_of_prefix, operation
+from dkv.protocol.frames import RawOp, pack_message
+from dkv.protocol.operations import Argument, OperationKind, Scope, end_of_prefix, operation
 from dkv.protocol.txn import Txn, pack_txn
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, curve, pair_of, text_of
@@ -50,7 +50,7 @@ def store_data(node: SharedNode) -> None:
             kv.execute("grant", LEASE, 3_600_000)
 
 
-def sample(kind: OperationKind, prefix: bytes) -> Op:
+def sample(kind: OperationKind, prefix: bytes) -> RawOp:
     """Return a well-formed operation on the keys under `prefix`."""
     arguments = {each.name: _value(kind, each, prefix) for each in kind.arguments}
     return operation(kind.name, **arguments)
@@ -58,7 +58,7 @@ def sample(kind: OperationKind, prefix: bytes) -> Op:
 
 def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
     data = prefix + b"data/"
-    if argument.touches is Touch.BODY:
+    if argument.scope is Scope.BODY:
         keys = [b"%b0/%d" % (data, n) for n in range(_TXN_OPERATIONS)]
         ops = [("put", key, b"v") if kind.route == "write" else ("get", key) for key in keys]
         return pack_txn(Txn((), tuple(ops), ()))
@@ -66,13 +66,13 @@ def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
         return prefix + b"copy/"
     if argument.name == "end":
         return end_of_prefix(data)
-    if argument.name == "revision" and kind.waits:
+    if argument.name == "revision" and kind.is_long_poll:
         return 1  # the whole history
-    if argument.touches in (Touch.KEY, Touch.RANGE, Touch.PREFIX, Touch.SOURCE):
+    if argument.scope in (Scope.KEY, Scope.RANGE, Scope.PREFIX, Scope.SOURCE):
         return data
     if not argument.required:
         return None
-    return {bytes: b"x".ljust(argument.least), str: "x", int: LEASE, bool: True}[argument.type]
+    return {bytes: b"x".ljust(argument.minimum), str: "x", int: LEASE, bool: True}[argument.type]
 
 
 def _messages(kind: OperationKind) -> list[bytes]:

@@ -14,7 +14,7 @@ from dkv.client import Rejected
 from dkv.etcd.auth.passwords import hash_password
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import HANDLERS
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Grpc
 from tests.support.sizes import IS_LONG
@@ -172,5 +172,5 @@ def test_large_reads_through_both_protocols_at_once(node: SharedNode, victim: Vi
     ]
     senders = _senders(["KV.Range"], "", True, False)
     native_flood.store_data(node)
-    with native_flood.flood(node, TABLE["list"], attackers):
+    with native_flood.flood(node, OPERATIONS["list"], attackers):
         assert_harmless(node, victim, unauthenticated=senders, unprivileged=senders)

@@ -5,9 +5,9 @@ from itertools import repeat
 import pytest
 
 from dkv.limits import ClusterLimits
-from dkv.protocol.checking import Checker
 from dkv.protocol.frames import pack_message
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.system.isolation.harness import (
     ATTACKER_PREFIX,
@@ -31,12 +31,12 @@ from tests.system.isolation.native_flood import (
 
 def test_the_floods_are_well_formed() -> None:
     """A malformed operation would be rejected before it costs anything."""
-    checker = Checker(ClusterLimits(), CURRENT_RELEASE.level)
-    for kind in TABLE.values():
+    checker = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+    for kind in OPERATIONS.values():
         assert checker.check(sample(kind, ATTACKER_PREFIX)) is kind
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("name", OPERATIONS)
 def test_all_attackers_at_once_harm_no_other_user(
     node: SharedNode, victim: Victim, name: str
 ) -> None:
@@ -47,7 +47,7 @@ def test_all_attackers_at_once_harm_no_other_user(
         Attacker(authenticated=True, reads=False, connections=100),
     ]
     store_data(node)
-    with flood(node, TABLE[name], attackers):
+    with flood(node, OPERATIONS[name], attackers):
         assert_isolated(node, victim)
 
 
@@ -85,10 +85,10 @@ def test_a_user_that_fills_all_its_sessions_keeps_nobody_from_locking(
 @pytest.mark.long
 @pytest.mark.parametrize("reads", [True, False], ids=["reads", "never_reads"])
 @pytest.mark.parametrize("authenticated", [False, True], ids=["unauthenticated", "unprivileged"])
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("name", OPERATIONS)
 def test_a_flood_that_outlasts_the_lock_harms_no_other_user(
     node: SharedNode, victim: Victim, name: str, authenticated: bool, reads: bool
 ) -> None:
     store_data(node)
-    with flood(node, TABLE[name], [Attacker(authenticated, reads, connections=1_000)]):
+    with flood(node, OPERATIONS[name], [Attacker(authenticated, reads, connections=1_000)]):
         assert_isolated(node, victim)

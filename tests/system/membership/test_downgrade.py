@@ -14,7 +14,7 @@ import pytest
 
 from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
-from dkv.protocol.operations import arguments_of
+from dkv.protocol.operations import named_arguments
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
@@ -150,7 +150,7 @@ def there_and_back(story: Story) -> None:
         story.let_lead(name)
     story.use_leases_and_locks("held")
     with pytest.raises(Invalid, match="--feature-level-max"):
-        kv.execute("access_unrevoke", **arguments_of(("access_unrevoke", "web", 1, "admin")))
+        kv.execute("access_unrevoke", **named_arguments(("access_unrevoke", "web", 1, "admin")))
     story.send_snapshot("n2", old=False)
     assert operator.grow() == "n4"  # all its files are made by this version
     operator.remove("n1")

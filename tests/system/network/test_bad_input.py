@@ -25,7 +25,7 @@ from dkv.limits import (
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, RequestMessage, pack_message, read_message
+from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
 from dkv.protocol.operations import operation
 from tests.support.processes.attackers import (
     Caller,
@@ -185,14 +185,21 @@ DROPPED = [
     b"\xdd\xff\xff\xff\xff",
     b"\xc7\xff\x01",
     b"GET / HTTP/1.1",
-    *map(pack, ((1, 1, 0, 0, 0, 0, (GET,)), (PROTOCOL, b"1", 0, 0, 0, 0, (GET,)), (PROTOCOL, -1))),
+    *map(
+        pack,
+        (
+            (1, 1, 0, 0, 0, 0, (GET,)),
+            (PROTOCOL_VERSION, b"1", 0, 0, 0, 0, (GET,)),
+            (PROTOCOL_VERSION, -1),
+        ),
+    ),
 ]
 
 
 def test_row_04_junk_in_well_formed_frames_is_answered_or_dropped(site: Site) -> None:
     with site.unharmed(), Caller(site.cluster, site.target, "admin") as caller:
         for number, rest in enumerate(ANSWERED):
-            caller.say(pack((PROTOCOL, number, *rest)))
+            caller.say(pack((PROTOCOL_VERSION, number, *rest)))
             reply = caller.hear()
             assert (reply.id, code_of(reply)) == (number, "bad_request")
         with site.counted(site.target, "gateway", "client_messages_malformed", len(DROPPED)):
@@ -270,7 +277,9 @@ def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> N
 
 
 def _lie(liar: "zmq.Socket[bytes]") -> None:
-    def found(number: Any, value: bytes, *, place: int = 0, version: int = PROTOCOL) -> bytes:
+    def found(
+        number: Any, value: bytes, *, place: int = 0, version: int = PROTOCOL_VERSION
+    ) -> bytes:
         result = value, 1, 1, 1, "x", 0
         return bytes(pack((version, (number, place, None, 1, (result,)))))
 
@@ -287,7 +296,7 @@ def _lie(liar: "zmq.Socket[bytes]") -> None:
         liar.send_multipart([client, found(number, b"false", version=9)])
         liar.send_multipart([client, b"", b""])
         for junk in ((), 7, (number,), (number, 0), (number, 0, None, 1, 7), {"id": number}):
-            liar.send_multipart([client, pack((PROTOCOL, junk))])
+            liar.send_multipart([client, pack((PROTOCOL_VERSION, junk))])
         for body in (b"\xc1", b"\x01", b"\x93", b"\x80", b"\x92\x02"):
             liar.send_multipart([client, body])
         liar.send_multipart([client, found(number, b"true")])

@@ -20,7 +20,7 @@ from dkv.client import Client, Denied, Unavailable
 from dkv.counters import Counters
 from dkv.errors import DkvError
 from dkv.ids import Address
-from dkv.protocol.operations import TABLE, operation
+from dkv.protocol.operations import OPERATIONS, operation
 from dkv.release import CURRENT_RELEASE
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
@@ -224,7 +224,7 @@ def test_the_role_is_checked_for_each_operation_of_a_message(cluster: Cluster) -
 @pytest.mark.smoke
 def test_a_guest_may_only_present_itself(cluster: Cluster) -> None:
     said = {}
-    for op in TABLE:  # one guest per op: a single one would soon be ignored
+    for op in OPERATIONS:  # one guest per op: a single one would soon be ignored
         with Caller(cluster, "n1") as guest:
             said[op] = code_of(guest.ask(op))
     assert said.pop("present") != "ok"

@@ -33,7 +33,7 @@ from dkv.messages.messages import (
     RequestVote,
 )
 from dkv.packing import pack
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
 from dkv_actors.consensus.consensus import Consensus
@@ -358,7 +358,7 @@ def test_the_last_line_about_the_leader_is_always_written(
 
 
 def test_every_operation_needs_its_required_arguments() -> None:
-    for name, row in TABLE.items():
+    for name, row in OPERATIONS.items():
         if any(argument.required for argument in row.arguments):
             assert refused(name) == BAD_REQUEST
 

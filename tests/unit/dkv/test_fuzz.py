@@ -17,20 +17,20 @@ from dkv.messages.codec import DecodeError, decode_frame, encode_frame
 from dkv.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
 from dkv.messages.messages import AppendEntries, Envelope, Propose
 from dkv.packing import pack
-from dkv.protocol.checking import Checker
-from dkv.protocol.frames import PROTOCOL, Op
-from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
+from dkv.protocol.frames import PROTOCOL_VERSION, RawOp
+from dkv.protocol.operations import OPERATIONS, InvalidRequestError, named_arguments
 from dkv.protocol.txn import RELATIONS, TARGETS
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.replica import answers_of
 from tests.unit.dkv.test_fuzz_state import opened, read
 
 LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)
-CHECKER = Checker(LIMITS, CURRENT_RELEASE.level)
+CHECKER = Validator(LIMITS, CURRENT_RELEASE.level)
 
 NUMBERS = st.sampled_from((-(2**63), -1, 0, 1, 2, 255, 1_024, INT_MAX, 2**63, 2**64 - 1))
-WORDS = st.sampled_from((*TABLE, "key", "value", "", "\0"))
+WORDS = st.sampled_from((*OPERATIONS, "key", "value", "", "\0"))
 SCALARS = st.one_of(
     st.none(),
     st.booleans(),
@@ -63,7 +63,7 @@ GOOD = {
 def operations(draw: st.DrawFn) -> list[Any]:
     """An operation with the arguments of its kind, some of another type, too many or too few."""
     often = ["put", "delete", "delete_range", "get", "list", "txn"]
-    row = TABLE[draw(st.sampled_from((*TABLE, *often * 4)))]
+    row = OPERATIONS[draw(st.sampled_from((*OPERATIONS, *often * 4)))]
     found = [row.name if draw(st.integers(0, 9)) else draw(ANYTHING)]
     for argument in row.arguments:
         if not draw(st.integers(0, 9)):
@@ -85,7 +85,7 @@ BODIES: st.SearchStrategy[bytes] = st.tuples(
 SMALL = st.integers(0, 3) | NUMBERS
 FRAMES = st.one_of(
     st.tuples(
-        st.just(PROTOCOL),
+        st.just(PROTOCOL_VERSION),
         st.just(7),
         SMALL,
         SMALL,
@@ -148,7 +148,7 @@ def test_any_operation_is_sound_or_malformed(found: list[Any]) -> None:
         row = CHECKER.check(op)
     except InvalidRequestError:
         return
-    values = arguments_of(op)
+    values = named_arguments(op)
     assert values.keys() == {argument.name for argument in row.arguments}
     for argument in row.arguments:
         value = values[argument.name]
@@ -182,7 +182,7 @@ def test_any_sound_read_has_an_answer(found: list[Any]) -> None:
     assert answers_of(read(replica, op))[0].revision in (0, 1)
 
 
-def _as_read(found: list[Any]) -> Op:
+def _as_read(found: list[Any]) -> RawOp:
     """The value as a node reads it: arrays are tuples."""
     return msgpack.unpackb(msgpack.packb(found), use_list=False, strict_map_key=False)
 

@@ -24,8 +24,8 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import InvalidRequestError, arguments_of, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import InvalidRequestError, named_arguments, operation
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
@@ -45,12 +45,12 @@ def opened(limits: ClusterLimits | None = None) -> Replica:
     return replica
 
 
-def write(replica: Replica, op: Op) -> bytes:
+def write(replica: Replica, op: RawOp) -> bytes:
     batch = pack_batch("n1", 1, 1, (pack_request("anna", 0, 0, 0, (op,)),))
     return replica.enter(EntryKind.COMMANDS, batch).responses[0]
 
 
-def read(replica: Replica, op: Op) -> bytes:
+def read(replica: Replica, op: RawOp) -> bytes:
     if op[0] != "watch":
         reading = OpenRead(replica.state, (op,))
         return next(filter(None, (reading.step() for _ in range(1_000))))
@@ -77,7 +77,7 @@ class Fuzzer(RandomOperations):
         self.other = opened(limits)
         self.outcome = write(self.one, ("add", b"a"))  # of the last write that was done
         write(self.other, ("add", b"a"))
-        self.next_page: Op = ("list",)  # the last read that returned a token, with that token
+        self.next_page: RawOp = ("list",)  # the last read that returned a token, with that token
         self.reached: set[str] = set()
 
     def step(self) -> None:
@@ -96,7 +96,7 @@ class Fuzzer(RandomOperations):
         assert state.state_hash == self.other.state.state_hash
         assert {*state.leased_keys.lease_by_key.values()} <= state.leases.by_id.keys()
 
-    def _write(self, op: Op) -> None:
+    def _write(self, op: RawOp) -> None:
         answer = write(self.one, op)
         assert write(self.other, op) == answer, op
         if self._note(op, answer) is None:
@@ -107,7 +107,7 @@ class Fuzzer(RandomOperations):
             self._read_both((FILL, op[1], self.outcome))
         self.outcome = answer
 
-    def _read(self, op: Op) -> None:
+    def _read(self, op: RawOp) -> None:
         try:
             self.one.state.checker.check(op)
         except InvalidRequestError:
@@ -121,9 +121,9 @@ class Fuzzer(RandomOperations):
             self.tokens[name].append(token)
             token = self.damaged(token, 0.3)
             more = {"cursor": token, "revision": 0} if name == "watch" else {"token": token}
-            self.next_page = operation(name, **arguments_of(op) | more)
+            self.next_page = operation(name, **named_arguments(op) | more)
 
-    def _read_both(self, op: Op) -> Any:
+    def _read_both(self, op: RawOp) -> Any:
         answers = read(self.one, op), read(self.other, op)
         result, other = (self._note(op, answer) for answer in answers)
         is_same = without_pages(unpack_response(answers[0])) == without_pages(
@@ -133,7 +133,7 @@ class Fuzzer(RandomOperations):
         assert is_same or (op[0] == "watch" and not other and not result[0]), op
         return result
 
-    def _note(self, op: Op, packed: bytes) -> Any:
+    def _note(self, op: RawOp, packed: bytes) -> Any:
         errors, _revision, (result,) = unpack_response(packed)
         self.reached.add(Code(errors[0].code).name if errors else op[0])
         return result

@@ -9,7 +9,7 @@ import pytest
 from dkv import limits as fixed
 from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
-from dkv.protocol.operations import TABLE, Argument, OperationKind, Role
+from dkv.protocol.operations import OPERATIONS, Argument, OperationKind, Role
 from tests.system.conformance.vectors import parts_of
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -21,9 +21,9 @@ USUAL = {"write": Role.WRITER, "read": Role.READER, "here": Role.READER, "lead":
 # -- operations ----------------------------------------------------------------------------------
 def beginning(name: str) -> str:
     """The first three cells of an operation's row: name, arguments, result."""
-    row = TABLE[name]
-    role = "node" if row.nodes else row.role.name.lower()
-    shown = f" ({role})" if row.nodes or row.role != USUAL[row.route] else ""
+    row = OPERATIONS[name]
+    role = "node" if row.allows_nodes else row.role.name.lower()
+    shown = f" ({role})" if row.allows_nodes or row.role != USUAL[row.route] else ""
     arguments = " · ".join(argument(each) for each in row.arguments)
     return f"| `{name}`{shown} | {arguments} | {result(row)} | ".replace("|  |", "| |")
 
@@ -32,8 +32,8 @@ def argument(each: Argument) -> str:
     shown = f"`{each.name}` {TYPES[each.type]}"
     if each.default:
         shown += f", default {each.default:,}"
-    if isinstance(each.limit, int) and each.type is int and each.limit != INT_MAX:
-        shown += ", at most 2^62-1" if each.limit == 2**62 - 1 else f", at most {each.limit:,}"
+    if isinstance(each.maximum, int) and each.type is int and each.maximum != INT_MAX:
+        shown += ", at most 2^62-1" if each.maximum == 2**62 - 1 else f", at most {each.maximum:,}"
     return shown if each.required else f"[{shown}]"
 
 
@@ -45,10 +45,10 @@ def result(row: OperationKind) -> str:
     return f"[{', '.join(f'`{name}` {kind}' for name, kind in parts_of(row.returns))}]"
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("name", OPERATIONS)
 def test_each_operation_has_its_arguments_and_result(name: str) -> None:
     assert PAGE.count(f"\n{beginning(name)}") == 1, f"a row begins with {beginning(name)}"
-    parts = [part for part, _kind in parts_of(TABLE[name].returns)]
+    parts = [part for part, _kind in parts_of(OPERATIONS[name].returns)]
     assert [part for part in parts if part and f"`{part}`" not in PAGE] == []
 
 

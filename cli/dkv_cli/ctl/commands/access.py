@@ -16,8 +16,8 @@ from dkv.ids import check_name
 from dkv.kv.access import access_from_dict
 from dkv.limits import INT_MAX, MAX_PASSWORD_BYTES
 from dkv.messages.entries import Caller
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, Role, end_of_prefix
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, Role, end_of_prefix
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -318,16 +318,16 @@ def _row(*cells: str | bytes) -> JsonObject:
 
 
 # -- test ----------------------------------------------------------------------------------------
-def _range(name: str, prefix: bytes) -> Op:
+def _range(name: str, prefix: bytes) -> RawOp:
     return name, prefix, end_of_prefix(prefix)
 
 
-def _contend(name: bytes) -> list[Op]:
+def _contend(name: bytes) -> list[RawOp]:
     return [("put", contender_key(name, 1), b""), _range("list", name + b"/")]
 
 
 # By command: its arguments, and the operations that it sends.
-_COMMANDS: dict[str, tuple[str, Callable[..., list[Op]]]] = {
+_COMMANDS: dict[str, tuple[str, Callable[..., list[RawOp]]]] = {
     "get": ("KEY", lambda key: [("get", key)]),
     "history": ("KEY", lambda key: [("history", key)]),
     "list": ("PREFIX", lambda prefix: [_range("list", prefix)]),
@@ -403,7 +403,7 @@ def try_out(
     caller = Caller(name, role == "admin", INT_MAX, b"")  # with a certificate that is not revoked
     objections = (
         f"{name} has the role reader; {op[0]} needs writer"
-        if role == "reader" and TABLE[op[0]].role > Role.READER
+        if role == "reader" and OPERATIONS[op[0]].role > Role.READER
         else rules.denial_reason(caller, op)
         for op in make(*keys)
     )
@@ -415,7 +415,7 @@ def try_out(
     print_result(global_options.output_format, record, f"no: {why}" if why else "yes")
     if serials:
         print_note("To test a newer certificate or password, add --renewed.")
-    elif role is None and (why or TABLE[make(*keys)[0][0]].role > Role.READER):
+    elif role is None and (why or OPERATIONS[make(*keys)[0][0]].role > Role.READER):
         print_note(f"This holds if {name} has the role writer; for another one, add --role.")
     if why:
         raise click.exceptions.Exit(Exit.UNMET)

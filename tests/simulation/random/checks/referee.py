@@ -6,7 +6,7 @@ from typing import Any
 from dkv.errors import RequestError
 from dkv.kv.apply import Applier
 from dkv.messages.entries import Entry
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from tests.simulation.random.checks.leases import LeaseCheck
 from tests.simulation.random.checks.locks import LockCheck
 from tests.simulation.random.checks.transactions import Asked, TransactionCheck
@@ -37,7 +37,7 @@ class Referee:
         self.leases.committed(entry, self._comparison.expired)
         self.locks.committed()
 
-    def asks(self, op: Op) -> Asked:
+    def asks(self, op: RawOp) -> Asked:
         return Asked(op, self.world.now_us, self.world.fastest_us, self.model.revision)
 
     def answered(self, asked: Asked, told: Any) -> None:

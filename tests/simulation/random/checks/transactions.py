@@ -11,8 +11,8 @@ from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
 from dkv.errors import RequestError, Unavailable
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS
 from tests.support.model.interpreter import Refused, agrees
 from tests.support.model.store import ModelStore
 
@@ -20,7 +20,7 @@ from tests.support.model.store import ModelStore
 class Asked(NamedTuple):
     """A call, and when it began: in real time, by the fastest clock, and in the log."""
 
-    op: Op
+    op: RawOp
     us: int
     fastest_us: float
     revision: int
@@ -30,10 +30,10 @@ class TransactionCheck:
     def __init__(self, model: ModelStore, counts: Counter[str]) -> None:
         self._model = model
         self._counts = counts
-        self._executions: dict[Op, list[tuple[int, Any]]] = defaultdict(list)  # time and result
+        self._executions: dict[RawOp, list[tuple[int, Any]]] = defaultdict(list)  # time and result
         self._not_applied: list[Asked] = []
 
-    def executed(self, executed: list[tuple[Op, Any]], now_us: int) -> None:
+    def executed(self, executed: list[tuple[RawOp, Any]], now_us: int) -> None:
         for op, result in executed:
             assert op[0] != "txn" or not self._executions[op], f"executed twice: {op}"
             self._executions[op].append((now_us, result))
@@ -46,7 +46,7 @@ class TransactionCheck:
         if name == "read":
             assert told[2] >= asked.revision, f"a stale read: {told} after {asked}"
             results = [self._model.read(asked.op[1], told[2])]
-        elif TABLE[name].route == "write":
+        elif OPERATIONS[name].route == "write":
             results = self._results(asked)
         else:
             return

@@ -9,7 +9,7 @@ from dkv.client.watch import RESET_CURSOR
 from dkv.errors import Compacted, RequestError
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.operations import arguments_of
+from dkv.protocol.operations import named_arguments
 from tests.simulation.random.checks.transactions import Asked
 from tests.support.model.interpreter import Item, is_within, items_within
 from tests.support.model.store import ModelStore
@@ -32,7 +32,7 @@ def row_before(revision: int) -> int:
 
 
 def check_poll(model: ModelStore, asked: Asked, told: Any, counts: Counter[str]) -> None:
-    fields = arguments_of(asked.op)
+    fields = named_arguments(asked.op)
     cursor = fields["cursor"]
     revision = fields["revision"]
     after = read_cursor(cursor).version_id if cursor else row_before(revision or asked.revision + 1)

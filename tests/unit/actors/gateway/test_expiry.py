@@ -6,7 +6,7 @@ from dkv.counters import Counters
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv.protocol.operations import Role
 from dkv.security.certificate import Certificate
 from dkv_actors.gateway.admission import Admission, Refusal
@@ -21,7 +21,7 @@ def test_a_connection_has_its_rights_while_its_certificate_is_valid(after_ms: in
     owner = Principal(CERTIFICATE.name, Role.WRITER, CERTIFICATE.not_after)
     admission = Admission(ClusterLimits(), lambda _text, _user, _wall_s: owner, Counters())
 
-    def is_admitted(op: Op, wall_ms: int) -> bool:
+    def is_admitted(op: RawOp, wall_ms: int) -> bool:
         msg = FromClient(b"c1", "key", pack_message(1, (op,)))
         (verdict,) = admission.read(msg, Instant(0, wall_ms))
         return not isinstance(verdict, Refusal)

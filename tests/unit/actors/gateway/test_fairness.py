@@ -15,7 +15,7 @@ from dkv.limits import (
     SECOND,
 )
 from dkv.messages.messages import Applied, FromClient, Propose, Refused
-from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.frames import RawOp, pack_message
 from dkv_actors.gateway.intake import TURN_COST
 from dkv_actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
 from tests.support.gateway_harness import DONE, GatewayHarness
@@ -31,7 +31,7 @@ GENTLE = b"gentle"
 
 
 def messages(
-    *ops: Op, count: int = 1, client: bytes = FLOOD, user: str = "insecure", ttl_ms: int = 60_000
+    *ops: RawOp, count: int = 1, client: bytes = FLOOD, user: str = "insecure", ttl_ms: int = 60_000
 ) -> list[FromClient]:
     return [FromClient(client, user, pack_message(1, ops, ttl_ms=ttl_ms))] * count
 
@@ -73,7 +73,7 @@ def test_a_turn_reads_messages_within_its_budget_and_the_next_one_follows_at_onc
     [[()] * MAX_OPERATIONS_PER_MESSAGE, [("present", b"anna:reader:other")], [MEMBERS]],
     ids=["empty", "present", "cheap"],
 )
-def test_many_connections_of_others_delay_a_put_by_a_turn(user: str, ops: list[Op]) -> None:
+def test_many_connections_of_others_delay_a_put_by_a_turn(user: str, ops: list[RawOp]) -> None:
     front = secured()
     clients = [b"%d" % number for number in range(300)]
     front.handle(*[messages(*ops, client=each, user=user)[0] for each in clients * 9])
@@ -93,7 +93,7 @@ def test_a_turn_reads_few_messages_that_prove_costly(user: str) -> None:
 
 @pytest.mark.parametrize("last", [PUT, ("unknown",)], ids=["sound", "unsound"])
 @pytest.mark.parametrize("session", [0, 7])
-def test_a_turn_reads_few_transactions_of_many_parts(last: Op, session: int) -> None:
+def test_a_turn_reads_few_transactions_of_many_parts(last: RawOp, session: int) -> None:
     """An unsound one is refused, but in a session it goes into the log with its neighbours."""
     front = GatewayHarness()
     ops = [txn(*[("delete", b"%d" % n) for n in range(127)], last), *[PUT] * bool(session)]
@@ -196,7 +196,7 @@ def test_a_batch_does_not_wait_for_a_distant_majority() -> None:
 
 
 @pytest.mark.parametrize("op", [PUT, COPY, ("put", b"k", bytes(100 * KIB))])
-def test_a_write_waits_for_one_batch_of_a_flood_that_fills_the_window(op: Op) -> None:
+def test_a_write_waits_for_one_batch_of_a_flood_that_fills_the_window(op: RawOp) -> None:
     front = GatewayHarness()
     front.handle(*messages(op, count=3_000 if op is PUT else 200))
     front.wait(10 * MS)
@@ -230,7 +230,7 @@ def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it
 
 
 @pytest.mark.parametrize("ops", [[COPY] * 9, [txn(("revoke", 1))]], ids=["copy", "revoke"])
-def test_short_deadlines_do_not_let_a_client_pile_up_heavy_writes(ops: list[Op]) -> None:
+def test_short_deadlines_do_not_let_a_client_pile_up_heavy_writes(ops: list[RawOp]) -> None:
     front = GatewayHarness()
     for _ in range(20):
         front.send(*ops, ttl_ms=10)
@@ -269,7 +269,9 @@ def test_a_write_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
 
 @pytest.mark.parametrize(("leader", "code"), [("n1", "busy"), ("", "no_leader")])
 @pytest.mark.parametrize("op", [PUT, ("renew", 7)], ids=["put", "renew"])
-def test_a_write_that_expires_while_it_gathers_is_told_why(op: Op, leader: str, code: str) -> None:
+def test_a_write_that_expires_while_it_gathers_is_told_why(
+    op: RawOp, leader: str, code: str
+) -> None:
     front = GatewayHarness()
     front.handle(*messages(op, count=FEW + 1))
     front.send(op, client=GENTLE, ttl_ms=1)

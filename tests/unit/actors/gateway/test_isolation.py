@@ -9,7 +9,7 @@ from dkv.kv.access import UNRESTRICTED
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
 from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, Op
+from dkv.protocol.frames import PROTOCOL_VERSION, RawOp
 from dkv_actors.gateway.pending import ETCD_PORT
 from dkv_actors.gateway.writes import FAR_WINDOW
 from tests.support.gateway_harness import GatewayHarness
@@ -33,15 +33,15 @@ def front() -> GatewayHarness:
     return harness
 
 
-def flood(front: GatewayHarness, user: str, op: Op) -> None:
+def flood(front: GatewayHarness, user: str, op: RawOp) -> None:
     """Send a full batch on each of so many connections that the user's share overflows."""
     for number in range(30):
         front.send(*[op] * BATCH, user=user, client=f"{user} {number}".encode())
     front.wait(300 * MS)
 
 
-def through_port(user: str, client: bytes, op: Op) -> FromClient:
-    return FromClient(client, "port", pack((PROTOCOL, 1, 0, 0, 0, 5_000, [op], user, 1)))
+def through_port(user: str, client: bytes, op: RawOp) -> FromClient:
+    return FromClient(client, "port", pack((PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, [op], user, 1)))
 
 
 def test_renewals_stay_within_the_window(front: GatewayHarness) -> None:
@@ -51,7 +51,7 @@ def test_renewals_stay_within_the_window(front: GatewayHarness) -> None:
 
 @pytest.mark.parametrize("holder", ["anna", "bert"])
 @pytest.mark.parametrize("op", [PUT, RENEW], ids=["put", "renew"])
-def test_a_renewal_overtakes_a_flood(front: GatewayHarness, op: Op, holder: str) -> None:
+def test_a_renewal_overtakes_a_flood(front: GatewayHarness, op: RawOp, holder: str) -> None:
     flood(front, "anna", op)
     under_way = proposed(front)
     front.send(("renew", 123_456), user=holder, client=GENTLE)
@@ -105,7 +105,7 @@ def test_only_the_etcd_port_can_charge_another_user(front: GatewayHarness) -> No
 @pytest.mark.parametrize("user", ["unknown", "anna"])
 @pytest.mark.parametrize("ops", [[("begin",)], [("begin",), ()], [{}] * 2_000, [("txn", b"\xc1")]])
 def test_a_rejected_message_is_freed_at_once(
-    front: GatewayHarness, user: str, ops: list[Op]
+    front: GatewayHarness, user: str, ops: list[RawOp]
 ) -> None:
     """No limit counts what waits for the garbage collector, which runs rarely in a node."""
     (message,) = messages(*ops, user=user)
@@ -120,7 +120,7 @@ def test_a_rejected_message_is_freed_at_once(
 
 
 @pytest.mark.parametrize("op", [("revoke", 7), ("delete_range",)], ids=["revoke", "delete_range"])
-def test_bulk_deletes_take_more_of_the_window_than_puts(front: GatewayHarness, op: Op) -> None:
+def test_bulk_deletes_take_more_of_the_window_than_puts(front: GatewayHarness, op: RawOp) -> None:
     front.handle(*messages(op, count=FAR_WINDOW, user="anna"))
     front.wait(100 * MS)
     assert sum(len(each.requests) for each in proposed(front)) <= FAR_WINDOW // 4

@@ -18,12 +18,12 @@ from dkv.messages.messages import (
     ReadResponse,
     Refused,
 )
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, InvalidRequestError, Role, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, InvalidRequestError, Role, operation
 from dkv_actors.gateway.pending import Principal
 from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
-LEAD = [op for op, row in TABLE.items() if row.route == "lead"]
+LEAD = [op for op, row in OPERATIONS.items() if row.route == "lead"]
 REMOVE = ("member_remove", "n2")
 LIST = ("member_list",)
 
@@ -59,7 +59,7 @@ def front(role: str, name: str = "n4") -> GatewayHarness:
     return made
 
 
-def ask(made: GatewayHarness, op: Op) -> AdminCall:
+def ask(made: GatewayHarness, op: RawOp) -> AdminCall:
     made.send(op, user="k")
     (msg,) = made.inside
     made.inside.clear()
@@ -67,7 +67,7 @@ def ask(made: GatewayHarness, op: Op) -> AdminCall:
     return msg
 
 
-def question(made: GatewayHarness, op: Op) -> AdminRequest:
+def question(made: GatewayHarness, op: RawOp) -> AdminRequest:
     return read_request(ask(made, op).request)
 
 
@@ -80,7 +80,7 @@ def told(made: GatewayHarness, batch: int, code: Code, answer: Any, applied: str
 @pytest.mark.parametrize("role", ["reader", "writer", "admin", "node"])
 def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> None:
     made = front(role)
-    values = {a.name: {str: "n4", int: 7}[a.type] for a in TABLE[op].arguments if a.required}
+    values = {a.name: {str: "n4", int: 7}[a.type] for a in OPERATIONS[op].arguments if a.required}
     made.send(operation(op, **values), user="k")
     allowed = {"member_list": ("reader", "writer", "admin"), "join": ("node", "admin")}
     if role in allowed.get(op, ("admin",)):
@@ -100,7 +100,7 @@ def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> No
         ("join", "n5", 7),
     ],
 )
-def test_a_nodes_certificate_allows_nothing_but_joining_under_its_own_name(op: Op) -> None:
+def test_a_nodes_certificate_allows_nothing_but_joining_under_its_own_name(op: RawOp) -> None:
     made = front("node")
     made.send(op, user="k")
     assert "only" in made.told[0].outcome.error["words"]  # type: ignore[index]
@@ -232,7 +232,7 @@ def test_a_change_that_may_have_been_made_is_not_retried() -> None:
 
 
 @pytest.mark.parametrize(("op", "applied"), [(REMOVE, "unknown"), (LIST, "no")])
-def test_a_lost_answer_leaves_a_change_unknown_and_a_query_undone(op: Op, applied: str) -> None:
+def test_a_lost_answer_leaves_a_change_unknown_and_a_query_undone(op: RawOp, applied: str) -> None:
     made = front("admin")
     ask(made, op)
     made.wait(2 * TTL_US)
@@ -269,7 +269,7 @@ def test_an_answer_that_names_a_batch_of_writes_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("op", [("put", b"k", b"v"), LIST])
-def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: Op) -> None:
+def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: RawOp) -> None:
     made = GatewayHarness()
     made.send(op)
     made.handle(ReadIndexResponse(made.inside.pop().batch, 1))
@@ -280,7 +280,7 @@ def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: Op) -> None:
 
 @pytest.mark.parametrize("op", [("put", b"k", b"v"), ("get", b"k")])
 @pytest.mark.parametrize("code", [Code.OK, 9_999])
-def test_a_refusal_without_a_known_error_means_no_leader(op: Op, code: int) -> None:
+def test_a_refusal_without_a_known_error_means_no_leader(op: RawOp, code: int) -> None:
     made = GatewayHarness()
     made.send(op, ttl_ms=10)
     made.handle(Refused(made.inside[0].batch, code))

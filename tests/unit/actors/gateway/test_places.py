@@ -11,8 +11,8 @@ from dkv.limits import (
     SECOND,
 )
 from dkv.messages.messages import Propose
-from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, operation
+from dkv.protocol.frames import RawOp
+from dkv.protocol.operations import OPERATIONS, operation
 from dkv_actors.gateway.writes import FAR_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 
@@ -23,7 +23,7 @@ STATUS = ("status",)
 LIST = ("member_list",)
 COUNT = operation("list", count_only=True, serializable=True)
 LONG = 600_000  # ms
-PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (1 + TABLE["status"].weight)
+PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (1 + OPERATIONS["status"].weight)
 
 
 def secured() -> GatewayHarness:
@@ -48,7 +48,7 @@ def end(front: GatewayHarness, client: bytes) -> None:
     [(GET, MAX_REQUESTS_PER_PRINCIPAL), (LARGE, MAX_REQUESTS_PER_PRINCIPAL // 129 + 1)],
     ids=["requests", "bytes"],
 )
-def test_the_connections_of_one_name_leave_places_to_others(op: Op, count: int) -> None:
+def test_the_connections_of_one_name_leave_places_to_others(op: RawOp, count: int) -> None:
     front = secured()
     for number in range(count):
         front.send(op, user="a", client=b"%d" % (number % 8), ttl_ms=LONG)
@@ -61,7 +61,7 @@ def test_the_connections_of_one_name_leave_places_to_others(op: Op, count: int) 
 
 
 @pytest.mark.parametrize("op", [GET, PUT])
-def test_every_operation_of_a_message_counts(op: Op) -> None:
+def test_every_operation_of_a_message_counts(op: RawOp) -> None:
     front = secured()
     for _ in range(MAX_REQUESTS_PER_CONNECTION // MAX_OPERATIONS_PER_MESSAGE):
         front.send(*[op] * MAX_OPERATIONS_PER_MESSAGE, user="a", ttl_ms=1_000)
@@ -74,7 +74,7 @@ def test_every_operation_of_a_message_counts(op: Op) -> None:
 
 
 @pytest.mark.parametrize("op", [STATUS, LIST, ("tail", 0, 0, 0, 1, 1_000)])
-def test_few_costly_requests_of_a_connection_are_under_way(op: Op) -> None:
+def test_few_costly_requests_of_a_connection_are_under_way(op: RawOp) -> None:
     front = secured()
     front.present("anna", "admin", "root")
     front.send(*[op] * 1_000, user="root")
@@ -108,7 +108,7 @@ def test_a_status_is_answered_in_its_turn() -> None:
 # -- connections that have ended -------------------------------------------------------------------
 @pytest.mark.parametrize("leader", ["n1", ""])
 @pytest.mark.parametrize("op", [GET, PUT, LARGE, LIST, STATUS, COUNT])
-def test_an_ended_connection_holds_no_places(op: Op, leader: str) -> None:
+def test_an_ended_connection_holds_no_places(op: RawOp, leader: str) -> None:
     front = secured()
     front.lead(leader, 2)
     for _ in range(10):

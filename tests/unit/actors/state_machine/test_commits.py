@@ -36,7 +36,7 @@ from dkv.messages.messages import (
     Stopped,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
@@ -65,7 +65,7 @@ class Running:
         """Return one entry for each number, with as many puts."""
         return tuple(self.entry(*[("put", b"k", b"v")] * count) for count in puts)
 
-    def entry(self, *ops: Op) -> Entry:
+    def entry(self, *ops: RawOp) -> Entry:
         request = pack_request("", 0, 0, 0, ops)
         return self.entry_of(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 

@@ -34,7 +34,7 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
 from dkv_actors.state_machine.job_runner import JobRunner
@@ -69,7 +69,7 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
     return replica, store
 
 
-def one_turn(replica: Replica, read: Op) -> list[Any]:
+def one_turn(replica: Replica, read: RawOp) -> list[Any]:
     """Return the answers that two batches of this read get in one turn."""
     machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
     batches = [
@@ -295,7 +295,7 @@ def calls_per_turn(machine: StateMachine, *letters: Any) -> list[int]:
     return counts
 
 
-def applying(replica: Replica, *ops: Op) -> tuple[StateMachine, Apply]:
+def applying(replica: Replica, *ops: RawOp) -> tuple[StateMachine, Apply]:
     """Return a machine for the replica, and a letter with an entry of these operations."""
     state = replica.state
     batch = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))

@@ -24,8 +24,8 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
-from dkv.protocol.frames import Op, pack_message
-from dkv.protocol.operations import arguments_of, operation
+from dkv.protocol.frames import RawOp, pack_message
+from dkv.protocol.operations import named_arguments, operation
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
@@ -67,10 +67,10 @@ class House(GatewayHarness):
         return not is_reading and self.gateway.facts()["in_flight"] == 0
 
     def ask(
-        self, client: bytes, op: Op, count: int = 1, *, old: bool = False, ttl_ms: int = TTL_MS
+        self, client: bytes, op: RawOp, count: int = 1, *, old: bool = False, ttl_ms: int = TTL_MS
     ) -> None:
         """Ask `count` times; `old`: by serializable reads."""
-        asked = operation(op[0], **{**arguments_of(op), "serializable": old})
+        asked = operation(op[0], **{**named_arguments(op), "serializable": old})
         for _ in range(count):
             self.send(asked, client=client, ttl_ms=ttl_ms)
 

@@ -24,7 +24,7 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.simulation.scenarios.test_transactions import opened
@@ -34,7 +34,7 @@ from tests.support.stores import MemoryStores
 WEB = Caller("web", False, 1, b"w" * 32)
 
 
-def write(replica: Replica, caller: Caller, *ops: Op) -> list[Answer]:
+def write(replica: Replica, caller: Caller, *ops: RawOp) -> list[Answer]:
     request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
     return answers_of(
         replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).responses[0]
@@ -106,7 +106,7 @@ def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_
 
 
 @pytest.mark.parametrize("op", [("get", b"web/a"), ("list", b"web/", b"web0")], ids=["get", "list"])
-def test_many_connections_give_a_user_no_more_turns_to_read(op: Op) -> None:
+def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
     replica = restricted()
     write(replica, WEB, ("put", b"web/a", bytes(MIB)))
     machine = machine_of(replica)

@@ -40,7 +40,7 @@ from dkv.messages.messages import (
     Stop,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.process.gc_settings import GcSettings
@@ -92,7 +92,7 @@ class Timed:
             )
         )
 
-    def write(self, *ops: Op) -> None:
+    def write(self, *ops: RawOp) -> None:
         self.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),)))
 
     def read(self, name: str, **fields: Any) -> Any:

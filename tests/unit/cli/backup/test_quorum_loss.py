@@ -27,7 +27,7 @@ from dkv.messages.entries import (
     pack_request,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv_actors.storage import interfaces as ports
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
@@ -56,7 +56,7 @@ class Log(NamedTuple):
     applied: int
     token: str = "token"
     nonce: bytes = b""  # of an OPENED after the puts
-    last: tuple[Op, ...] = ()  # an admin's operations after that
+    last: tuple[RawOp, ...] = ()  # an admin's operations after that
 
     def entries(self) -> list[Entry]:
         found = [genesis(FOUNDING._replace(token=self.token), LIMITS)]

@@ -14,7 +14,7 @@ from dkv.errors import Code, Denied
 from dkv.host.resolver import Resolver
 from dkv.limits import SECOND
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, RequestMessage, read_message
+from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
 
 KEY = key_of(b"k", 1)
 VALUE = b"v" * 10
@@ -77,10 +77,10 @@ class Bench:
         self.connection.read()
 
     def reply(self, message: RequestMessage, *results: Any, place: int = 0) -> None:
-        self.say(pack((PROTOCOL, (message.id, place, None, 4, results))))
+        self.say(pack((PROTOCOL_VERSION, (message.id, place, None, 4, results))))
 
     def refuse(self, message: RequestMessage, *errors: dict[str, Any], results: Any = ()) -> None:
-        self.say(pack((PROTOCOL, (message.id, 0, errors, 4, results))))
+        self.say(pack((PROTOCOL_VERSION, (message.id, 0, errors, 4, results))))
 
     def lose(self) -> None:
         """End the node, and wait until the connection's pipe has gone with it."""
@@ -149,11 +149,11 @@ def test_a_get_with_another_value_than_was_put_is_an_error(bench: Bench, result:
         b"",
         b"\xc1",
         pack(7),
-        pack((PROTOCOL,)),
-        pack((PROTOCOL, 7)),
+        pack((PROTOCOL_VERSION,)),
+        pack((PROTOCOL_VERSION, 7)),
         pack((1, (2, 0, None, 4, (4,)))),
-        pack((PROTOCOL, (2, 0, None, 4, ("4",)))),
-        pack((PROTOCOL, (2, 0, 7, 4, ()))),
+        pack((PROTOCOL_VERSION, (2, 0, None, 4, ("4",)))),
+        pack((PROTOCOL_VERSION, (2, 0, 7, 4, ()))),
     ],
 )
 def test_a_malformed_reply_is_counted_and_harmless(bench: Bench, frame: bytes) -> None:

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from dkv.bench.template import bytes_of, key_of
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.protocol.checking import Checker
 from dkv.protocol.frames import RequestMessage, read_message
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 
 PREFIX = b"bench/0a1b2c3d/"
@@ -22,7 +22,7 @@ def read(frame: bytes) -> tuple[Any, ...]:
     assert isinstance(message, RequestMessage)
     assert number == message.id
     for op in message.ops:
-        Checker(ClusterLimits(), CURRENT_RELEASE.level).check(op)
+        Validator(ClusterLimits(), CURRENT_RELEASE.level).check(op)
     return message[1:6]
 
 

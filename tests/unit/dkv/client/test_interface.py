@@ -16,7 +16,7 @@ import dkv.testing
 from dkv.client import AsyncClient, Client
 from dkv.client.calls import PageOptions
 from dkv.client.deprecation import DeprecatedAlias
-from dkv.protocol.operations import TABLE
+from dkv.protocol.operations import OPERATIONS
 from tools import sync_methods
 
 EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in x.__all__}
@@ -99,7 +99,7 @@ def test_help_lists_the_names_that_are_imported_late() -> None:
 
 
 def test_the_options_of_a_page_are_the_arguments_of_list() -> None:
-    arguments = {each.name for each in TABLE["list"].arguments}
+    arguments = {each.name for each in OPERATIONS["list"].arguments}
     assert set(PageOptions.__annotations__) == arguments - {"serializable"}
 
 

@@ -13,7 +13,7 @@ from dkv.errors import Code
 from dkv.kv.compaction import compact
 from dkv.kv.state import State
 from dkv.limits import ClusterLimits
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from dkv.protocol.operations import operation
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import Replica
@@ -107,7 +107,7 @@ def known_keys(replica: Replica) -> list[bytes]:
     return sorted([*keys.live.iter_from(b""), *keys.deleted.iter_from(b"")])
 
 
-def _draw(dice: Random, revision: int) -> Op:
+def _draw(dice: Random, revision: int) -> RawOp:
     key = b"%d" % dice.randint(0, 5)
     pick = dice.random()
     if pick < 0.5:

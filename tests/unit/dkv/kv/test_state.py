@@ -8,7 +8,7 @@ from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.apply import Applier
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry, EntryKind, pack_state_hash
-from dkv.protocol.frames import Op
+from dkv.protocol.frames import RawOp
 from tests.support.replica import Replica
 
 
@@ -88,7 +88,7 @@ def test_a_range_is_deleted_in_steps_of_one_revision_each() -> None:
     ],
 )
 def test_an_unsound_operation_is_refused_at_its_place_and_the_others_are_executed(
-    op: Op, code: Code
+    op: RawOp, code: Code
 ) -> None:
     replica = Replica()
     before, refused, after = replica.request(("put", b"a", b"1"), op, ("put", b"b", b"2"))
@@ -130,7 +130,7 @@ OPERATIONS = st.one_of(
 @settings(max_examples=40)
 @given(st.lists(OPERATIONS, max_size=15), st.lists(st.integers(0, 14)))
 def test_equal_logs_give_equal_states_with_any_commits_and_restarts(
-    ops: list[Op], commits: list[int]
+    ops: list[RawOp], commits: list[int]
 ) -> None:
     steady = Replica()
     restarted = Replica()

@@ -14,7 +14,7 @@ from dkv.limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, 
 from dkv.protocol.frames import (
     Reply,
     RequestMessage,
-    Unanswerable,
+    UnreadableFrameError,
     pack_message,
     read_id,
     read_message,
@@ -56,7 +56,7 @@ def test_a_message_is_read_as_it_was_packed(
     ],
 )
 def test_a_frame_without_a_readable_id_gets_no_answer(frame: bytes) -> None:
-    with pytest.raises(Unanswerable):
+    with pytest.raises(UnreadableFrameError):
         read_message(frame)
 
 

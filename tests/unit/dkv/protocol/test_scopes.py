@@ -9,7 +9,7 @@ import pytest
 
 from dkv.kv.access import UNRESTRICTED, _plan
 from dkv.messages.entries import Caller
-from dkv.protocol.operations import TABLE, Argument, OperationKind, Role, Touch
+from dkv.protocol.operations import OPERATIONS, Argument, OperationKind, Role, Scope
 from dkv.protocol.txn import _ALLOWED, TARGETS, Txn
 
 _HARMLESS = {
@@ -19,47 +19,47 @@ _HARMLESS = {
     *("revision", "index", "serializable", "wait_ms"),
     *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
 }
-_SECOND_HALVES = {Touch.RANGE: "end", Touch.SOURCE: "move"}
+_SECOND_HALVES = {Scope.RANGE: "end", Scope.SOURCE: "move"}
 _FILTERED = {("leases", "lease")}  # its answer has only what the caller may see
 
 
 def undeclared(kind: OperationKind) -> list[str]:
     """Return the row's name if it declares nothing, and the arguments that do not."""
-    declared = {each.touches for each in kind.arguments} - {None, Touch.NOTHING}
+    declared = {each.scope for each in kind.arguments} - {None, Scope.NOTHING}
     known = _HARMLESS | {name for touch, name in _SECOND_HALVES.items() if touch in declared}
-    is_for_admins = kind.role is Role.ADMIN or kind.nodes
-    found = [] if kind.touches or declared else [kind.name]
+    is_for_admins = kind.role is Role.ADMIN or kind.allows_nodes
+    found = [] if kind.scope or declared else [kind.name]
     for each in kind.arguments:
         is_harmless = each.name in known or (kind.name, each.name) in _FILTERED
-        is_silent = each.type is bytes and each.touches is None
-        if is_silent or not (each.touches in declared or is_harmless or is_for_admins):
+        is_silent = each.type is bytes and each.scope is None
+        if is_silent or not (each.scope in declared or is_harmless or is_for_admins):
             found.append(each.name)
     return found
 
 
 def test_every_row_and_argument_declares_what_it_touches() -> None:
-    assert [(name, what) for name, row in TABLE.items() for what in undeclared(row)] == []
+    assert [(name, what) for name, row in OPERATIONS.items() for what in undeclared(row)] == []
 
 
 @pytest.mark.parametrize(
     "argument",
     [
         Argument("other_key", bytes),
-        Argument("other_key", bytes, touches=Touch.NOTHING),
+        Argument("other_key", bytes, scope=Scope.NOTHING),
         Argument("token", bytes),
         Argument("other_lease", int),
         Argument("with_children", bool),
     ],
 )
 def test_a_new_argument_is_noticed(argument: Argument) -> None:
-    put = TABLE["put"]
+    put = OPERATIONS["put"]
     assert undeclared(put._replace(arguments=(*put.arguments, argument))) == [argument.name]
 
 
 def test_a_new_row_is_noticed_and_needs_all_keys_meanwhile() -> None:
     row = OperationKind("dump", "read", Role.READER, (), "array")
     assert undeclared(row) == ["dump"]
-    assert _plan(row) == ((0, Touch.ALL),)
+    assert _plan(row) == ((0, Scope.ALL),)
 
 
 def parts() -> list[tuple[str, Any]]:
@@ -68,7 +68,7 @@ def parts() -> list[tuple[str, Any]]:
     for target, kind in TARGETS.items():
         found += [("compares", (target, "=", kind(), *keys)) for keys in ((b"k",), (b"k", b"l"))]
     for name in sorted(_ALLOWED - {"txn"}):
-        values = [b"k" if x.type is bytes else 1 for x in TABLE[name].arguments if x.required]
+        values = [b"k" if x.type is bytes else 1 for x in OPERATIONS[name].arguments if x.required]
         found += [(field, (name, *values)) for field in Txn._fields if field != "compares"]
     return found
 

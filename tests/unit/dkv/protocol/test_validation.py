@@ -8,26 +8,26 @@ from hypothesis import strategies as st
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, ClusterLimits
-from dkv.protocol import checking
-from dkv.protocol.checking import Checker
+from dkv.protocol import validation as checking
 from dkv.protocol.operations import (
-    TABLE,
+    OPERATIONS,
     Argument,
     InvalidRequestError,
-    arguments_of,
     end_of_prefix,
+    named_arguments,
     operation,
 )
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 
 LIMITS = ClusterLimits()
-CHECKER = Checker(LIMITS, CURRENT_RELEASE.level)
+CHECKER = Validator(LIMITS, CURRENT_RELEASE.level)
 
 
-def refusal(*op: Any, checker: Checker = CHECKER) -> Code | None:
+def refusal(*op: Any, checker: Validator = CHECKER) -> Code | None:
     """The code with which this operation is refused, or None."""
     try:
-        assert checker.check(op) is TABLE[op[0]]
+        assert checker.check(op) is OPERATIONS[op[0]]
     except InvalidRequestError as error:
         return error.code
     return None
@@ -70,11 +70,11 @@ def test_what_is_not_known_is_unsupported_and_never_ignored() -> None:
     assert refusal("get", b"k", None, None, None) is Code.UNSUPPORTED
 
 
-@pytest.mark.parametrize("op", sorted(TABLE))
+@pytest.mark.parametrize("op", sorted(OPERATIONS))
 def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
     good = {bytes: b"x", int: 1, str: "x", bool: True}
-    arguments = TABLE[op].arguments
-    sound = [b"x" * a.least if a.least > 1 else good[a.type] for a in arguments]
+    arguments = OPERATIONS[op].arguments
+    sound = [b"x" * a.minimum if a.minimum > 1 else good[a.type] for a in arguments]
     assert refusal(op, *sound) is None
     for place, argument in enumerate(arguments):
         for value in (*good.values(), 1.0, (), {}):
@@ -84,28 +84,28 @@ def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
                     CHECKER.check(wrong)
 
 
-@pytest.mark.parametrize("op", sorted(TABLE))
+@pytest.mark.parametrize("op", sorted(OPERATIONS))
 def test_nil_and_what_is_left_out_have_the_default(op: str) -> None:
-    arguments = TABLE[op].arguments
+    arguments = OPERATIONS[op].arguments
     good = {bytes: b"x", int: 1, str: "x", bool: True}
     given_ = {a.name: good[a.type] for a in arguments if a.required}
-    given_ |= {a.name: bytes(a.least) for a in arguments if a.required and a.least > 1}
+    given_ |= {a.name: bytes(a.minimum) for a in arguments if a.required and a.minimum > 1}
     short = operation(op, **given_)
     full = (*short, *[None] * (1 + len(arguments) - len(short)))
     assert refusal(*short) is refusal(*full) is None
     expected = {argument.name: argument.default for argument in arguments} | given_
-    assert arguments_of(short) == arguments_of(full) == expected
+    assert named_arguments(short) == named_arguments(full) == expected
 
 
 def test_operations_and_arguments_of_a_later_level_do_not_exist_before(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lease = Argument("lease", int, level=2)
-    put = TABLE["put"]._replace(arguments=(*TABLE["put"].arguments, lease))
-    renew = TABLE["keep_alive"]._replace(name="renew", level=2)
-    monkeypatch.setattr(checking, "TABLE", {"put": put, "renew": renew})
-    old = Checker(LIMITS, 1)
-    new = Checker(LIMITS, 2)
+    put = OPERATIONS["put"]._replace(arguments=(*OPERATIONS["put"].arguments, lease))
+    renew = OPERATIONS["keep_alive"]._replace(name="renew", level=2)
+    monkeypatch.setattr(checking, "OPERATIONS", {"put": put, "renew": renew})
+    old = Validator(LIMITS, 1)
+    new = Validator(LIMITS, 2)
     for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
         with pytest.raises(InvalidRequestError) as refused:
             old.check(op)
@@ -116,7 +116,7 @@ def test_operations_and_arguments_of_a_later_level_do_not_exist_before(
 
 def test_arguments_of_a_later_level_come_last() -> None:
     """So an argument has the same place at every level."""
-    for row in TABLE.values():
+    for row in OPERATIONS.values():
         levels = [argument.level for argument in row.arguments]
         assert levels == sorted(levels), row.name
 
@@ -126,7 +126,7 @@ values = st.one_of(
 )
 
 
-@given(st.sampled_from([*sorted(TABLE), "fly"]), st.lists(values, max_size=5))
+@given(st.sampled_from([*sorted(OPERATIONS), "fly"]), st.lists(values, max_size=5))
 def test_the_fast_check_accepts_exactly_what_the_slow_one_does(op: str, given_: list[Any]) -> None:
     known = CHECKER._known.get(op)
     is_sound = known is not None and known[1]((op, *given_))
@@ -151,14 +151,16 @@ def test_an_operation_is_an_array_that_begins_with_a_name(op: Any) -> None:
     assert refused.value.code is Code.BAD_REQUEST
 
 
-@pytest.mark.parametrize("op", sorted(TABLE))
+@pytest.mark.parametrize("op", sorted(OPERATIONS))
 def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
     def of_size(argument: Argument, size: int) -> Any:
         return {int: 1, bytes: b"x", str: "x"}[argument.type] * size
 
-    arguments = [each for each in TABLE[op].arguments if each.type is not bool]
-    required = {each.name: of_size(each, max(each.least, 1)) for each in arguments if each.required}
+    arguments = [each for each in OPERATIONS[op].arguments if each.type is not bool]
+    required = {
+        each.name: of_size(each, max(each.minimum, 1)) for each in arguments if each.required
+    }
     for each in arguments:
-        most = getattr(LIMITS, each.limit) if isinstance(each.limit, str) else each.limit
+        most = getattr(LIMITS, each.maximum) if isinstance(each.maximum, str) else each.maximum
         assert refusal(*operation(op, **required | {each.name: of_size(each, most)})) is None
         assert refusal(*operation(op, **required | {each.name: of_size(each, most + 1)}))

@@ -15,7 +15,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.limits import ClusterLimits
-from dkv.protocol.operations import TABLE, Argument, InvalidRequestError, OperationKind
+from dkv.protocol.operations import OPERATIONS, Argument, InvalidRequestError, OperationKind
 
 _TYPE_WORDS: dict[Any, str] = {
     bytes: "a bin",
@@ -25,7 +25,7 @@ _TYPE_WORDS: dict[Any, str] = {
 }
 
 
-class OfLaterLevel(InvalidRequestError):
+class FeatureLevelError(InvalidRequestError):
     """An operation or argument that this version knows, but the feature level does not have."""
 
     def __init__(self, what: str) -> None:
@@ -36,7 +36,7 @@ class OfLaterLevel(InvalidRequestError):
         super().__init__(Code.UNSUPPORTED, message)
 
 
-class Checker:
+class Validator:
     """Checks operations by the limits of a cluster and its feature level."""
 
     def __init__(self, limits: ClusterLimits, level: int) -> None:
@@ -44,7 +44,7 @@ class Checker:
         self.level = level
         self._known = {
             name: (kind, _quick_check(_arguments(kind, level), limits))
-            for name, kind in TABLE.items()
+            for name, kind in OPERATIONS.items()
             if kind.level <= level
         }
 
@@ -64,8 +64,8 @@ class Checker:
             raise InvalidRequestError(Code.BAD_REQUEST, message)
         name = op[0]
         if name not in self._known:
-            if name in TABLE:
-                raise OfLaterLevel(name)
+            if name in OPERATIONS:
+                raise FeatureLevelError(name)
             raise InvalidRequestError(Code.UNSUPPORTED, f"there is no operation {name[:40]!r} here")
         kind = self._known[name][0]
         arguments = _arguments(kind, self.level)
@@ -73,7 +73,7 @@ class Checker:
             message = f"{name} has at most {len(arguments)} arguments here, not {len(op) - 1}"
             if len(op) - 1 <= len(kind.arguments):
                 later = kind.arguments[len(op) - 2].name
-                raise OfLaterLevel(f"`{later}` of {name}")
+                raise FeatureLevelError(f"`{later}` of {name}")
             raise InvalidRequestError(Code.UNSUPPORTED, message)
         for argument, value in zip(arguments, (*op[1:], *[None] * len(arguments)), strict=False):
             _judge_value(argument, value, self._limits)
@@ -85,7 +85,7 @@ def _arguments(kind: OperationKind, level: int) -> tuple[Argument, ...]:
 
 
 def _most(argument: Argument, limits: ClusterLimits) -> int:
-    most = argument.limit
+    most = argument.maximum
     return most if isinstance(most, int) else int(getattr(limits, most))
 
 
@@ -104,9 +104,9 @@ def _judge_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
     most = _most(argument, limits)
     size = value if argument.type is int else len(value)
     unit = "" if argument.type is int else " bytes"
-    if size < argument.least:
+    if size < argument.minimum:
         raise InvalidRequestError(
-            Code.BAD_REQUEST, f"`{name}` must be at least {argument.least}{unit}"
+            Code.BAD_REQUEST, f"`{name}` must be at least {argument.minimum}{unit}"
         )
     if size > most:
         code = Code.BAD_REQUEST if argument.type is int else Code.TOO_LARGE
@@ -124,7 +124,7 @@ def _quick_check(arguments: tuple[Argument, ...], limits: ClusterLimits) -> Call
         valid = f"type(v := x[{place}]) is type{place}"
         if argument.type is not bool:
             size = "v" if argument.type is int else "len(v)"
-            valid += f" and {argument.least} <= {size} <= {_most(argument, limits)}"
+            valid += f" and {argument.minimum} <= {size} <= {_most(argument, limits)}"
         if argument.required:  # these come first
             rest = f"n > {place} and {valid} and {rest}"
         else:
