@@ -19,7 +19,7 @@ from dkv.kv.store import Stores
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
 from dkv.messages.messages import PeerList
-from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol.errors import InvalidRequestError
 from dkv.raft.configuration import Configuration, apply_entry
 from dkv.raft.core import Raft
 from dkv_actors.consensus.consensus import Consensus

@@ -32,7 +32,7 @@ from dkv.messages.entries import (
     pack_request,
     read_batch,
 )
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS
 from dkv_actors.state_machine.state_check import check_store

@@ -24,7 +24,7 @@ import zmq
 
 from benchmarks.bars.measuring import load
 from dkv.client import AsyncClient, RequestError
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.support.processes.attackers import Caller, code_of
 from tests.support.processes.cluster import Cluster
 

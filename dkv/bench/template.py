@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 
 KEY_DIGITS = 8
 KEYS_MAX = 10**KEY_DIGITS

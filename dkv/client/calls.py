@@ -30,8 +30,9 @@ from dkv.client.results import (
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, end_of_prefix, operation
+from dkv.protocol.ops import OPERATIONS, operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
 from dkv.redaction import redact
 
 Key = str | bytes

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 
 
 def contender_key(name: bytes, lease: int) -> bytes:

@@ -45,7 +45,8 @@ from dkv.errors import (
     request_error,
 )
 from dkv.limits import MIB, MS, NEVER_US
-from dkv.protocol.frames import RawOp, Reply, pack_message, read_replies
+from dkv.protocol.frames import Reply, pack_message, read_replies
+from dkv.protocol.schema import RawOp
 
 _ATTEMPT_TIMEOUT_US = 1_500 * MS  # after this time without an answer, another node is asked
 _SHORT_ATTEMPTS = 2  # later attempts may take twice the time

@@ -43,7 +43,7 @@ from dkv.client.results import (
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import MAX_TXN_KEYS
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ from dkv.client.grouping import ALONE, PUTS, WRITES, CallResult
 from dkv.client.results import Difference, Item, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import Txn, WriteFlags, classify_txn, pack_txn
 
 _REVERT_BYTES = 256 * KIB  # per transaction

@@ -17,7 +17,7 @@ from dkv.client.results import Event, Item, parse_event
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 RETRY_DELAY_S = 0.1  # after a call that no node has answered
 _WAIT_MS = 20_000

@@ -11,8 +11,9 @@ import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import InvalidRequestError, named_arguments
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import named_arguments
+from dkv.protocol.schema import RawOp
 
 _AUTHOR = "app"
 _WALL_MS = 1_700_000_000_000

@@ -17,8 +17,10 @@ from dkv.limits import (
     SEQUENCE_WINDOW,
     ClusterLimits,
 )
-from dkv.protocol.frames import RawOp, RequestMessage, UnreadableFrameError, read_message
-from dkv.protocol.operations import OPERATIONS, InvalidRequestError, named_arguments
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.frames import RequestMessage, UnreadableFrameError, read_message
+from dkv.protocol.ops import OPERATIONS, named_arguments
+from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import classify_txn, read_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE

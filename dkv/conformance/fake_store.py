@@ -4,7 +4,8 @@ from typing import Any
 
 from dkv.conformance.fake_keys import FakeKeys, RefusedOperation
 from dkv.limits import SEQUENCE_WINDOW
-from dkv.protocol.frames import RawOp, RequestMessage
+from dkv.protocol.frames import RequestMessage
+from dkv.protocol.schema import RawOp
 
 
 class FakeSession:

@@ -26,7 +26,7 @@ from dkv.conformance.driver import Broken
 from dkv.conformance.fake_node import Breach
 from dkv.conformance.harness import Harness
 from dkv.conformance.rules import ADVISED, OF_MESSAGES
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 
 # Importing these declares their cases.
 SUBJECTS = (

@@ -14,7 +14,7 @@ from typing import Any
 
 from dkv.client import AsyncClient, Item, RequestError
 from dkv.errors import Code, Compacted
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 ROWS_MAX = 100  # of a page
 _KEYS_AT_ONCE = 32  # few, because all but one are read in vain if they are in one folder

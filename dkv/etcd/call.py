@@ -7,7 +7,7 @@ from dkv.etcd.budgets import Account, Budgets, Window, Work, size_in_memory
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import Message, NodeView
 from dkv.etcd.transport.connection import Connection
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import classify_txn
 
 __all__ = ["Call", "Message"]

@@ -19,7 +19,7 @@ from dkv.etcd.call import Message
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.protobuf_codec import decode, encode
 from dkv.formatting.text import join_sentences
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 from dkv_cli.exit_codes import CommandError, Exit
 
 PAGE_KEYS = 500  # as in Kubernetes' lists. etcd puts a page into one message, whatever its size

@@ -20,8 +20,11 @@ from dkv.kv.response import OperationRejectedError
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
 from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import pack, unpack
-from dkv.protocol.operations import OPERATIONS, OperationKind, Scope, end_of_prefix
-from dkv.protocol.txn import TARGETS, Txn
+from dkv.protocol import ops
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import Operation, OperationKind, Scope
+from dkv.protocol.txn import TARGETS, Compare, Txn
 from dkv.security.certificate import CLIENT_ROLES
 
 _ROW_BYTES = 20  # what a name or a grant counts beside its texts
@@ -171,22 +174,22 @@ class MissingGrant(NamedTuple):
 Denial = Revoked | ForeignLease | MissingGrant
 
 
-def _plan(kind: OperationKind) -> tuple[tuple[int, Scope], ...]:
-    """Return what an operation touches, with the place of the argument that says where."""
-    declared = [
-        (place, argument.scope or (Scope.ALL if argument.type is bytes else _NOTHING))
-        for place, argument in enumerate(kind.arguments, 1)
-    ]
-    found = [each for each in declared if each[1] is not _NOTHING]
-    if kind.scope is not _NOTHING and (kind.scope or not found):
-        found.append((0, Scope.ALL))
-    return tuple(found)
+def _plan(kind: OperationKind) -> tuple[tuple[str, Scope], ...]:
+    """Return the name and scope of each argument that needs a permission.
+
+    An operation that declares no scope is treated as accessing all keys.
+    """
+    scopes = []
+    for argument in kind.arguments:
+        scope = argument.scope or (Scope.ALL if argument.type is bytes else _NOTHING)
+        if scope is not _NOTHING:
+            scopes.append((argument.name, scope))
+    if kind.scope is not _NOTHING and (kind.scope or not scopes):
+        scopes.append(("", Scope.ALL))
+    return tuple(scopes)
 
 
-# By operation: whether it writes what it touches, and its plan. A compare is the range at place 3,
-# or the key there.
-_PLANS = {name: (kind.route == "write", _plan(kind)) for name, kind in OPERATIONS.items()}
-_COMPARES = {4: (False, ((3, _KEY),)), 5: (False, ((3, Scope.RANGE),))}  # by their length
+_PLANS = {name: _plan(kind) for name, kind in OPERATIONS.items()}
 
 
 class Access:
@@ -235,13 +238,13 @@ class Access:
         return self.permissions_for(caller) is not None
 
     def check(
-        self, caller: Caller, op: tuple[Any, ...], leases: Mapping[int, LeaseRecord] = _NO_LEASES
+        self, caller: Caller, op: Operation | Txn, leases: Mapping[int, LeaseRecord] = _NO_LEASES
     ) -> Denial | None:
         """Decide whether a caller may do an operation. The gateway has checked the role.
 
         Args:
             caller: Who asks.
-            op: A valid operation. A transaction must have a `Txn` in place of its body.
+            op: A valid operation, or the parsed body of a transaction.
             leases: The existing leases, by id.
 
         Returns:
@@ -252,9 +255,18 @@ class Access:
         if caller.is_admin:
             return None
         rights = self.principals.get(caller.name, _NO_RIGHTS if self.required else None)
-        return _check(caller.name, rights, op, _PLANS[op[0]], leases)
+        if isinstance(op, Operation):
+            return _check(caller.name, rights, op, leases)
+        for part in op.parts():
+            if isinstance(part, Compare):
+                denial = _check_compare(caller.name, rights, part)
+            else:
+                denial = _check(caller.name, rights, part, leases)
+            if denial:
+                return denial
+        return None
 
-    def denial_reason(self, caller: Caller, op: tuple[Any, ...]) -> str:
+    def denial_reason(self, caller: Caller, op: Operation | Txn) -> str:
         """Return the message of `check`'s denial, or "" if the operation is permitted."""
         denial = self.check(caller, op)
         return denial.message() if denial else ""
@@ -439,43 +451,43 @@ def unpack_access(packed: bytes) -> Access:
 
 
 def _check(
-    name: str,
-    rights: Permissions | None,
-    op: tuple[Any, ...],
-    plan: tuple[bool, tuple[tuple[int, Scope], ...]],
-    leases: Mapping[int, LeaseRecord],
+    name: str, rights: Permissions | None, op: Operation, leases: Mapping[int, LeaseRecord]
 ) -> Denial | None:
-    is_write, touches = plan
-    for place, touch in touches:
-        value = op[place] if place < len(op) else None
-        if touch is _KEY:  # every put and get comes here, so this is `covers`, written out
-            if rights is not None and not bisect_right(rights.bounds[is_write], op[place]) % 2:
-                keys = op[place], op[place] + b"\0"
-                return MissingGrant(name, rights.summary(), op[0], is_write, keys)
-        elif touch is _LEASE:
-            if value and value in leases and leases[value].owner != name:
-                return ForeignLease(name, value)
-            if value and rights is not None and not rights.bounds[True]:
-                return MissingGrant(name, rights.summary(), op[0], True, None)
-        elif touch is Scope.BODY:
-            txn: Txn = op[place]
-            for part in txn.parts():
-                of_part = _COMPARES[len(part)] if part[0] in TARGETS else _PLANS[part[0]]
-                if found := _check(name, rights, part, of_part, leases):
-                    return found
+    kind = op.kind
+    for argument, scope in _PLANS[kind.name]:
+        if scope is _LEASE:
+            lease = getattr(op, argument)
+            if lease and lease in leases and leases[lease].owner != name:
+                return ForeignLease(name, lease)
+            if lease and rights is not None and not rights.bounds[True]:
+                return MissingGrant(name, rights.summary(), kind.name, True, None)
         elif rights is not None:
-            start, end = _range(op, place, touch)
-            write = is_write and (touch is not Scope.SOURCE or any(op[place + 2 :]))
+            start, end = _range(op, argument, scope)
+            write = kind.route == "write"
+            if type(op) is ops.Copy and scope is Scope.SOURCE:
+                write = op.move
             if not rights.covers(start, end, write):
-                return MissingGrant(name, rights.summary(), op[0], write, (start, end))
+                return MissingGrant(name, rights.summary(), kind.name, write, (start, end))
     return None
 
 
-def _range(op: tuple[Any, ...], place: int, touch: Scope) -> tuple[bytes, bytes]:
-    if touch is Scope.ALL:
-        return b"", b""
-    start, end = (*op[place : place + 2], None, None)[:2]
-    return start or b"", (end or b"") if touch is Scope.RANGE else end_of_prefix(start or b"")
+def _check_compare(name: str, rights: Permissions | None, compare: Compare) -> Denial | None:
+    end = compare.key + b"\0" if compare.end is None else compare.end
+    if rights is None or rights.covers(compare.key, end, write=False):
+        return None
+    return MissingGrant(name, rights.summary(), compare.target, False, (compare.key, end))
+
+
+def _range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
+    """Return the key range that an argument of an operation refers to."""
+    start = getattr(op, argument, b"")
+    if scope is _KEY:
+        return start, start + b"\0"
+    if scope is Scope.RANGE:
+        return start, op.end
+    if scope in (Scope.PREFIX, Scope.SOURCE):
+        return start, end_of_prefix(start)
+    return b"", b""
 
 
 # -- sentences -----------------------------------------------------------------------------------

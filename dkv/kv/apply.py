@@ -10,8 +10,7 @@ stops the node, because a newer version of dkv wrote it.
 """
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 from zlib import crc32
 
 from dkv.errors import Code, ExitCode, FatalError
@@ -38,7 +37,9 @@ from dkv.messages.entries import (
     read_state_hash,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.protocol.operations import OPERATIONS, InvalidRequestError, named_arguments
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import Txn, read_txn
 from dkv.protocol.validation import Validator
 from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
@@ -47,6 +48,18 @@ _VERSION_BYTES = 512  # about the memory that a version takes until it is commit
 _COMMANDS = int(EntryKind.COMMANDS)
 _LENGTH_BYTES = 4
 _SKIP_BYTES = 4  # session ids come round after a million leaders
+
+
+_SIMPLE_PUT_LENGTH = 4  # ["put", key, value, expected]
+_AccessChange = (
+    ops.AccessGrant
+    | ops.AccessRemove
+    | ops.AccessForget
+    | ops.AccessRequire
+    | ops.AccessUser
+    | ops.AccessRevoke
+    | ops.AccessUnrevoke
+)
 
 
 class EntryResults(NamedTuple):
@@ -79,22 +92,21 @@ class Applier:
         self._changed_keys = 0  # by the deletes and transactions of that request
         self._pause_us = 0  # at this `work_us` a long entry yields
         self._pack = new_packer()  # reused: a new packer per call takes twice the time
-        self._handlers: dict[str, Callable[..., Any]] = {
-            "put": self._put,
-            "delete": self._delete,
-            "delete_range": self._delete_range,
-            "compact": self._compact,
-            "begin": self._begin,
-            "open_session": self._open_session,
-            "keep_alive": self._keep_alive,
-            "close_session": self._close_session,
-            "txn": self._transact,
-            "renew": self._renew,
-            **{name: partial(self._alone, name) for name in ("add", "copy", "grant", "revoke")},
-            **{
-                name: partial(self._change_access, name) for name in OPERATIONS if "access_" in name
-            },
-            "access_token_key": self._set_token_key,
+        self._raw_op: RawOp = ()  # The current operation, exactly as the client sent it.
+        self._handlers: dict[type, Callable[[Any], Any]] = {
+            ops.Put: self._put,
+            ops.Delete: self._delete,
+            ops.DeleteRange: self._delete_range,
+            ops.Compact: self._compact,
+            ops.Begin: self._begin,
+            ops.OpenSession: self._open_session,
+            ops.KeepAlive: self._keep_alive,
+            ops.CloseSession: self._close_session,
+            Txn: self._transact,
+            ops.Renew: self._renew,
+            **dict.fromkeys((ops.Add, ops.Copy, ops.Grant, ops.Revoke), self._alone),
+            **dict.fromkeys(get_args(_AccessChange), self._change_access),
+            ops.AccessTokenKey: self._set_token_key,
         }
 
     # -- entries ---------------------------------------------------------------------------------
@@ -183,7 +195,7 @@ class Applier:
             # A restored cluster comes here at OPENED. A watch may begin at the compacted revision,
             # whose tombstones an old backup lacks. So history now begins with the next one.
             state.revision = max(state.revision, state.compacted_revision + 1)
-            self._compact(state.compacted_revision + 1)
+            self._compact(ops.Compact(revision=state.compacted_revision + 1))
         state.checker = Validator(state.limits, level)
 
     def _delete_orphaned_keys(self) -> None:
@@ -231,7 +243,7 @@ class Applier:
             return pack_rejection(answer, state.revision, count=len(ops))
         return answer
 
-    def _execute(self, ops: tuple[Any, ...]) -> Steps[bytes]:
+    def _execute(self, raw_ops: tuple[RawOp, ...]) -> Steps[bytes]:
         """Execute operations one after the other, and return their packed answer. A refused one
         does not stop the others.
 
@@ -240,23 +252,26 @@ class Applier:
         self._changed_keys = 0
         results = []
         errors = []
-        check = state.checker.check
+        parse = state.checker.parse
         handlers = self._handlers
         caller = self._caller
         leases = state.leases.by_id
-        for place, op in enumerate(ops):
+        op: Operation | Txn
+        for place, raw_op in enumerate(raw_ops):
             if state.budget.spent_us >= self._pause_us:
                 yield
                 self._pause_us = state.budget.spent_us + TURN_WORK_US
             state.budget.charge(OPERATION_US)
             try:
-                if check(op).route != "write":  # no gateway lets one into the log
+                self._raw_op = raw_op
+                op = parse(raw_op)
+                if op.kind.route != "write":  # no gateway lets one into the log
                     raise OperationRejectedError(Code.INVALID)
-                if op[0] == "txn":
-                    op = "txn", self._read_txn(op[1])
+                if type(op) is ops.Txn:
+                    op = self._read_txn(op.body)
                 if state.access.check(caller, op, leases):  # `State.check_access`
                     raise OperationRejectedError(Code.DENIED)
-                results.append(handlers[op[0]](*op[1:]))
+                results.append(handlers[type(op)](op))
             except OperationRejectedError as refused:
                 errors.append(refused.error(place))
                 results.append(None)
@@ -267,30 +282,32 @@ class Applier:
         return packed
 
     # -- operations: each returns its result, or raises OperationRejectedError --------------------------
-    def _put(self, key: bytes, value: bytes, expected: int | None = None, *options: Any) -> int:
+    def _put(self, op: ops.Put) -> int:
         state = self._state
-        if options:
-            self._alone("put", key, value, expected, *options)
+        # A put that was sent with more arguments runs as a transaction, even if they are all nil.
+        # Replicas must agree on this, because it affects the error format and the key budget.
+        if len(self._raw_op) > _SIMPLE_PUT_LENGTH:
+            self._alone(op)
             return state.revision
-        if expected is not None:
-            state.check_revision(key, expected)
+        if op.expected is not None:
+            state.check_revision(op.key, op.expected)
         revision = state.revision = state.revision + 1
-        self._add(revision * MAX_SUB_REVISIONS, key, value, 0)
+        self._add(revision * MAX_SUB_REVISIONS, op.key, op.value, 0)
         return revision
 
-    def _delete(self, key: bytes, expected: int | None = None) -> int:
-        if not self._state.check_revision(key, expected):
+    def _delete(self, op: ops.Delete) -> int:
+        if not self._state.check_revision(op.key, op.expected):
             return 0
-        self._write({key: (None, 0)})
+        self._write({op.key: (None, 0)})
         return self._state.revision
 
-    def _delete_range(self, *values: Any) -> tuple[int, bool]:
-        start, end, limit = named_arguments(("delete_range", *values)).values()
-        if end and end <= start:
+    def _delete_range(self, op: ops.DeleteRange) -> tuple[int, bool]:
+        if op.end and op.end <= op.start:
             raise OperationRejectedError(Code.INVALID)
+        limit = op.limit
         if self._is_over_budget():
             limit = min(limit, MAX_THROTTLED_DELETE_KEYS)
-        keys, more = self._state.existing_keys(start, end, limit)
+        keys, more = self._state.existing_keys(op.start, op.end, limit)
         self._write(dict.fromkeys(keys, (None, 0)))
         return len(keys), more
 
@@ -305,10 +322,12 @@ class Applier:
             and self._state.checker.level >= FEATURE_LEVEL_4
         )
 
-    def _compact(self, revision: int | None = None, keep: int | None = None) -> tuple[int]:
+    def _compact(self, op: ops.Compact) -> tuple[int]:
         """End history at a revision. All replicas refuse reads as of earlier revisions from this
         entry on; each deletes the old versions when it has time."""
         state = self._state
+        revision = op.revision
+        keep = op.keep
         if revision is not None and keep is not None:
             raise OperationRejectedError(Code.INVALID)
         end = max(state.revision - (keep or 0), 0) if revision is None else revision
@@ -324,11 +343,11 @@ class Applier:
             state.state_hash += crc32(b"compacted %d" % end)
         return (state.compacted_revision,)
 
-    def _begin(self) -> None:
+    def _begin(self, _op: ops.Begin) -> None:
         """Let an empty store be at revision 1, as etcd's clients expect it."""
         self._state.revision = max(self._state.revision, 1)
 
-    def _open_session(self) -> tuple[int, int]:
+    def _open_session(self, _op: ops.OpenSession) -> tuple[int, int]:
         state = self._state
         state.budget.charge(len(state.sessions) // 4)  # it may search them for an idle one
         has_priority = self._caller.is_admin and state.checker.level >= FEATURE_LEVEL_4
@@ -337,39 +356,41 @@ class Applier:
             raise OperationRejectedError(Code.SESSIONS_FULL)
         return session_id, state.limits.session_ttl_ms
 
-    def _keep_alive(self, session_id: int) -> None:
-        session = self._state.sessions.use(session_id, self._author, self._state.cluster_time_ms)
+    def _keep_alive(self, op: ops.KeepAlive | ops.CloseSession) -> None:
+        session = self._state.sessions.use(op.session, self._author, self._state.cluster_time_ms)
         if isinstance(session, Code):
             raise OperationRejectedError(session)
 
-    def _close_session(self, session_id: int) -> None:
-        self._keep_alive(session_id)
-        self._state.sessions.close(session_id)
+    def _close_session(self, op: ops.CloseSession) -> None:
+        self._keep_alive(op)
+        self._state.sessions.close(op.session)
 
-    def _change_access(self, *op: Any) -> bool:
+    def _change_access(self, op: _AccessChange) -> bool:
         if not self._caller.is_admin:  # an older gateway cannot check operations that it lacks
             raise OperationRejectedError(Code.DENIED)
         state = self._state
         stamp = (self._author, self._wall)
         old: Access = state.access
-        values = [*named_arguments(op).values()]
-        if op[0] == "access_grant":
-            access = old.grant(values[0], Grant._make((*values[1:], *stamp)))
-        elif op[0] == "access_remove":
-            access = old.remove(*values)
-        elif op[0] == "access_forget":
-            access = old.forget(*values)
-        elif op[0] == "access_require":
-            access = old.require(*values)
-        elif op[0] == "access_user":
-            access = old.set_user(values[0], values[1], values[2], self._author, self._wall)
-        elif op[0] == "access_unrevoke":
-            access = old.unrevoke((values[0], values[1], values[2], values[3]), self._caller)
-        elif state.checker.level < FEATURE_LEVEL_4:
-            access = old.revoke_at_level_3(Revocation._make((*values, *stamp)))
-        else:
-            access = old.revoke(Revocation._make((*values, *stamp)), self._caller)
-        own = access.principals.get(values[0])
+        match op:
+            case ops.AccessGrant():
+                access = old.grant(op.name, Grant(op.prefix, op.write, *stamp))
+            case ops.AccessRemove():
+                access = old.remove(op.name, op.prefix, op.write)
+            case ops.AccessForget():
+                access = old.forget(op.name)
+            case ops.AccessRequire():
+                access = old.require(op.on)
+            case ops.AccessUser():
+                access = old.set_user(op.name, op.role, op.password, *stamp)
+            case ops.AccessUnrevoke():
+                access = old.unrevoke((op.name, op.serial, op.author, op.key), self._caller)
+            case ops.AccessRevoke():
+                revocation = Revocation(op.name, op.serial, op.until, op.key, *stamp)
+                if state.checker.level < FEATURE_LEVEL_4:
+                    access = old.revoke_at_level_3(revocation)
+                else:
+                    access = old.revoke(revocation, self._caller)
+        own = None if isinstance(op, ops.AccessRequire) else access.principals.get(op.name)
         state.budget.charge(
             (len(old.principals) + len(old.users)) // 4
             + len(old.revoked)
@@ -377,19 +398,20 @@ class Applier:
         )
         if access is not old:
             state.access = state.records.changed[ACCESS_RECORD] = access
-            state.state_hash += crc32(pack((op, stamp)))
+            # The hash covers the operation as sent: omitted, nil and default arguments differ.
+            state.state_hash += crc32(pack((self._raw_op, stamp)))
         return access is not old
 
-    def _set_token_key(self, name: str, password_id: bytes, key: bytes) -> None:
+    def _set_token_key(self, op: ops.AccessTokenKey) -> None:
         # Only a node's own etcd port may do this. Otherwise a stolen admin certificate could plant
         # a key that outlasts its revocation, and that no list of users shows.
         if self._caller.serial != NO_CERTIFICATE.serial:
             raise OperationRejectedError(Code.DENIED)
         state = self._state
-        access = state.access.set_token_key(name, password_id, key)
+        access = state.access.set_token_key(op.name, op.password_id, op.public_key)
         state.access = state.records.changed[ACCESS_RECORD] = access
         state.budget.charge(len(access.principals) + len(access.users) + len(access.revoked))
-        state.state_hash += crc32(password_id + key)
+        state.state_hash += crc32(op.password_id + op.public_key)
 
     # -- transactions and leases -----------------------------------------------------------------
     def _read_txn(self, body: bytes) -> Txn:
@@ -397,7 +419,7 @@ class Applier:
         self._state.budget.charge(len(body) // OPERATION_US)  # it may have hundreds of small parts
         return txn
 
-    def _alone(self, *op: Any) -> Any:
+    def _alone(self, op: Operation) -> Any:
         """Execute an operation as a transaction of its own."""
         return self._transact(Txn((), (op,), ()))[1][0]
 
@@ -428,11 +450,11 @@ class Applier:
             self._beginnings.put(key, version_id, known)
         return known[_LENGTH_BYTES : _LENGTH_BYTES + size], length
 
-    def _renew(self, lease: int) -> int:
-        record = self._state.leases.by_id.get(lease)
+    def _renew(self, op: ops.Renew) -> int:
+        record = self._state.leases.by_id.get(op.lease)
         if record is None:
             return 0
-        self._start_ttl(lease, record.ttl_ms, record.owner)
+        self._start_ttl(op.lease, record.ttl_ms, record.owner)
         return record.ttl_ms
 
     def _start_ttl(self, lease: int, ttl_ms: int, owner: str) -> None:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
-from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol.errors import InvalidRequestError
 
 VERSION_ID_BYTES = 8  # in a cursor or a page token
 

@@ -20,13 +20,10 @@ from dkv.limits import (
     MAX_REQUEST_TTL_MS,
 )
 from dkv.packing import Unpacker, UnpackError, new, pack, unpack, unpack_fast
-from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.schema import RawOp
 
 PROTOCOL_VERSION = 2  # the first element of every frame
-
-# An operation: a tuple of its name and its arguments, if the client is right. A request keeps
-# invalid operations too, and compiled code would raise TypeError at a narrower type.
-RawOp = Any
 
 
 class RequestMessage(NamedTuple):
@@ -78,7 +75,7 @@ class ArrayLimit:
     def __init__(self, arrays_max: int) -> None:
         self._left = arrays_max
 
-    def array(self, items: tuple[Any, ...]) -> tuple[Any, ...]:
+    def count_array(self, items: tuple[Any, ...]) -> tuple[Any, ...]:
         self._left -= 1
         if self._left < 0:
             raise ValueError("too many arrays")
@@ -93,11 +90,11 @@ def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestErro
         found = unpack_fast(
             frame,
             use_list=False,
-            list_hook=None if len(frame) <= _SMALL_BYTES else ArrayLimit(arrays_max).array,
+            list_hook=None if len(frame) <= _SMALL_BYTES else ArrayLimit(arrays_max).count_array,
             max_array_len=MAX_OPERATIONS_PER_MESSAGE,
             max_map_len=0,
             max_ext_len=0,  # timestamps do not pass the hook
-            ext_hook=refuse_type,
+            ext_hook=reject_type,
         )
         version, number, *fields = found
     except Exception:  # see `UnpackError`
@@ -136,7 +133,7 @@ def _why_unreadable(size: int) -> InvalidRequestError:
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
 
-def refuse_type(*_value: Any) -> None:
+def reject_type(*_value: Any) -> None:
     """The hook for types of msgpack that the protocol does not use."""
     raise ValueError("this type is not used")
 

@@ -1,14 +1,17 @@
-"""The body of a transaction: read and check it, and tell what it asks of a node.
+"""Encode, parse and classify the body of a transaction.
 
     body      msgpack [compares, then, else]
     compare   [target, relation, operand, key] or [target, relation, operand, start, end]
 
-The branches have operations as messages have them, so a nested transaction is a body within a body.
-A body is a bin because then a message stays flat, and only transactions pay for these checks.
+The branches hold operations in their usual wire format, so a nested transaction is a body within a
+body. A body travels as an opaque byte string. This keeps messages flat, and only transactions pay
+for the checks that nested data needs.
 """
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 from dkv.errors import Code
 from dkv.limits import (
@@ -20,52 +23,97 @@ from dkv.limits import (
     MAX_TXN_PARTS,
 )
 from dkv.packing import UNPACK_ERRORS, Unpacker, UnpackError, pack, unpack
-from dkv.protocol.frames import ArrayLimit, RawOp, refuse_type
-from dkv.protocol.operations import InvalidRequestError, check_range
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.frames import ArrayLimit, reject_type
+from dkv.protocol.ranges import check_range
+from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
 
-TARGETS: dict[str, Any] = {"value": bytes} | dict.fromkeys(
-    ("version", "created", "revision", "lease", "count"), int
-)
+# The properties that a compare can test, with the type of the operand.
+TARGETS: dict[str, type] = {
+    "value": bytes,
+    "version": int,
+    "created": int,
+    "revision": int,
+    "lease": int,
+    "count": int,
+}
 RELATIONS = ("=", "!=", "<", ">")
+
 READS = frozenset(("get", "list"))
-_GROWING = frozenset(("put", "add", "copy"))
-_ALLOWED = READS | _GROWING | {"delete", "delete_range", "grant", "revoke", "txn"}
-_ARRAYS_MAX = 1_024
-_SMALL_BYTES = 1 * KIB  # it cannot have more arrays than that
-_KEY_BYTES_MAX = 4 * KIB + 1
-_KEEP_VALUE = 6  # its place in a put
-_SHAPE = (
+_ALLOWED = READS | {"put", "add", "copy", "delete", "delete_range", "grant", "revoke", "txn"}
+_MAX_ARRAYS = 1_024
+# A range that covers only the longest key ends one byte after that key.
+_MAX_COMPARE_KEY_BYTES = 4 * KIB + 1
+_BYTES_PER_SMALL_PART = 12
+_WRONG_SHAPE_MESSAGE = (
     f"a transaction is msgpack [compares, then, else], with at most {MAX_TXN_LIST_LENGTH} of each"
 )
-_TOO_LARGE = (
-    f"a transaction has at most {MAX_TXN_LIST_LENGTH} compares, {MAX_TXN_LIST_LENGTH} operations per "
-    f"branch, {MAX_TXN_PARTS} of each with nested ones, and {MAX_TXN_DEPTH} levels"
+_TOO_LARGE_MESSAGE = (
+    f"a transaction has at most {MAX_TXN_LIST_LENGTH} compares, {MAX_TXN_LIST_LENGTH} operations "
+    f"per branch, {MAX_TXN_PARTS} of each with nested ones, and {MAX_TXN_DEPTH} levels"
 )
 
 
-class Txn(NamedTuple):
-    """A transaction. In its branches a nested one is `("txn", Txn)`."""
+class Compare(Struct, frozen=True):
+    """A condition of a transaction.
 
-    compares: tuple[RawOp, ...]
-    then: tuple[RawOp, ...]
-    otherwise: tuple[RawOp, ...]
+    Attributes:
+        target: The property to test, one of TARGETS.
+        relation: One of RELATIONS.
+        operand: The value to compare the property with.
+        key: The key, or the start of the range.
+        end: The end of the range (empty for no upper bound), or None for a single key.
+    """
 
-    def parts(self) -> Iterator[RawOp]:
-        """Yield all compares and operations, those of nested transactions in place of these."""
+    target: str
+    relation: str
+    operand: bytes | int
+    key: bytes
+    end: bytes | None = None
+
+    def to_wire(self) -> tuple[str | bytes | int, ...]:
+        """Return the compare in wire format."""
+        fields = (self.target, self.relation, self.operand, self.key)
+        return fields if self.end is None else (*fields, self.end)
+
+
+class Txn(Struct, frozen=True):
+    """The parsed body of a transaction.
+
+    Attributes:
+        compares: The conditions.
+        then: The operations and nested transactions to execute if all conditions hold.
+        otherwise: The operations and nested transactions to execute if any condition fails.
+    """
+
+    compares: tuple[Compare, ...] = ()
+    then: "tuple[Operation | Txn, ...]" = ()
+    otherwise: "tuple[Operation | Txn, ...]" = ()
+
+    def parts(self) -> Iterator[Compare | Operation]:
+        """Yield the compares and the operations of both branches, flattening nested bodies."""
         yield from self.compares
         for op in self.then + self.otherwise:
-            if op[0] == "txn":
-                yield from op[1].parts()
+            if isinstance(op, Txn):
+                yield from op.parts()
             else:
                 yield op
 
 
-class WriteFlags(NamedTuple):
-    """What a write may do, whichever branch is taken. `grows`: write a value. `is_heavy`: visit
-    thousands of keys, or write a value that it does not carry, although it has only a few bytes.
-    `revokes`: visit the keys of a lease and then be refused, so that it can do so again.
-    `parts`: how many compares and operations its transactions have."""
+class WriteFlags(Struct, frozen=True):
+    """What a write request may do, whichever branches its transactions take.
+
+    Attributes:
+        writes: It may change the store.
+        needs_space: It may store a value, and is rejected while disk space is low.
+        reads: It contains a get or a list.
+        is_heavy: Even if it is small, it may visit thousands of keys or copy large values.
+        revokes: It revokes a lease inside a transaction. The transaction may visit all keys of the
+            lease and then fail, so a client can cause that work repeatedly.
+        parts: The number of compares and operations in its transactions.
+    """
 
     writes: bool = True
     needs_space: bool = False
@@ -76,99 +124,148 @@ class WriteFlags(NamedTuple):
 
     @property
     def must_be_alone(self) -> bool:
-        """Whether it must be the only operation of a request. A request is applied and answered as
-        a whole, so a thousand of these would take seconds and gigabytes."""
+        """Whether the write must be the only operation in its request.
+
+        A request is applied as a unit, so a thousand such writes would take seconds and gigabytes.
+        """
         return self.reads or self.is_heavy
 
 
+def _typed(txn: Any) -> Txn:
+    def convert(op: Any) -> Any:
+        if type(op) is tuple:
+            op = op[1] if op[0] == "txn" else ops.from_wire(op)
+        return _typed(op) if isinstance(op, Txn) else op
+
+    compares = tuple(Compare(*c) if type(c) is tuple else c for c in txn.compares)
+    return Txn(compares, tuple(map(convert, txn.then)), tuple(map(convert, txn.otherwise)))
+
+
 def classify_txn(txn: Txn) -> WriteFlags:
-    """Return the traits of a transaction."""
-    writes = grows = reads = is_heavy = revokes = False
+    """Return what a transaction may do."""
+    txn = _typed(txn)
+    writes = False
+    needs_space = False
+    reads = False
+    is_heavy = False
+    revokes = False
     parts = list(txn.parts())
     for part in parts:
-        name = part[0]
-        if name in TARGETS:
-            is_heavy |= len(part) == 5
-        elif name in READS:
+        if isinstance(part, Compare):
+            is_heavy |= part.end is not None
+        elif part.kind.name in READS:
             reads = True
         else:
             writes = True
-            grows |= name in _GROWING
-            is_heavy |= name == "delete_range" or copies(part)
-            revokes |= name == "revoke"
-    return WriteFlags(writes, grows, reads, is_heavy, revokes, len(parts))
+            needs_space |= part.kind.needs_space
+            is_heavy |= type(part) is ops.DeleteRange or copies_values(part)
+            revokes |= type(part) is ops.Revoke
+    return WriteFlags(writes, needs_space, reads, is_heavy, revokes, len(parts))
 
 
-def estimate_part_count(packed: bytes) -> int:
-    """About how many compares and operations these bytes can hold, if they cannot be counted."""
-    return min(len(packed), MAX_MESSAGE_BYTES) // 12
+def estimate_part_count(data: bytes) -> int:
+    """Estimate how many compares and operations fit into data that could not be parsed."""
+    return min(len(data), MAX_MESSAGE_BYTES) // _BYTES_PER_SMALL_PART
 
 
-def copies(op: RawOp) -> bool:
-    """Whether an operation writes values that it reads from the store."""
-    return op[0] == "copy" or (len(op) > _KEEP_VALUE and op[0] == "put" and bool(op[_KEEP_VALUE]))
+def copies_values(op: Operation) -> bool:
+    """Return whether an operation writes values that it reads from the store."""
+    return type(op) is ops.Copy or (type(op) is ops.Put and op.keep_value)
 
 
 def pack_txn(txn: Txn) -> bytes:
-    """Return the body of a transaction."""
-    branches = [
-        [("txn", pack_txn(op[1])) if op[0] == "txn" else op for op in ops] for ops in txn[1:]
-    ]
-    return pack((txn.compares, *branches))
+    """Encode a transaction as the `body` of `ops.Txn` or `ops.Read`."""
+    txn = _typed(txn)
+    compares = [compare.to_wire() for compare in txn.compares]
+    return pack((compares, _branch_to_wire(txn.then), _branch_to_wire(txn.otherwise)))
 
 
-def read_txn(body: bytes, checker: Validator) -> Txn:
-    """Read a body from untrusted bytes. Raises `InvalidRequestError`."""
-    return _read(body, checker, 1, [0, 0])
+def _branch_to_wire(branch: tuple[Operation | Txn, ...]) -> list[RawOp]:
+    operations = [ops.Txn(pack_txn(op)) if isinstance(op, Txn) else op for op in branch]
+    return [op.to_wire() for op in operations]
 
 
-def _read(body: bytes, checker: Validator, depth: int, counts: list[int]) -> Txn:
-    """`counts` are the compares and operations that were read so far."""
-    compares, then, otherwise = _unpack(body)
-    counts[0] += len(compares)
-    counts[1] += len(then) + len(otherwise)
-    if max(counts) > MAX_TXN_PARTS or depth > MAX_TXN_DEPTH:
-        raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE)
-    for compare in compares:
-        _check_compare(compare)
-    ops = [*then, *otherwise]
-    for place, op in enumerate(ops):
-        name = checker.check(op).name
-        if name == "txn":
-            ops[place] = name, _read(op[1], checker, depth + 1, counts)
-        elif name != "put":
-            _check_inside(op)
-    return Txn(compares, tuple(ops[: len(then)]), tuple(ops[len(then) :]))
+def read_txn(body: bytes, validator: Validator) -> Txn:
+    """Parse and validate the body of a transaction.
+
+    Args:
+        body: The encoded body, which is untrusted.
+        validator: Validates the operations in the branches.
+
+    Raises:
+        InvalidRequestError: The body is malformed or too large, or one of its parts is invalid.
+    """
+    return _Parser(validator).parse(body, depth=1)
 
 
-def _unpack(body: bytes) -> tuple[Any, Any, Any]:
-    hook = ArrayLimit(_ARRAYS_MAX).array if len(body) > _SMALL_BYTES else None
+class _Parser:
+    """Parses one transaction, and limits its total size across all nested transactions."""
+
+    def __init__(self, validator: Validator) -> None:
+        self._validator = validator
+        self._compare_count = 0
+        self._op_count = 0
+
+    def parse(self, body: bytes, depth: int) -> Txn:
+        compares, then, otherwise = _unpack_body(body)
+        self._compare_count += len(compares)
+        self._op_count += len(then) + len(otherwise)
+        if max(self._compare_count, self._op_count) > MAX_TXN_PARTS or depth > MAX_TXN_DEPTH:
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE_MESSAGE)
+        return Txn(
+            compares=tuple(map(_parse_compare, compares)),
+            then=tuple([self._parse_operation(raw, depth) for raw in then]),
+            otherwise=tuple([self._parse_operation(raw, depth) for raw in otherwise]),
+        )
+
+    def _parse_operation(self, raw: RawOp, depth: int) -> Operation | Txn:
+        op = self._validator.parse(raw)
+        if type(op) is ops.Txn:
+            return self.parse(op.body, depth + 1)
+        if op.kind.name not in _ALLOWED:
+            message = f"{op.kind.name} cannot be part of a transaction"
+            raise InvalidRequestError(Code.BAD_REQUEST, message)
+        if type(op) is ops.List or type(op) is ops.DeleteRange:
+            check_range(op.start, op.end)
+            paging_argument = "token" if type(op) is ops.List else "limit"
+            if ops.explicit_arguments(raw).get(paging_argument):
+                message = "in a transaction, list has no `token` and delete_range has no `limit`"
+                raise InvalidRequestError(Code.BAD_REQUEST, message)
+        return op
+
+
+def _unpack_body(body: bytes) -> tuple[tuple[Any, ...], ...]:
+    """Decode a body into its three arrays, with bounded memory."""
+    # Every array takes at least one byte, so a short body cannot exceed the limit.
+    list_hook = ArrayLimit(_MAX_ARRAYS).count_array if len(body) > _MAX_ARRAYS else None
     try:
-        found = unpack(
+        arrays = unpack(
             body,
             use_list=False,
-            list_hook=hook,
+            list_hook=list_hook,
             max_array_len=MAX_TXN_LIST_LENGTH,
             max_map_len=0,
             max_ext_len=0,
-            object_hook=refuse_type,
-            ext_hook=refuse_type,
+            object_hook=reject_type,
+            ext_hook=reject_type,
         )
     except UnpackError as error:
-        if _has_long_list(body):
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE) from error
-        raise InvalidRequestError(Code.BAD_REQUEST, _SHAPE) from error
-    if type(found) is not tuple or [*map(type, found)] != [tuple] * 3:
-        raise InvalidRequestError(Code.BAD_REQUEST, _SHAPE)
-    return found
+        if _has_oversized_array(body):
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE_MESSAGE) from error
+        raise InvalidRequestError(Code.BAD_REQUEST, _WRONG_SHAPE_MESSAGE) from error
+    if type(arrays) is not tuple or list(map(type, arrays)) != [tuple, tuple, tuple]:
+        raise InvalidRequestError(Code.BAD_REQUEST, _WRONG_SHAPE_MESSAGE)
+    return arrays
 
 
-def _has_long_list(body: bytes) -> bool:
-    """Whether the compares or a branch exceed their limit. This creates none of their values."""
+def _has_oversized_array(body: bytes) -> bool:
+    """Return whether the compares or a branch are too long, without decoding their elements."""
     unpacker = Unpacker(max_buffer_size=len(body) + 1)
     unpacker.feed(body)
     try:
-        for _ in range(3 if unpacker.read_array_header() == 3 else 0):
+        if unpacker.read_array_header() != 3:
+            return False
+        for _ in range(3):
             count = unpacker.read_array_header()
             if count > MAX_TXN_LIST_LENGTH:
                 return True
@@ -179,36 +276,23 @@ def _has_long_list(body: bytes) -> bool:
     return False
 
 
-def _check_compare(compare: Any) -> None:
-    if type(compare) is not tuple or len(compare) not in (4, 5) or type(compare[0]) is not str:
+def _parse_compare(raw: Any) -> Compare:
+    if type(raw) is not tuple or len(raw) not in (4, 5) or type(raw[0]) is not str:
         message = (
             "a compare is [target, relation, operand, key], or has start and end instead of key"
         )
         raise InvalidRequestError(Code.BAD_REQUEST, message)
-    target, relation, operand, *keys = compare
+    target, relation, operand, *keys = raw
     if target not in TARGETS or relation not in RELATIONS:
         message = f"a compare has one of {', '.join(TARGETS)}, and one of {' '.join(RELATIONS)}"
         raise InvalidRequestError(Code.UNSUPPORTED, message)
     if type(operand) is not TARGETS[target] or (target != "value" and not 0 <= operand <= INT_MAX):
-        kind = "a bin" if target == "value" else "an integer that is not negative"
-        raise InvalidRequestError(Code.BAD_REQUEST, f"`{target}` must be compared with {kind}")
+        expected = "a bin" if target == "value" else "an integer that is not negative"
+        raise InvalidRequestError(Code.BAD_REQUEST, f"`{target}` must be compared with {expected}")
     for key in keys:
-        if type(key) is not bytes or len(key) > _KEY_BYTES_MAX or keys == [b""]:
-            raise InvalidRequestError(
-                Code.BAD_REQUEST, "a compare needs a key, or start and end, as bins"
-            )
+        if type(key) is not bytes or len(key) > _MAX_COMPARE_KEY_BYTES or keys == [b""]:
+            message = "a compare needs a key, or start and end, as bins"
+            raise InvalidRequestError(Code.BAD_REQUEST, message)
     if len(keys) == 2:
         check_range(*keys)
-
-
-def _check_inside(op: RawOp) -> None:
-    """Refuse what an operation may do only outside a transaction."""
-    name = op[0]
-    if name not in _ALLOWED:
-        raise InvalidRequestError(Code.BAD_REQUEST, f"{name} cannot be part of a transaction")
-    if name in ("list", "delete_range"):
-        start, end, limit, token = (*op, None, None, None, None)[1:5]  # `named_arguments` is slow
-        check_range(start or b"", end or b"")
-        if token or (name == "delete_range" and limit):
-            message = "in a transaction, list has no `token` and delete_range has no `limit`"
-            raise InvalidRequestError(Code.BAD_REQUEST, message)
+    return Compare(target, relation, operand, *keys)

@@ -1,133 +1,138 @@
-"""Check operations from untrusted bytes: name, number, types and sizes of the arguments.
+"""Validate untrusted operations: their names, and the number, types and sizes of their arguments.
 
-The result depends only on the operation, the cluster's limits and the feature level, so all members
-decide alike, whatever version of dkv they run. An operation or argument of a later level does not
-exist yet.
+The result depends only on the operation, the cluster's limits and the cluster's feature level (see
+`dkv.release`). All replicas therefore decide alike, whichever release of dkv they run.
 
-Every check exists twice. An expression that is compiled from the table accepts valid operations
-quickly. If it does not, the slow check goes argument by argument. It decides, and says what is
-wrong.
+msgspec accepts valid operations quickly, using a schema that is derived from `dkv.protocol.ops`.
+Anything else is checked again in Python. That check is authoritative and produces the error.
 """
 
-from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from itertools import zip_longest
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct, ValidationError, convert, defstruct
 
 from dkv.errors import Code
 from dkv.limits import ClusterLimits
-from dkv.protocol.operations import OPERATIONS, Argument, InvalidRequestError, OperationKind
+from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
+from dkv.protocol.ops import CLASSES, OPERATIONS
+from dkv.protocol.schema import Argument, Operation, OperationKind
 
-_TYPE_WORDS: dict[Any, str] = {
-    bytes: "a bin",
-    int: "an integer",
-    str: "a str",
-    bool: "true or false",
-}
-
-
-class FeatureLevelError(InvalidRequestError):
-    """An operation or argument that this version knows, but the feature level does not have."""
-
-    def __init__(self, what: str) -> None:
-        message = (
-            f"{what} is refused until every member's software knows it, and no member holds the "
-            "feature level (--feature-level-max)"
-        )
-        super().__init__(Code.UNSUPPORTED, message)
+_TYPE_DESCRIPTIONS = {bytes: "a bin", int: "an integer", str: "a str", bool: "true or false"}
 
 
 class Validator:
-    """Checks operations by the limits of a cluster and its feature level."""
+    """Validates operations against a cluster's limits and feature level.
+
+    Attributes:
+        level: The feature level. Operations and arguments of higher levels are rejected.
+    """
 
     def __init__(self, limits: ClusterLimits, level: int) -> None:
         self._limits = limits
         self.level = level
-        self._known = {
-            name: (kind, _quick_check(_arguments(kind, level), limits))
-            for name, kind in OPERATIONS.items()
-            if kind.level <= level
-        }
+        # An operation's schema is added when the operation is first used.
+        self._schemas: dict[str, type[Struct]] = {}
 
-    def check(self, op: Any) -> OperationKind:
-        """Return the kind of an operation. Raises `InvalidRequestError` if anything in it is wrong."""
+    def parse(self, raw: Any) -> Operation:
+        """Validate an operation and return it with typed fields.
+
+        Args:
+            raw: Any msgpack value, with arrays decoded as tuples. The body of a transaction is
+                not inspected; see `dkv.protocol.txn.read_txn`.
+
+        Raises:
+            InvalidRequestError: The operation is invalid.
+        """
         try:
-            kind, is_valid = self._known[op[0]]
-            if is_valid(op):
-                return kind
-        except (TypeError, LookupError):
-            pass
-        return self._judge(op)
+            name = raw[0]
+            # Without `builtin_types`, msgspec would accept base64 text instead of bytes.
+            convert(raw, self._schemas[name], builtin_types=(bytes,))
+            is_valid = type(raw) is tuple
+        except (ValidationError, TypeError, LookupError):
+            is_valid = False
+        if not is_valid:
+            name = self.check(raw).name
+            self._schemas[name] = _build_schema(name, self._limits, self.level)
+        return CLASSES[name].from_wire(raw)
 
-    def _judge(self, op: Any) -> OperationKind:
-        if type(op) is not tuple or not op or type(op[0]) is not str:
+    def check(self, raw: Any) -> OperationKind:
+        """Validate an operation argument by argument, and return its description.
+
+        Raises:
+            InvalidRequestError: The operation is invalid.
+        """
+        if type(raw) is not tuple or not raw or type(raw[0]) is not str:
             message = "an operation is an array that begins with its name"
             raise InvalidRequestError(Code.BAD_REQUEST, message)
-        name = op[0]
-        if name not in self._known:
-            if name in OPERATIONS:
-                raise FeatureLevelError(name)
+        name, *values = raw
+        kind = OPERATIONS.get(name)
+        if kind is None:
             raise InvalidRequestError(Code.UNSUPPORTED, f"there is no operation {name[:40]!r} here")
-        kind = self._known[name][0]
-        arguments = _arguments(kind, self.level)
-        if len(op) - 1 > len(arguments):
-            message = f"{name} has at most {len(arguments)} arguments here, not {len(op) - 1}"
-            if len(op) - 1 <= len(kind.arguments):
-                later = kind.arguments[len(op) - 2].name
-                raise FeatureLevelError(f"`{later}` of {name}")
+        if kind.level > self.level:
+            raise FeatureLevelError(name)
+        arguments = _enabled_arguments(kind, self.level)
+        if len(values) > len(kind.arguments):
+            message = f"{name} has at most {len(arguments)} arguments here, not {len(values)}"
             raise InvalidRequestError(Code.UNSUPPORTED, message)
-        for argument, value in zip(arguments, (*op[1:], *[None] * len(arguments)), strict=False):
-            _judge_value(argument, value, self._limits)
+        if len(values) > len(arguments):
+            last_argument = kind.arguments[len(values) - 1]
+            raise FeatureLevelError(f"`{last_argument.name}` of {name}")
+        for argument, value in zip_longest(arguments, values):
+            _check_value(argument, value, self._limits)
         return kind
 
 
-def _arguments(kind: OperationKind, level: int) -> tuple[Argument, ...]:
-    return tuple(each for each in kind.arguments if each.level <= level)
+def _enabled_arguments(kind: OperationKind, level: int) -> list[Argument]:
+    return [argument for argument in kind.arguments if argument.level <= level]
 
 
-def _most(argument: Argument, limits: ClusterLimits) -> int:
-    most = argument.maximum
-    return most if isinstance(most, int) else int(getattr(limits, most))
+def _resolve_maximum(argument: Argument, limits: ClusterLimits) -> int:
+    maximum = argument.maximum
+    return maximum if isinstance(maximum, int) else int(getattr(limits, maximum))
 
 
-def _judge_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
+def _check_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
     name = argument.name
     if value is None:
         if argument.required:
             raise InvalidRequestError(Code.BAD_REQUEST, f"`{name}` is missing")
         return
     if type(value) is not argument.type:
-        raise InvalidRequestError(
-            Code.BAD_REQUEST, f"`{name}` must be {_TYPE_WORDS[argument.type]}"
-        )
+        message = f"`{name}` must be {_TYPE_DESCRIPTIONS[argument.type]}"
+        raise InvalidRequestError(Code.BAD_REQUEST, message)
     if argument.type is bool:
         return
-    most = _most(argument, limits)
+    maximum = _resolve_maximum(argument, limits)
     size = value if argument.type is int else len(value)
     unit = "" if argument.type is int else " bytes"
     if size < argument.minimum:
-        raise InvalidRequestError(
-            Code.BAD_REQUEST, f"`{name}` must be at least {argument.minimum}{unit}"
-        )
-    if size > most:
+        message = f"`{name}` must be at least {argument.minimum}{unit}"
+        raise InvalidRequestError(Code.BAD_REQUEST, message)
+    if size > maximum:
         code = Code.BAD_REQUEST if argument.type is int else Code.TOO_LARGE
-        raise InvalidRequestError(code, f"`{name}` has {size}{unit}, the limit is {most}")
+        raise InvalidRequestError(code, f"`{name}` has {size}{unit}, the limit is {maximum}")
 
 
-@lru_cache(maxsize=128)  # the gateway and the state machine have a checker each, often the same
-def _quick_check(arguments: tuple[Argument, ...], limits: ClusterLimits) -> Callable[[Any], bool]:
-    """Return a function that tells whether an array (whose first element is the name) has these
-    arguments."""
-    names: dict[str, Any] = {}
-    rest = "True"  # the condition for the arguments after `place`
-    for place, argument in reversed(list(enumerate(arguments, 1))):
-        names[f"type{place}"] = argument.type
-        valid = f"type(v := x[{place}]) is type{place}"
-        if argument.type is not bool:
-            size = "v" if argument.type is int else "len(v)"
-            valid += f" and {argument.minimum} <= {size} <= {_most(argument, limits)}"
-        if argument.required:  # these come first
-            rest = f"n > {place} and {valid} and {rest}"
+@lru_cache(maxsize=256)
+def _build_schema(name: str, limits: ClusterLimits, level: int) -> type[Struct]:
+    """Return a msgspec type that matches exactly the valid forms of an operation.
+
+    The operation's own class cannot serve, because limits and level are known only at run time.
+    """
+    fields: list[Any] = []
+    for argument in _enabled_arguments(OPERATIONS[name], level):
+        maximum = _resolve_maximum(argument, limits)
+        if argument.type is bool:
+            bounds = Meta()
+        elif argument.type is int:
+            bounds = Meta(ge=argument.minimum, le=maximum)
         else:
-            rest = f"(n <= {place} or ({valid} or v is None) and {rest})"
-    shape = f"type(x) is tuple and (n := len(x)) <= {len(arguments) + 1}"
-    return eval(f"lambda x: {shape} and {rest}", names)  # type: ignore[no-any-return]
+            bounds = Meta(min_length=argument.minimum, max_length=maximum)
+        field_type: Any = Annotated[argument.type, bounds]
+        if argument.required:
+            fields.append((argument.name, field_type))
+        else:
+            fields.append((argument.name, field_type | None, None))
+    return defstruct(name, fields, tag=name, array_like=True, forbid_unknown_fields=True, gc=False)

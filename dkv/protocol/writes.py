@@ -1,74 +1,80 @@
-"""What the writes of a request are called, and what they ask of the cluster.
+"""Classify a write request before it is proposed, to find its cost and whether it needs space."""
 
-A request may hold invalid operations beside valid ones, because it must stay as the client sent it.
-So the functions here take any operation, and none returns text of the sender.
-"""
+from collections.abc import Sequence
 
-from typing import Any
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.limits import MAX_CONDITION_BYTES
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, InvalidRequestError
-from dkv.protocol.txn import Txn, WriteFlags, classify_txn, copies, estimate_part_count, read_txn
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.schema import Operation, RawOp
+from dkv.protocol.txn import (
+    Txn,
+    WriteFlags,
+    classify_txn,
+    copies_values,
+    estimate_part_count,
+    read_txn,
+)
 from dkv.protocol.validation import Validator
 
-UNKNOWN = "unknown"  # the name of every operation that the table does not have
-_PLAIN = WriteFlags()
-_GROWING = WriteFlags(needs_space=True)
-_ALONE = (
+_MUST_BE_ALONE_MESSAGE = (
     "in a session, a write must be alone in its message if it copies or keeps values, or is a "
     "transaction with reads or ranges"
 )
 
 
-def operation_name(op: Any) -> str:
-    """Return an operation's name in the table, or UNKNOWN."""
-    if type(op) is tuple and op and type(op[0]) is str and op[0] in OPERATIONS:
-        return op[0]
-    return UNKNOWN
+def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -> WriteFlags:
+    """Return what the operations of a request may do.
 
+    The Raft log stores every byte of a request, whatever its outcome. A request therefore also
+    needs space if it has an invalid operation, or transactions that are much larger than the keys
+    that they delete.
 
-def classify_writes(ops: tuple[RawOp, ...], newest: Validator) -> WriteFlags:
-    """Return what the writes of a request may do at any feature level; `newest` checks by the
-    highest one. Raises `InvalidRequestError` if one of several must be alone, or if the only one is invalid.
+    Args:
+        writes: The operations. Those that are invalid at the cluster's current feature level (see
+            `dkv.release`) are still in wire format.
+        validator: A validator for the highest feature level, because the level may rise before
+            the request is applied.
 
-    The log holds every byte of a request, whatever comes of it. So a request also needs space if it
-    has an invalid operation, or transactions that carry much more than the keys that they
-    delete."""
-    grows = revokes = False
-    carried = parts = 0
-    for op in ops:
-        if op[0] == "put" and len(op) < 5:
-            grows = True
+    Raises:
+        InvalidRequestError: The only operation is invalid, or one of several must be sent alone.
+    """
+    needs_space = False
+    revokes = False
+    overhead_bytes = 0
+    parts = 0
+    for op in writes:
+        if type(op) is ops.Put and not op.keep_value:
+            needs_space = True
             continue
-        unread = 0
         try:
-            kind = newest.check(op)
-            if kind.name == "txn":
-                unread = estimate_part_count(op[1])
-                txn = read_txn(op[1], newest)
-                traits = classify_txn(txn)
-                carried += 0 if traits.needs_space else len(op[1]) - _deleted_key_bytes(txn)
+            if not isinstance(op, Operation):
+                op = validator.parse(op)
+            if isinstance(op, ops.Txn):
+                txn = read_txn(op.body, validator)
+                flags = classify_txn(txn)
+                if not flags.needs_space:
+                    overhead_bytes += len(op.body) - _count_deleted_key_bytes(txn)
             else:
-                traits = WriteFlags(needs_space=kind.needs_space, is_heavy=copies(op))
+                flags = WriteFlags(needs_space=op.kind.needs_space, is_heavy=copies_values(op))
         except InvalidRequestError:
-            if len(ops) == 1:
+            if len(writes) == 1:
                 raise
-            grows = True
-            parts = parts + unread
+            needs_space = True
+            if isinstance(op, ops.Txn):
+                parts += estimate_part_count(op.body)
             continue
-        grows |= traits.needs_space or carried > MAX_CONDITION_BYTES
-        if len(ops) == 1:
-            return traits if traits.needs_space == grows else traits._replace(needs_space=grows)
-        if traits.must_be_alone:
-            raise InvalidRequestError(Code.BAD_REQUEST, _ALONE)
-        revokes |= traits.revokes
-        parts += traits.parts
-    if parts:
-        return WriteFlags(needs_space=grows, revokes=revokes, parts=parts)
-    return _GROWING if grows else _PLAIN
+        needs_space |= flags.needs_space or overhead_bytes > MAX_CONDITION_BYTES
+        if len(writes) == 1:
+            return replace(flags, needs_space=needs_space)
+        if flags.must_be_alone:
+            raise InvalidRequestError(Code.BAD_REQUEST, _MUST_BE_ALONE_MESSAGE)
+        revokes |= flags.revokes
+        parts += flags.parts
+    return WriteFlags(needs_space=needs_space, revokes=revokes, parts=parts)
 
 
-def _deleted_key_bytes(txn: Txn) -> int:
-    return sum(len(part[1]) for part in txn.parts() if part[0] == "delete")
+def _count_deleted_key_bytes(txn: Txn) -> int:
+    return sum(len(part.key) for part in txn.parts() if isinstance(part, ops.Delete))

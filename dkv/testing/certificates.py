@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterable
 from dkv.errors import Misconfigured
 from dkv.ids import INSECURE_PRINCIPAL, check_name
 from dkv.limits import ClusterLimits
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import Role
+from dkv.protocol.schema import RawOp, Role
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_actors.gateway.pending import EVERYBODY, Principal
 

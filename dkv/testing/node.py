@@ -33,7 +33,8 @@ from dkv.messages.messages import (
     ReadIndexResponse,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp, pack_message
+from dkv.protocol.frames import pack_message
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore

@@ -21,7 +21,7 @@ import msgpack
 import msgspec
 
 from dkv.kv.apply import Applier
-from dkv.kv.reads.dispatch import execute_read
+from dkv.kv.reads.dispatch import decode_reads, execute_read
 from dkv.kv.reads.get import get
 from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.response import OperationRejectedError
@@ -30,7 +30,9 @@ from dkv.kv.steps import run_to_completion
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.entries import Caller, Entry, read_genesis
-from dkv.protocol.operations import InvalidRequestError, named_arguments
+from dkv.packing import pack
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import Get, Watch, named_arguments
 from dkv.protocol.txn import read_txn
 from dkv.protocol.validation import Validator
 from tests.support.replica import Replica
@@ -87,15 +89,15 @@ def replay_log(records: list[Record]) -> Iterator[Any]:
 
 def _read(state: State, op: Any, caller: Caller) -> bytes:
     if op[0] == "get" and not named_arguments(op)["revision"]:
-        response, _remaining = get(state, (op,), caller, INT_MAX)
+        response, _remaining = get(state, (Get.from_wire(op),), caller, INT_MAX)
         return response
-    return run_to_completion(execute_read(state, op, caller))
+    return run_to_completion(execute_read(state, decode_reads(pack((op,)))[0], caller))
 
 
 def _poll(state: State, op: Any) -> bytes:
     """Return the response to a watch that catches up from history."""
     try:
-        poll = WatchPoll(state, named_arguments(op))
+        poll = WatchPoll(state, Watch.from_wire(op))
     except OperationRejectedError as error:
         return error.pack_response(state.revision)
     version_ids = poll.ids_by_keys(state)
@@ -117,7 +119,7 @@ def validate_operations(records: list[Record]) -> Iterator[Any]:
 
 def _verdict(checker: Validator, op: Any) -> str:
     try:
-        checker.check(op)
+        checker.parse(op)
         if op[0] in ("txn", "read"):
             read_txn(op[1], checker)
     except InvalidRequestError as error:

@@ -18,7 +18,7 @@ import dkv.client
 import dkv.testing
 from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.messages.messages import Reason
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv_actors.process import metrics
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli

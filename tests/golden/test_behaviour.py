@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.messages.messages import PEER_MESSAGE_TYPES
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 
 

@@ -8,8 +8,8 @@ from dkv.client.retries import RetryEngine
 from dkv.errors import RULES, Applied, Code, RequestError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.packing import pack
+from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
-from dkv.protocol.operations import InvalidRequestError
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 

@@ -20,8 +20,9 @@ from dkv.messages.messages import (
     Read,
     ReadIndex,
 )
-from dkv.protocol.frames import RawOp, pack_message
-from dkv.protocol.operations import InvalidRequestError, Role
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.frames import pack_message
+from dkv.protocol.schema import RawOp, Role
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway

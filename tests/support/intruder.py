@@ -12,7 +12,8 @@ from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message
-from dkv.protocol.operations import OPERATIONS, Argument, Role
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Argument, Role
 from dkv_actors.gateway.pending import Principal
 from tests.support.operator import key_of
 from tests.support.thief import AUTHOR

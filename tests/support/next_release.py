@@ -27,27 +27,33 @@ NEXT = Release(CURRENT_RELEASE.level + 1, "99.0.0")
 
 # What it has at the end of a module.
 _ADDITIONS = {
-    "dkv.protocol.operations": f"""
+    "dkv.protocol.ops": f"""
 
-_BEFORE = Argument("before", int, level={NEXT.level})
-OPERATIONS["delete"] = OPERATIONS["delete"]._replace(arguments=(*OPERATIONS["delete"].arguments, _BEFORE))
-OPERATIONS["put_new"] = OPERATIONS["put"]._replace(
-    name="put_new", arguments=OPERATIONS["put"].arguments[:2], level={NEXT.level}
-)
+@register
+class Delete(Delete):
+    before: Annotated[int | None, Rules(level={NEXT.level})] = None
+
+@register
+class PutNew(Operation):
+    kind = replace(Put.kind, level={NEXT.level})
+
+    key: _Key
+    value: Put.__annotations__["value"]
 """,
     "dkv.kv.apply": """
 
 class Applier(Applier):
     def __init__(self, *settings):
         super().__init__(*settings)
-        self._handlers |= {"delete": self._delete_before, "put_new": self._put_new}
+        self._handlers |= {ops.Delete: self._delete_before, ops.PutNew: self._put_new}
 
-    def _put_new(self, key, value):
-        return 0 if self._state.check_revision(key, None) else self._put(key, value)
+    def _put_new(self, op):
+        exists = self._state.check_revision(op.key, None)
+        return 0 if exists else self._put(ops.Put(op.key, op.value))
 
-    def _delete_before(self, key, expected=None, before=None):
-        at = self._state.check_revision(key, None)
-        return 0 if before is not None and at >= before else self._delete(key, expected)
+    def _delete_before(self, op):
+        revision = self._state.check_revision(op.key, None)
+        return 0 if op.before is not None and revision >= op.before else self._delete(op)
 """,
 }
 _NUMBERS = {

@@ -8,8 +8,8 @@ from typing import Any
 
 from dkv.limits import INT_MAX
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, Argument
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Argument, RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
 
 KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")

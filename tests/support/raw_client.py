@@ -13,7 +13,7 @@ from zmq.utils import z85
 from dkv.host.resolver import first_reachable, look_up_with_timeout
 from dkv.ids import parse_address
 from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv.security.identity import Identity
 from dkv.security.secrets import CurvePair
 from dkv_cli.certs.writing import draw_curve_pair

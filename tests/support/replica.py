@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 from dkv.errors import Code
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.compaction import compact
-from dkv.kv.reads.dispatch import execute_read
+from dkv.kv.reads.dispatch import decode_reads, execute_read
 from dkv.kv.reads.get import get
 from dkv.kv.response import unpack_response
 from dkv.kv.state import State
@@ -19,8 +19,9 @@ from dkv.messages.entries import (
     pack_batch,
     pack_request,
 )
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.packing import pack
+from dkv.protocol.ops import Get, operation
+from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_check import check_store
 from tests.support.stores import MemoryStateStore, SimDisk
 
@@ -52,8 +53,8 @@ def answers_of(packed: bytes) -> list[Answer]:
 
 def _answer(state: State, ops: tuple[RawOp, ...]) -> Steps[bytes]:
     if ops[0][0] == "get" and not any(ops[0][3:]):
-        return get(state, ops, NO_CERTIFICATE, INT_MAX)[0]
-    return (yield from execute_read(state, ops[0], NO_CERTIFICATE))
+        return get(state, tuple(map(Get.from_wire, ops)), NO_CERTIFICATE, INT_MAX)[0]
+    return (yield from execute_read(state, decode_reads(pack(ops))[0], NO_CERTIFICATE))
 
 
 class OpenRead:

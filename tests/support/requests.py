@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from tests.support.outcome import Outcome
 from tests.support.world import World
 

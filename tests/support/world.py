@@ -49,8 +49,9 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.protocol.frames import RawOp, pack_message
-from dkv.protocol.operations import operation
+from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 from dkv_actors.assembly import Actors, Plan, assemble

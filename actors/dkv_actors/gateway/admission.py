@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count, groupby
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.access import UNRESTRICTED, Access
@@ -30,8 +32,8 @@ from dkv.limits import (
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
 from dkv.packing import new
+from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.frames import (
-    RawOp,
     RequestMessage,
     UnreadableFrameError,
     peek_operations,
@@ -39,15 +41,10 @@ from dkv.protocol.frames import (
     read_id,
     read_message,
 )
-from dkv.protocol.operations import (
-    OPERATIONS,
-    InvalidRequestError,
-    OperationKind,
-    Role,
-    named_arguments,
-)
-from dkv.protocol.txn import WriteFlags, copies
-from dkv.protocol.validation import FeatureLevelError, Validator
+from dkv.protocol.ops import OPERATIONS, from_wire, named_arguments
+from dkv.protocol.schema import OperationKind, RawOp, Role
+from dkv.protocol.txn import WriteFlags, copies_values
+from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
 from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, PendingRequest, Principal, ReplyAddress
@@ -70,7 +67,7 @@ class Refusal(NamedTuple):
 
 GUESTS = "the group of guests"  # they share one account; no certificate can have this name
 _PLAIN = WriteFlags()
-_SESSION = OPERATIONS["open_session"]._replace(name="a session")
+_SESSION = replace(OPERATIONS["open_session"], name="a session")
 _OPEN = ("open_session",)
 _SESSIONS_MAX = 16  # that one message may open; each may end another one of the same name
 _SCALARS = frozenset((bytes, int, str, bool, type(None)))
@@ -100,7 +97,7 @@ class Admission:
 
     def revocation_of(self, principal: Principal) -> str:
         """The sentence that says that this certificate is revoked; empty if it is not."""
-        return self.access.denial_reason(principal.caller, _OPEN)
+        return self.access.denial_reason(principal.caller, from_wire(_OPEN))
 
     def set_access_current(self, is_current: bool) -> None:
         """Note whether `access` is current. Without security, there is nothing to wait for."""
@@ -354,7 +351,7 @@ def _group_of(placed: tuple[int, OperationKind | InvalidRequestError, RawOp]) ->
         if len(op) > 3 and op[3]:
             return place
         return "old get" if len(op) > 2 and op[2] else "get"
-    if kind.route != "write" or kind.name == "txn" or copies(op):
+    if kind.route != "write" or kind.name == "txn" or copies_values(from_wire(op)):
         return place
     return "renew" if kind.name == "renew" else "write"
 

@@ -8,8 +8,9 @@ from dkv.errors import Code
 from dkv.kv.response import NIL, OperationFailure, unpack_response
 from dkv.limits import MAX_DETAILED_ERRORS, MS
 from dkv.messages.entries import Caller
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, InvalidRequestError
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import OPERATIONS, from_wire
+from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import read_txn
 from dkv_actors.gateway import replies
 from dkv_actors.gateway.admission import Admission, Refusal
@@ -161,7 +162,12 @@ class Answers:
                 return "only a certificate that was issued after a revocation can delete it"
             foreign = "a session" if op[0] in ("keep_alive", "close_session") else "a lease"
             otherwise = f"{op[0]} of {name} would use {foreign} that belongs to another name"
-            return self._admission.access.denial_reason(caller, op) or otherwise
+            return (
+                self._admission.access.denial_reason(
+                    caller, op[1] if op[0] == "txn" else from_wire(op)
+                )
+                or otherwise
+            )
         if (code, op[0]) == (Code.CONDITION_FAILED, "put") and any(op[5:7]):
             return "the key is absent, so it has no lease or value to keep, or is not at `expected`"
         return _REASONS.get((code, op[0])) or _REASONS.get((code, ""), "")

@@ -14,8 +14,8 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.messages.messages import Reason
-from dkv.protocol.operations import OPERATIONS, Role
-from dkv.protocol.writes import UNKNOWN, operation_name
+from dkv.protocol.ops import OPERATIONS, UNKNOWN, operation_name
+from dkv.protocol.schema import Role
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 from dkv_actors.gateway.turn import Turn
 

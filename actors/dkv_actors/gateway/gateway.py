@@ -40,7 +40,7 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.protocol.operations import Role
+from dkv.protocol.schema import Role
 from dkv_actors.gateway import replies
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.answers import Answers

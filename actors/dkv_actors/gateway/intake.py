@@ -21,7 +21,7 @@ from dkv.limits import (
 )
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import peek_operations
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import estimate_part_count
 from dkv_actors.gateway.admission import GUESTS, Admission
 from dkv_actors.gateway.answers import Answers

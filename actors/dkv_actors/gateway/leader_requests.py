@@ -15,7 +15,8 @@ from dkv.limits import MS, NEVER_US
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
-from dkv.protocol.operations import InvalidRequestError, named_arguments
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import named_arguments
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
     HOLD_US,

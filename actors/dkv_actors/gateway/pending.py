@@ -7,6 +7,8 @@ neither appended nor forwarded it. So each `Pending` counts its proposals and th
 
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from dkv.errors import RULES, Code
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.kv.reads.txn import FILL
@@ -26,10 +28,10 @@ from dkv.messages.entries import (
     join_request,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.protocol.frames import RawOp, RequestMessage
-from dkv.protocol.operations import OPERATIONS, OperationKind, Role
+from dkv.protocol.frames import RequestMessage
+from dkv.protocol.ops import OPERATIONS, UNKNOWN
+from dkv.protocol.schema import OperationKind, RawOp, Role
 from dkv.protocol.txn import WriteFlags
-from dkv.protocol.writes import UNKNOWN
 from dkv_actors.shares import ClientLimiter
 
 _pack = new_packer()
@@ -184,7 +186,7 @@ class PendingRequest:
         read.confirms = self
         read.names = self.names
         read.cost = self.cost
-        read.operation = self.operation._replace(route="read")
+        read.operation = replace(self.operation, route="read")
         read.deadline_us = min(self.deadline_us, now_us + CONFIRM_US)
         read.refused_code = Code.NOT_READY
         read.refused_words = _LAGS

@@ -9,8 +9,7 @@ from collections import defaultdict
 from dkv.counters import Histogram
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
-from dkv.protocol.operations import OPERATIONS
-from dkv.protocol.writes import UNKNOWN
+from dkv.protocol.ops import OPERATIONS, UNKNOWN
 from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.turn import Turn
 

@@ -14,7 +14,7 @@ from dkv.kv.reads.tail import AppliedEntries, TailQuery
 from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
 from dkv.messages.messages import Identified, PeerList
-from dkv.protocol.operations import named_arguments
+from dkv.protocol.ops import named_arguments
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests

@@ -24,7 +24,7 @@ from dkv.limits import (
 )
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
-from dkv.protocol.operations import named_arguments
+from dkv.protocol.ops import named_arguments
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn

@@ -20,7 +20,8 @@ from zmq.utils import z85
 
 from dkv.errors import Code
 from dkv.messages.messages import PeerList
-from dkv.protocol.operations import InvalidRequestError, Role
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.schema import Role
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError

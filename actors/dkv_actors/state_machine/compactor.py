@@ -6,7 +6,7 @@ from dkv.kv.retention import HistoryRetention, RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.messages.entries import pack_request
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv_actors.state_machine.commit_scheduler import COMMAND_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US

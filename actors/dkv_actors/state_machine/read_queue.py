@@ -18,7 +18,7 @@ from functools import partial
 from itertools import chain, zip_longest
 from typing import Any
 
-from dkv.kv.reads.dispatch import execute_read
+from dkv.kv.reads.dispatch import decode_reads, execute_read
 from dkv.kv.reads.get import ANSWER_BYTES_PER_US, get
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
@@ -26,7 +26,8 @@ from dkv.limits import MS, NEVER_US
 from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Read, ReadResponse
-from dkv.packing import new, unpack_fast
+from dkv.packing import new
+from dkv.protocol.ops import Get
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.unsent import Unsent
 
@@ -62,9 +63,9 @@ class ReadQueue:
     def add(self, msg: Read) -> None:
         batch, index, reads = msg
         for place, (client, deadline_us, packed, caller) in enumerate(reads):
-            ops = unpack_fast(packed, use_list=False)
-            kind = ops[0][0]
-            if kind == "get" and not any(ops[0][3:]):
+            ops = decode_reads(packed)
+            kind = type(ops[0]).__name__
+            if type(ops[0]) is Get and not ops[0].revision:
                 kind = _GETS
             queue = client, kind, index > 0
             waiting = self._awake[queue] = self.queues[queue]

@@ -21,7 +21,8 @@ from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_R
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, ReadResponse
 from dkv.packing import unpack_fast
-from dkv.protocol.operations import InvalidRequestError, named_arguments
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
@@ -38,10 +39,11 @@ _Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
 class _Poll(WatchPoll):
     def __init__(self, state: State, msg: AwaitChanges, now_us: int) -> None:
         self.caller = msg.caller
-        self.op = unpack_fast(msg.read, use_list=False)[0]
+        (raw_op,) = unpack_fast(msg.read, use_list=False)
+        self.op = ops.Watch.from_wire(raw_op)
         if denial := state.check_access(self.caller, self.op):
             raise InvalidRequestError(Code.DENIED, denial.message())
-        super().__init__(state, named_arguments(self.op))
+        super().__init__(state, self.op)
         wait_ms = 0 if self.has_other_access(state) else msg.wait_ms
         self.batch = msg.batch
         self.until_us = now_us + wait_ms * MS

@@ -9,7 +9,7 @@ from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
 from dkv.kv.access import Access, access_from_dict
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 _READ = 0
 _READ_WRITE = 2

@@ -22,7 +22,7 @@ from dkv.etcd.services.ranges import pair_of
 from dkv.etcd.services.validation import check_key, check_put
 from dkv.etcd.services.watch import watch
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.txn import Txn
 
 _OWN_LEASE_S = 60  # of a request without a lease, as in etcd

@@ -11,7 +11,7 @@ from typing import Any
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.limits import ETCD_MAX_RANGES_BYTES, MAX_LIST_LIMIT, MIB
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 Item = tuple[Any, ...]  # as in a page of `list`
 Page = tuple[Any, ...]  # the result of `list` with `total`

@@ -15,8 +15,8 @@ from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError
 from dkv.etcd.services.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
 from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import Txn, classify_txn
 
 # By the numbers of etcd's enums: dkv's target and etcd's field; dkv's relation and its meaning.

@@ -11,7 +11,7 @@ from dkv.client import Denied
 from dkv.etcd.call import Call
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.watch_history import read_present
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 
 async def approve_together(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:

@@ -21,29 +21,30 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.version import last_compacted_id, last_id_in
 from dkv.limits import MAX_GRANT_BYTES
 from dkv.messages.messages import CHUNK_BYTES
-from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
 
 # dkvctl 0.3 ignores unknown fields, and would save a backup without its grants and revocations. But
 # it fails at an unknown limit.
 ACCESS_LIMIT = "grant_bytes_max"
 
 
-def backup_part(state: State, fields: dict[str, Any]) -> bytes:
+def backup_part(state: State, op: ops.Snapshot) -> bytes:
     """Return the packed answer to `snapshot`. Raises `InvalidRequestError` if this replica cannot continue
     the backup."""
-    revision = fields["revision"]
-    after = fields["after"]
+    revision = op.revision
+    after = op.after
     facts = None
-    if fields["cluster"] not in (b"", state.incarnation.cluster):
+    if op.cluster not in (b"", state.incarnation.cluster):
         raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
-    if fields["index"] > state.applied_index or revision > state.revision:
+    if op.index > state.applied_index or revision > state.revision:
         message = f"this node has applied {state.applied_index}, at revision {state.revision}"
         raise InvalidRequestError(Code.FUTURE_REVISION, message)
     if not revision:
         revision = state.revision
         after = 0
         facts = backup_metadata(state)
-    elif state.purging_id > max(last_compacted_id(fields["compacted"]), after):
+    elif state.purging_id > max(last_compacted_id(op.compacted), after):
         message = "versions that the backup still needs were compacted: start it again"
         raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after, CHUNK_BYTES, last_id_in(revision))

@@ -1,13 +1,12 @@
 """Answer gets of the present state."""
 
-from typing import Any
-
 from dkv.errors import Code
 from dkv.kv.key_index import ABSENT, is_live, latest_id
 from dkv.kv.state import State
 from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
 from dkv.packing import new_packer, pack, pack_array_header
+from dkv.protocol.ops import Get
 
 ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB
 _DENIAL_US = 20  # of work, mostly the gateway's, which builds an error for each
@@ -15,7 +14,7 @@ _NIL = pack(None)
 _pack = new_packer()
 
 
-def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tuple[bytes, int]:
+def get(state: State, ops: tuple[Get, ...], caller: Caller, end_us: int) -> tuple[bytes, int]:
     """Answer gets until `state.budget.spent_us` reaches `end_us`, but at least one. Returns the packed
     answer, and how many of the last gets it lacks."""
     index = state.key_index
@@ -24,7 +23,7 @@ def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tupl
     check = state.access.check
     errors: list[tuple[int, int, int, str]] = []
     for op in ops:
-        key = op[1]
+        key = op.key
         latest = index.get(key)
         if denial := check(caller, op):
             why = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""

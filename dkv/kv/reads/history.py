@@ -15,20 +15,21 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import MAX_LIST_BYTES
+from dkv.protocol import ops
 from dkv.protocol.cursor import VERSION_ID_BYTES
-from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol.errors import InvalidRequestError
 
 
-def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+def key_history(state: State, op: ops.History) -> Steps[bytes]:
     """Return the packed answer to `history`. Raises `InvalidRequestError`."""
-    key = fields["key"]
+    key = op.key
     token = b""
-    last = _last_shown(state, key, fields["token"]) if fields["token"] else None
+    last = _last_shown(state, key, op.token) if op.token else None
     items: list[tuple[Any, ...]] = []
     room = MAX_LIST_BYTES
     end_us = state.budget.spent_us + STEP_US
     while version_id := _next_id(state, key, last):
-        if last and (len(items) >= fields["limit"] or room <= 0):
+        if last and (len(items) >= op.limit or room <= 0):
             token = last.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
             break
         last = state.version(version_id)

@@ -17,7 +17,9 @@ from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.version import id_at, last_id_in
 from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
-from dkv.protocol.operations import InvalidRequestError, check_range
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ranges import check_range
 
 
 class PageRead(NamedTuple):
@@ -28,24 +30,24 @@ class PageRead(NamedTuple):
     room: int
 
 
-def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+def list_keys(state: State, op: ops.List) -> Steps[bytes]:
     """Return the packed answer to `list`. Raises `InvalidRequestError`."""
-    page = yield from read_page(state, fields, state.last_id, MAX_LIST_BYTES)
+    page = yield from read_page(state, op, state.last_id, MAX_LIST_BYTES)
     return pack_response(page.revision, (page.result,))
 
 
-def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[PageRead]:
-    """`fields` are the arguments of `list`. The page is as of the id `through`, unless they name
+def read_page(state: State, op: ops.List, through: int, room: int) -> Steps[PageRead]:
+    """`op` has the arguments of `list`. The page is as of the id `through`, unless they name
     a revision or have a token: all pages are as of the first one. Raises `InvalidRequestError`."""
-    start = fields["start"]
-    end = fields["end"]
+    start = op.start
+    end = op.end
     check_range(start, end)
-    if fields["revision"]:
-        if state.incarnation.gaps.is_lost(fields["revision"]):
-            raise _lost_revision_error(state, fields["revision"])
-        through = last_id_in(fields["revision"])
-    if fields["token"]:
-        through, start, nonce = _read_token(fields["token"], start, end)
+    if op.revision:
+        if state.incarnation.gaps.is_lost(op.revision):
+            raise _lost_revision_error(state, op.revision)
+        through = last_id_in(op.revision)
+    if op.token:
+        through, start, nonce = _read_token(op.token, start, end)
         state.check_nonce(nonce)
     if through // MAX_SUB_REVISIONS > state.revision:
         raise InvalidRequestError(
@@ -54,8 +56,8 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
     end_us = _begin_step(state, through)
     items: list[tuple[Any, ...]] = []
     token = b""
-    for key in () if fields["count_only"] else _keys(state, start, end, through):
-        if len(items) >= fields["limit"] or room <= 0:
+    for key in () if op.count_only else _keys(state, start, end, through):
+        if len(items) >= op.limit or room <= 0:
             token = _pack_token(through, key, state.incarnation.nonce)
             break
         version_id, created, count = unpack_latest(state.key_index.get(key))
@@ -74,8 +76,8 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
                 yield
                 end_us = _begin_step(state, through)
         if count:
-            value = None if fields["keys_only"] else state.version(version_id).value
-            more = state.version(version_id).to_item()[5:] if is_leased or fields["full"] else ()
+            value = None if op.keys_only else state.version(version_id).value
+            more = state.version(version_id).to_item()[5:] if is_leased or op.full else ()
             items.append((key, value, version_id // MAX_SUB_REVISIONS, created, count, *more))
             room -= len(key) + len(value or b"") + 32
         state.budget.charge(2)
@@ -83,10 +85,10 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
             yield
             end_us = _begin_step(state, through)
     total = len(items)
-    if fields["count_only"] or (fields["total"] and token):
+    if op.count_only or (op.total and token):
         total = yield from _count(state, start, end, through)
-    result = items, total if fields["count_only"] else len(items), token
-    more = (total, state.revision) if fields["total"] else ()
+    result = items, total if op.count_only else len(items), token
+    more = (total, state.revision) if op.total else ()
     return PageRead(through // MAX_SUB_REVISIONS, (*result, *more), room)
 
 

@@ -12,16 +12,17 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_LIST_BYTES, take_within_size
 from dkv.messages.entries import Caller
+from dkv.protocol import ops
 
 _SHOWN_KEYS = 4  # per lease, in the list of all leases
 
 
-def list_leases(state: State, fields: dict[str, Any], caller: Caller) -> bytes:
+def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
     """Return the packed answer to `leases`. A token is the next lease, or the next key, and then
     the cluster's nonce. Raises `InvalidRequestError`."""
     nonce = state.incarnation.nonce
-    token = fields["token"]
-    lease = fields["lease"]
+    token = op.token
+    lease = op.lease
     if token:
         state.check_nonce(token[len(token) - len(nonce) :])
     token = token.removesuffix(nonce)

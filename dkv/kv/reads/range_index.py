@@ -7,7 +7,7 @@ other range costs one search among all keys. The last two are limited, because w
 from bisect import bisect_left
 
 from dkv.limits import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 
 KeyRange = tuple[bytes, bytes]  # from the first key to before the second; b"": without an end
 ALL_KEYS: KeyRange = b"", b""  # there is always room for it

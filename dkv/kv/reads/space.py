@@ -19,18 +19,19 @@ from dkv.kv.store import SLICE_BYTES
 from dkv.kv.version import last_compacted_id
 from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_NAMES
 from dkv.packing import pack, unpack
-from dkv.protocol.operations import InvalidRequestError
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
 
 _SEPARATOR = b"/"
 
 
-def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+def space_usage(state: State, op: ops.Space) -> Steps[bytes]:
     """Return the packed answer to `space`. Raises `InvalidRequestError`."""
-    prefix = fields["prefix"]
+    prefix = op.prefix
     after = -1
     through = last_compacted_id(state.revision)
-    if fields["token"]:
-        after, through, nonce = _read_token(fields["token"])
+    if op.token:
+        after, through, nonce = _read_token(op.token)
         state.check_nonce(nonce)
     found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
     token = b""
@@ -41,7 +42,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
             key = version.key
             value = version.value
             if key.startswith(prefix):
-                levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
+                levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: op.depth]
                 counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
                 is_latest = latest_id(state.key_index.get(key)) == version.id
                 is_live = is_latest and value is not None

@@ -14,10 +14,12 @@ from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import KIND_LABELS, Entry, read_batch
 from dkv.messages.messages import EntryTimes
-from dkv.protocol.operations import InvalidRequestError, named_arguments
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import UNKNOWN, operation_name
+from dkv.protocol.schema import Operation
 from dkv.protocol.txn import READS, read_txn
 from dkv.protocol.validation import Validator
-from dkv.protocol.writes import UNKNOWN, operation_name
 
 _OBJECT_BYTES = 128  # about the memory of a small object; an entry keeps six, each command one
 
@@ -104,12 +106,12 @@ class AppliedEntries:
     ) -> Iterator[tuple[Any, ...]]:
         """(op, key, author, revision, bytes of values, session, code) of each matching command"""
         requests = read_batch(entry.payload).requests if results.commands else ()
-        for (author, session, _first, _lowest, _digest, ops, *_caller), answer in zip(
+        for (author, session, _first, _lowest, _digest, raw_ops, *_caller), answer in zip(
             requests, results.responses, strict=False
         ):
             if query.author not in ("", author):
                 continue
-            for op, (revision, code) in zip(ops, _outcomes(ops, answer), strict=False):
+            for op, (revision, code) in zip(raw_ops, _outcomes(raw_ops, answer), strict=False):
                 name, key, size = self._summary(op, query.prefix)
                 if key.startswith(query.prefix):
                     yield name, key, author, revision, size, session, code
@@ -123,38 +125,47 @@ class AppliedEntries:
         if name not in ("txn", "read"):
             return name, key if len(key) <= self._key_bytes_max else b"", _value_bytes(op)
         try:
-            parts = [*read_txn(key, self._checker).parts()]
+            txn = read_txn(key, self._checker)
+            parts = [part.to_wire() for part in txn.parts() if isinstance(part, Operation)]
         except InvalidRequestError:
             parts = []
         keys = [key for kind, key in map(_subject, parts) if key and kind not in READS]
         keys.sort(key=lambda key: not key.startswith(prefix))
         return name, keys[0] if keys else b"", sum(map(_value_bytes, parts))
 
-    def _access_words(self, op: Any) -> bytes:
+    def _access_words(self, raw_op: Any) -> bytes:
         """What a change of access is about, in place of a key: `web write apps/*`, `web`, `on`."""
         try:
-            self._checker.check(op)
+            op = self._checker.parse(raw_op)
         except InvalidRequestError:
             return b""
-        fields = named_arguments(op)
-        if "on" in fields:
-            return b"on" if fields["on"] else b"off"
-        name: bytes = fields["name"].encode()
-        if "role" in fields:
-            return b"%b %b" % (name, fields["role"].encode() or b"removed")
-        if "prefix" not in fields:
-            return name
-        if fields["prefix"] is None:
-            return name + b" all grants"
-        return b"%b %b %b*" % (name, b"write" if fields["write"] else b"read", fields["prefix"])
+        match op:
+            case ops.AccessRequire():
+                return b"on" if op.on else b"off"
+            case ops.AccessUser():
+                return f"{op.name} {op.role or 'removed'}".encode()
+            case ops.AccessGrant() | ops.AccessRemove():
+                if op.prefix is None:
+                    return f"{op.name} all grants".encode()
+                mode = b"write" if op.write else b"read"
+                return b"%b %b %b*" % (op.name.encode(), mode, op.prefix)
+            case (
+                ops.AccessForget()
+                | ops.AccessRevoke()
+                | ops.AccessUnrevoke()
+                | ops.AccessTokenKey()
+            ):
+                return op.name.encode()
+        return b""
 
 
 def _subject(op: Any) -> tuple[str, bytes]:
     """The name of an operation, and its key or the start of its range. Invalid operations are in
     the log, too."""
-    name = operation_name(op)
-    has_key = name != UNKNOWN and len(op) > 1 and type(op[1]) is bytes
-    return name, op[1] if has_key else b""
+    match op:
+        case (name, bytes(key), *_) if operation_name(op) != UNKNOWN:
+            return name, key
+    return operation_name(op), b""
 
 
 def _value_bytes(op: Any) -> int:
@@ -165,12 +176,12 @@ def _value_bytes(op: Any) -> int:
             return 0
 
 
-def _outcomes(ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, str]]:
+def _outcomes(raw_ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, str]]:
     """The revision and code of each command of a request. A change has its own revision, the others
     that of the whole answer."""
     errors, revision, results = unpack_response(answer)
     codes = {error.index: Code(error.code).name.lower() for error in errors}
-    for place, (op, result) in enumerate(zip(ops, results, strict=False)):
+    for place, (op, result) in enumerate(zip(raw_ops, results, strict=False)):
         code = codes.get(place) or codes.get(None, "ok")
         match result:
             case int(own) if 0 < own <= revision and operation_name(op) in ("put", "delete"):

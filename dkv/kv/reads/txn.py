@@ -6,7 +6,7 @@ read that fails on one node cannot make replicas differ.
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.reads.list_keys import PageRead, read_page
@@ -18,24 +18,39 @@ from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
 from dkv.messages.entries import NO_CERTIFICATE
 from dkv.packing import unpack_fast
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import InvalidRequestError, named_arguments
-from dkv.protocol.txn import READS, Txn, classify_txn, read_txn
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.txn import Txn, classify_txn, read_txn
 
 FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
 _OF_ANOTHER = "another write had this sequence number"
-_Read = tuple[RawOp, list[Any], int]  # a read, the results of its branch, and its place in them
-_ONE_KEY = named_arguments(("list",)) | {"full": True}
+_Read = tuple[
+    ops.Get | ops.List, list[Any], int
+]  # a read, the results of its branch, and its place in them
 
 
-def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+class Fill(NamedTuple):
+    """The gateway's request to execute the reads of a transaction that has been applied.
+
+    Attributes:
+        body: The encoded transaction.
+        response: The transaction's packed response, with placeholders for the reads.
+    """
+
+    body: bytes
+    response: bytes
+
+
+def older_get(state: State, op: ops.Get) -> Steps[bytes]:
     """Return the packed answer to a get as of a revision. Raises `InvalidRequestError`."""
-    page = yield from read_page(state, _as_list(fields), state.last_id, MAX_TXN_READ_BYTES)
+    page = yield from read_page(state, _as_list(op), state.last_id, MAX_TXN_READ_BYTES)
     return pack_response(page.revision, (_item_of(page),))
 
 
-def _as_list(get: dict[str, Any]) -> dict[str, Any]:
-    return _ONE_KEY | {"start": get["key"], "end": get["key"] + b"\0", "revision": get["revision"]}
+def _as_list(op: ops.Get | ops.List) -> ops.List:
+    if isinstance(op, ops.List):
+        return op
+    return ops.List(start=op.key, end=op.key + b"\0", revision=op.revision, full=True)
 
 
 def _item_of(page: PageRead) -> Any:
@@ -48,9 +63,8 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
     room = MAX_TXN_READ_BYTES
     end_us = state.budget.spent_us + STEP_US
     # Gets come first: a list can end early if the answer is full, a get cannot.
-    for op, results, place in sorted(reads, key=lambda read: read[0][0] != "get"):
-        is_get = op[0] == "get"
-        fields = named_arguments(op)
+    for op, results, place in sorted(reads, key=lambda read: isinstance(read[0], ops.List)):
+        is_get = isinstance(op, ops.Get)
         before = results[place]
         if is_get and room <= 0:
             raise InvalidRequestError(
@@ -60,7 +74,7 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
             yield
             end_us = state.budget.spent_us + STEP_US
         version_id = id_at(revision, before) - 1 if before < changes else last_id_in(revision)
-        page = yield from read_page(state, _as_list(fields) if is_get else fields, version_id, room)
+        page = yield from read_page(state, _as_list(op), version_id, room)
         results[place] = _item_of(page) if is_get else page.result
         room = page.room
         state.budget.charge(OPERATION_US)
@@ -72,15 +86,15 @@ def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
     `InvalidRequestError` if the outcome is that of another write (see `Session.judge`)."""
     match outcome:
         case [True, list(results), *_] if len(results) == len(txn.then):
-            ops = txn.then
+            branch = txn.then
         case [False, list(results), *_] if len(results) == len(txn.otherwise):
-            ops = txn.otherwise
+            branch = txn.otherwise
         case _:
             raise InvalidRequestError(Code.SEQUENCE_REUSED, _OF_ANOTHER)
-    for place, (op, result) in enumerate(zip(ops, results, strict=True)):
-        if op[0] == "txn":
-            yield from _reads(op[1], result)
-        elif op[0] in READS:
+    for place, (op, result) in enumerate(zip(branch, results, strict=True)):
+        if isinstance(op, Txn):
+            yield from _reads(op, result)
+        elif isinstance(op, ops.Get | ops.List):
             if type(result) is not int or result < 0:
                 raise InvalidRequestError(Code.SEQUENCE_REUSED, _OF_ANOTHER)
             yield op, results, place
@@ -108,10 +122,9 @@ def of_executed(state: State, txn: Txn, answer: bytes, objection: str) -> Steps[
         raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
 
 
-def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+def read_only(state: State, txn: Txn) -> Steps[bytes]:
     """Return the answer to a transaction without writes. Raises `InvalidRequestError` or
     `OperationRejectedError`."""
-    txn = fields["body"]
     if classify_txn(txn).writes:
         raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
     outcome = [

@@ -13,39 +13,41 @@ from dkv.kv.response import OperationRejectedError, pack_response
 from dkv.kv.state import State
 from dkv.kv.version import Version, last_id_in, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MS, WATCH_RESPONSE_BYTES
+from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.operations import InvalidRequestError, check_range
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ranges import check_range
 
 FEW = 256  # so many keys or recent changes are searched faster than a slice of history
 _ONLY = ("", "puts", "deletes")
 
 
 class WatchPoll:
-    """`fields` are the arguments of `watch`. Every change in the range up to the id `after` was
+    """`op` has the arguments of `watch`. Every change in the range up to the id `after` was
     told, or is not wanted. Raises `InvalidRequestError` or `OperationRejectedError`."""
 
-    def __init__(self, state: State, fields: dict[str, Any]) -> None:
-        self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
-        self._limit = fields["limit"]
-        self._only = fields["only"]
-        self._previous = fields["previous"]
-        self._access: int = fields["access"]
+    def __init__(self, state: State, op: ops.Watch) -> None:
+        self.range: tuple[bytes, bytes] = op.start, op.end
+        self._limit = op.limit
+        self._only = op.only
+        self._previous = op.previous
+        self._access: int = op.access
         check_range(*self.range)
         if self._only not in _ONLY:
             raise InvalidRequestError(Code.BAD_REQUEST, "`only` must be puts or deletes")
         self._has_many = False  # keys or changes, so `ids_by_keys` has failed
         self.after = state.last_id
-        if fields["cursor"]:
-            if fields["revision"]:
+        if op.cursor:
+            if op.revision:
                 raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` excludes `revision`")
-            cluster, self.after = read_cursor(fields["cursor"])
+            cluster, self.after = read_cursor(op.cursor)
             if cluster != state.incarnation.cluster:
                 raise self.compacted(state)
-        elif fields["revision"]:
-            self.after = min(last_id_in(fields["revision"] - 1), INT_MAX)
+        elif op.revision:
+            self.after = min(last_id_in(op.revision - 1), INT_MAX)
             if self.is_before_history(state, self.after + 1):
                 raise self.compacted(state)
-            self._check_not_lost(state, fields["revision"])
+            self._check_not_lost(state, op.revision)
 
     def _check_not_lost(self, state: State, start: int) -> None:
         """Refuse a watcher that has seen writes which a restore has lost.
@@ -134,6 +136,6 @@ class WatchPoll:
         return pack_response(state.revision, ((*result, *more),))
 
 
-def watch_from_now(state: State, fields: dict[str, Any]) -> bytes:
+def watch_from_now(state: State, op: ops.Watch) -> bytes:
     """Answer a watch without revision and cursor: it gets the cursor of the present."""
-    return WatchPoll(state, fields).pack_response(state, [])
+    return WatchPoll(state, op).pack_response(state, [])

@@ -62,8 +62,8 @@ DATA_MODEL = (
             Edit(
                 Applier,
                 "_execute",
-                "state.checker.check",
-                "Checker(state.limits, FEATURE_LEVEL_4).check",
+                "state.checker.parse",
+                "Validator(state.limits, FEATURE_LEVEL_4).parse",
             ),
         ),
     ),

@@ -16,7 +16,7 @@ RIGHTS = (
         "inner_transaction_unchecked",
         "The check of rights does not look into a transaction inside a transaction.",
         play,
-        (Edit(Txn, "parts", "yield from op[1].parts()", "pass"),),
+        (Edit(Txn, "parts", "yield from op.parts()", "pass"),),
     ),
     Mutant(
         "range_without_an_end_allowed",
@@ -28,7 +28,7 @@ RIGHTS = (
         "move_only_reads_its_source",
         "A name that may only read a prefix can move its keys away.",
         play,
-        (Edit(access, "_check", "any(op[place + 2 :])", "False"),),
+        (Edit(access, "_check", "op.move", "False"),),
     ),
     Mutant(
         "move_takes_a_foreign_lease",

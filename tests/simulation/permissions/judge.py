@@ -15,8 +15,8 @@ import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, named_arguments
+from dkv.protocol.ops import OPERATIONS, named_arguments
+from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.named_world import NamedWorld
 from tests.simulation.permissions.reads import Moment, Reading
 from tests.simulation.random.checks.transactions import Asked

@@ -4,7 +4,8 @@ from typing import Any
 
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
-from dkv.protocol.frames import RawOp, pack_message
+from dkv.protocol.frames import pack_message
+from dkv.protocol.schema import RawOp
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.model.rights import Person
 from tests.support.outcome import Outcome

@@ -11,8 +11,9 @@ import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import end_of_prefix, named_arguments, operation
+from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
 from tests.support.model.drawing import KEYS, PREFIXES, ROOT, Drawing
 from tests.support.model.interpreter import Item
 from tests.support.model.rights import Person, RuledStore

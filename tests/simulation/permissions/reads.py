@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import named_arguments, operation
+from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.schema import RawOp
 from tests.support.model.interpreter import Interpreter, Refused, agrees, is_within, refuse_if
 from tests.support.model.rights import Person, RuledStore, Rules
 from tests.support.outcome import Outcome

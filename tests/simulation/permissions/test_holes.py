@@ -10,8 +10,8 @@ import pytest
 
 from dkv.limits import KIB, MAX_SUB_REVISIONS, MS, SECOND
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import FAR_S
 from tests.support.model.rights import Person

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.judge import Judge, Message
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import Questions

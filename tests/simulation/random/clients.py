@@ -10,8 +10,9 @@ from random import Random
 
 from dkv.limits import MS, SECOND
 from dkv.linearizability import Operation
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import end_of_prefix, named_arguments, operation
+from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.support.outcome import Outcome
 from tests.support.world import World

@@ -9,7 +9,7 @@ from random import Random
 from typing import NamedTuple
 
 from dkv.limits import SECOND
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.simulation.scenarios.test_restored import SALT, restore, save
 from tests.support.requests import do, poll, txn
 from tests.support.world import World

@@ -13,8 +13,8 @@ from typing import Any
 from dkv.client import Do
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_NAMES, MS, SECOND
 from dkv.messages.address import Local
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.support.client_process import ClientProcess

@@ -9,8 +9,8 @@ from dkv.messages.address import Local
 from dkv.messages.entries import Request
 from dkv.messages.messages import Propose
 from dkv.packing import pack, unpack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import RawOp
 from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.test_tail import Reader
 from tests.support.replica import Replica

@@ -4,7 +4,7 @@ executed together, once."""
 import pytest
 
 from dkv.limits import KIB, MS
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.support.seeds import seeds
 from tests.support.world import World
 

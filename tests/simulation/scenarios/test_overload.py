@@ -20,7 +20,8 @@ from dkv.limits import (
 from dkv.messages.address import Local
 from dkv.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv.messages.messages import Apply, FromClient
-from dkv.protocol.frames import RawOp, pack_message
+from dkv.protocol.frames import pack_message
+from dkv.protocol.schema import RawOp
 from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.plans import changed

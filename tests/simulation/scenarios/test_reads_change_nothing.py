@@ -20,8 +20,8 @@ from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, named_arguments, operation
+from dkv.protocol.ops import OPERATIONS, named_arguments, operation
+from dkv.protocol.schema import RawOp
 from tests.support.random_operations import KEYS, WRITES, RandomOperations
 from tests.support.requests import do, leased
 from tests.support.seeds import seeds

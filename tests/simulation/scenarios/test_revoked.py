@@ -9,7 +9,8 @@ from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, Apply, CloseConnections, FromClient, Refused
 from dkv.protocol.frames import pack_message
-from dkv.protocol.operations import Role, operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import Role
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Verifier
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US

@@ -33,8 +33,8 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
 )
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage.chunks import chunk_checksum

@@ -5,8 +5,8 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import KIB, SECOND
 from dkv.messages.entries import EntryKind, pack_bootstrapped
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from tests.support.next_release import NEXT
 from tests.support.replica import Replica

@@ -6,7 +6,8 @@ from cProfile import Profile
 from dkv.kv.response import pack_response
 from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
 from dkv.messages.messages import LeaderAlive, ReadResponse
-from dkv.protocol.operations import end_of_prefix, operation
+from dkv.protocol.ops import operation
+from dkv.protocol.ranges import end_of_prefix
 from dkv.release import FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_compaction import is_swept
 from tests.simulation.scenarios.test_restored import restore, save

@@ -13,7 +13,7 @@ from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import DiskSpaceChanged, Durable
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.client_process import ClientProcess

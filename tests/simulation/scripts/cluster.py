@@ -12,7 +12,7 @@ from dkv.messages import messages
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from tests.support.outcome import Outcome
 from tests.support.world import World
 

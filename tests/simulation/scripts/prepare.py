@@ -18,7 +18,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv.raft.configuration import MemberRecord, pack_members
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark

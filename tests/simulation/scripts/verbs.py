@@ -18,7 +18,7 @@ from dkv.limits import (
     Timing,
 )
 from dkv.messages.messages import MAX_APPEND_BYTES
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.simulation.random import Step
 from tests.simulation.random.churn import Churn
 from tests.simulation.scripts.cluster import Asked, ScriptCluster

@@ -21,7 +21,7 @@ from dkv.messages.address import Instant, Local, Peer
 from dkv.messages.entries import NO_CERTIFICATE, Entry, entry_position
 from dkv.messages.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv.raft import handlers, turn
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings

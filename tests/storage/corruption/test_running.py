@@ -18,7 +18,7 @@ import pytest
 
 from dkv.errors import FatalError
 from dkv.packing import pack
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.contract.steps import directory
 from tests.storage.corruption.damage import DAMAGES, Draw

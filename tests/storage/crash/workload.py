@@ -43,8 +43,8 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
 )
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.raft.configuration import pack_members
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.assembly import Plan, assemble

@@ -6,8 +6,8 @@ A step is the operations of one request, or the milliseconds that pass before a 
 from typing import Any
 
 from dkv.limits import INT_MAX, MAX_KEYS_PER_LEASE, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
 from tests.support.requests import txn
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.client import Client
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.letters import from_json, to_json

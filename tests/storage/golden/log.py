@@ -25,8 +25,8 @@ from dkv.messages.entries import (
     read_genesis,
 )
 from dkv.packing import pack, unpack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE, FEATURE_LEVEL_3, TXN_LEVEL
 from tests.storage.golden import level_2

@@ -23,7 +23,7 @@ from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.packing import unpack
 from dkv.protocol import txn as bodies
 from dkv.protocol import validation as checking
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from tests.storage.golden import RELEASES, letters, life, log
 from tests.support.processes.cluster import Cluster
 

@@ -8,8 +8,9 @@ from typing import Any
 
 import msgpack
 
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import end_of_prefix, operation
+from dkv.protocol.ops import operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
 

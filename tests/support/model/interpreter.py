@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.operations import named_arguments
+from dkv.protocol.ops import named_arguments
 
 CONFLICT = "conflict"  # any refusal is right: dkv may notice another mistake first
 

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.messages.entries import Entry
-from dkv.protocol.operations import end_of_prefix, named_arguments
+from dkv.protocol.ops import named_arguments
+from dkv.protocol.ranges import end_of_prefix
 from tests.support.model.interpreter import Refused, is_within
 from tests.support.model.store import ModelStore
 from tests.support.operator import key_of

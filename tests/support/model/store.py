@@ -3,7 +3,7 @@
 from typing import Any
 
 from dkv.messages.entries import Entry
-from dkv.protocol.operations import named_arguments
+from dkv.protocol.ops import named_arguments
 from tests.support.model.interpreter import Interpreter, Item, Refused, refuse_if
 
 

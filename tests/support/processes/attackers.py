@@ -20,8 +20,9 @@ from zmq.utils.monitor import recv_monitor_message
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import Envelope
-from dkv.protocol.frames import RawOp, Reply, pack_message, read_replies
-from dkv.protocol.operations import operation
+from dkv.protocol.frames import Reply, pack_message, read_replies
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
 from dkv_cli.certs.writing import draw_curve_pair

@@ -8,8 +8,9 @@ import pytest
 import zmq
 
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
-from dkv.protocol.frames import RawOp, pack_message
-from dkv.protocol.operations import operation
+from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv_actors.net.descriptors import raise_limit
 from tests.support.processes.attackers import (
     Caller,

@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 from dkv.limits import MAX_OPERATIONS_PER_MESSAGE, MIB
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.support.processes.attackers import Caller, code_of, wait_until
 from tests.support.processes.cluster import Cluster, issue
 

@@ -14,7 +14,7 @@ from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import MAX_UNAUTHENTICATED_MESSAGES
 from dkv.protocol.frames import pack_message
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Budget, Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair

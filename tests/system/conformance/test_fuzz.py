@@ -23,8 +23,8 @@ from dkv.errors import Code
 from dkv.limits import MIB, ClusterLimits, client_frame_bytes_max
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
+from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION, pack_message
-from dkv.protocol.operations import InvalidRequestError
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission, Refusal
 from dkv_actors.gateway.pending import PendingRequest

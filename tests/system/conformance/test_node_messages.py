@@ -16,7 +16,7 @@ from dkv.limits import (
     ClusterLimits,
 )
 from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.operations import OPERATIONS, operation
+from dkv.protocol.ops import OPERATIONS, operation
 from tests.support.raw_client import Caller, RawClient, done, open_session, refused
 from tests.support.requests import txn
 from tests.system.conformance.vectors import parts_of

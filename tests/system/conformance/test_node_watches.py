@@ -9,7 +9,8 @@ from dkv.limits import (
     MAX_REQUEST_TTL_MS,
 )
 from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.operations import end_of_prefix, operation
+from dkv.protocol.ops import operation
+from dkv.protocol.ranges import end_of_prefix
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.raw_client import Caller, RawClient, done, refused
 from tests.support.requests import txn

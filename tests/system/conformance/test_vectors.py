@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import ClusterLimits
 from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import pack_txn, read_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE

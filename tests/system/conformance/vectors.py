@@ -16,7 +16,7 @@ import msgpack
 
 from dkv.errors import Code
 from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv_actors.gateway.replies import error
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"

@@ -16,7 +16,7 @@ from dkv.etcd.messages import MESSAGES
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.json_codec import dump, to_json
 from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS, MAX_TXN_LIST_LENGTH
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 from tests.support.etcd import raw
 from tests.system.isolation.harness import ATTACKER_PREFIX
 

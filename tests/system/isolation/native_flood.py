@@ -17,8 +17,10 @@ from dkv.limits import (
     ClusterLimits,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp, pack_message
-from dkv.protocol.operations import Argument, OperationKind, Scope, end_of_prefix, operation
+from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import Argument, OperationKind, RawOp, Scope
 from dkv.protocol.txn import Txn, pack_txn
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, curve, pair_of, text_of

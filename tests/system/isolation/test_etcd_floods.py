@@ -14,7 +14,7 @@ from dkv.client import Rejected
 from dkv.etcd.auth.passwords import hash_password
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import HANDLERS
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Grpc
 from tests.support.sizes import IS_LONG

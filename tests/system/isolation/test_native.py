@@ -6,7 +6,7 @@ import pytest
 
 from dkv.limits import ClusterLimits
 from dkv.protocol.frames import pack_message
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.system.isolation.harness import (

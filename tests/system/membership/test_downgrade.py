@@ -14,7 +14,7 @@ import pytest
 
 from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
-from dkv.protocol.operations import named_arguments
+from dkv.protocol.ops import named_arguments
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator

@@ -26,7 +26,7 @@ from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.support.processes.attackers import (
     Caller,
     Dealer,

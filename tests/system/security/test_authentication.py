@@ -20,7 +20,7 @@ from dkv.client import Client, Denied, Unavailable
 from dkv.counters import Counters
 from dkv.errors import DkvError
 from dkv.ids import Address
-from dkv.protocol.operations import OPERATIONS, operation
+from dkv.protocol.ops import OPERATIONS, operation
 from dkv.release import CURRENT_RELEASE
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError

@@ -33,7 +33,7 @@ from dkv.messages.messages import (
     RequestVote,
 )
 from dkv.packing import pack
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
 from dkv_actors.consensus.consensus import Consensus

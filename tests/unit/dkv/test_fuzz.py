@@ -17,8 +17,10 @@ from dkv.messages.codec import DecodeError, decode_frame, encode_frame
 from dkv.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
 from dkv.messages.messages import AppendEntries, Envelope, Propose
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL_VERSION, RawOp
-from dkv.protocol.operations import OPERATIONS, InvalidRequestError, named_arguments
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.frames import PROTOCOL_VERSION
+from dkv.protocol.ops import OPERATIONS, named_arguments
+from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE

@@ -24,8 +24,9 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import InvalidRequestError, named_arguments, operation
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches

@@ -9,7 +9,8 @@ import pytest
 from dkv import limits as fixed
 from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
-from dkv.protocol.operations import OPERATIONS, Argument, OperationKind, Role
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Argument, OperationKind, Role
 from tests.system.conformance.vectors import parts_of
 
 DOCS = Path(__file__).parents[3] / "docs"

@@ -16,8 +16,9 @@ from dkv.ids import check_name
 from dkv.kv.access import access_from_dict
 from dkv.limits import INT_MAX, MAX_PASSWORD_BYTES
 from dkv.messages.entries import Caller
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, Role, end_of_prefix
+from dkv.protocol.ops import OPERATIONS, from_wire
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp, Role
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -404,7 +405,7 @@ def try_out(
     objections = (
         f"{name} has the role reader; {op[0]} needs writer"
         if role == "reader" and OPERATIONS[op[0]].role > Role.READER
-        else rules.denial_reason(caller, op)
+        else rules.denial_reason(caller, from_wire(op))
         for op in make(*keys)
     )
     why = next(filter(None, objections), "")

@@ -14,7 +14,7 @@ from dkv.formatting.items import item_to_json
 from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

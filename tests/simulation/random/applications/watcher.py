@@ -10,7 +10,7 @@ from typing import Any
 
 from dkv.errors import Compacted
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.ranges import end_of_prefix
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.watches import WatchCheck, row_before
 from tests.support.model.drawing import KEYS, PREFIXES, ROOT

@@ -6,7 +6,7 @@ from typing import Any
 from dkv.errors import RequestError
 from dkv.kv.apply import Applier
 from dkv.messages.entries import Entry
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from tests.simulation.random.checks.leases import LeaseCheck
 from tests.simulation.random.checks.locks import LockCheck
 from tests.simulation.random.checks.transactions import Asked, TransactionCheck

@@ -11,8 +11,8 @@ from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
 from dkv.errors import RequestError, Unavailable
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import RawOp
 from tests.support.model.interpreter import Refused, agrees
 from tests.support.model.store import ModelStore
 

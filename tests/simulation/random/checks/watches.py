@@ -9,7 +9,7 @@ from dkv.client.watch import RESET_CURSOR
 from dkv.errors import Compacted, RequestError
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
-from dkv.protocol.operations import named_arguments
+from dkv.protocol.ops import named_arguments
 from tests.simulation.random.checks.transactions import Asked
 from tests.support.model.interpreter import Item, is_within, items_within
 from tests.support.model.store import ModelStore

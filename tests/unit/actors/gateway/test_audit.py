@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv_actors.process.logger import log_event
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.node_logging import configure_logging_with_clock

@@ -6,8 +6,8 @@ from dkv.counters import Counters
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
-from dkv.protocol.frames import RawOp, pack_message
-from dkv.protocol.operations import Role
+from dkv.protocol.frames import pack_message
+from dkv.protocol.schema import RawOp, Role
 from dkv.security.certificate import Certificate
 from dkv_actors.gateway.admission import Admission, Refusal
 from dkv_actors.gateway.pending import Principal

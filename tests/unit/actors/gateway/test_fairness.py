@@ -15,7 +15,8 @@ from dkv.limits import (
     SECOND,
 )
 from dkv.messages.messages import Applied, FromClient, Propose, Refused
-from dkv.protocol.frames import RawOp, pack_message
+from dkv.protocol.frames import pack_message
+from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.intake import TURN_COST
 from dkv_actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
 from tests.support.gateway_harness import DONE, GatewayHarness

@@ -9,7 +9,8 @@ from dkv.kv.access import UNRESTRICTED
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
 from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL_VERSION, RawOp
+from dkv.protocol.frames import PROTOCOL_VERSION
+from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.pending import ETCD_PORT
 from dkv_actors.gateway.writes import FAR_WINDOW
 from tests.support.gateway_harness import GatewayHarness

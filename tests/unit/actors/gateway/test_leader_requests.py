@@ -18,8 +18,9 @@ from dkv.messages.messages import (
     ReadResponse,
     Refused,
 )
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, InvalidRequestError, Role, operation
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import OPERATIONS, operation
+from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.pending import Principal
 from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 

@@ -11,8 +11,8 @@ from dkv.limits import (
     SECOND,
 )
 from dkv.messages.messages import Propose
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import OPERATIONS, operation
+from dkv.protocol.ops import OPERATIONS, operation
+from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.writes import FAR_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 

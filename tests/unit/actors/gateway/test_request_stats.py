@@ -7,7 +7,7 @@ import pytest
 from dkv.counters import Counters
 from dkv.limits import MS
 from dkv.messages.messages import Applied, LeaderChanged, Stop
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.process.logger import log_event

@@ -36,7 +36,7 @@ from dkv.messages.messages import (
     Stopped,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender

@@ -34,8 +34,8 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.state_machine import StateMachine

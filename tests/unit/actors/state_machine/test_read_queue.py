@@ -24,8 +24,9 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
-from dkv.protocol.frames import RawOp, pack_message
-from dkv.protocol.operations import named_arguments, operation
+from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe

@@ -24,8 +24,8 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import Get, Leases, operation
+from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.simulation.scenarios.test_transactions import opened
 from tests.support.replica import Answer, Replica, answers_of
@@ -91,7 +91,7 @@ def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
     write(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
     write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
     write(replica, Caller("other"), ("grant", 2, 60_000))
-    (page,) = answers_of(run_to_completion(execute_read(replica.state, ("leases",), WEB)))
+    (page,) = answers_of(run_to_completion(execute_read(replica.state, Leases(), WEB)))
     assert int.from_bytes(page.result[1][:8]) == 3
 
 
@@ -120,7 +120,7 @@ def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
 
 
 def test_only_the_first_denied_gets_are_explained() -> None:
-    answer, _left = get(restricted().state, (("get", b"secret"),) * 100, WEB, NEVER_US)
+    answer, _left = get(restricted().state, (Get(b"secret"),) * 100, WEB, NEVER_US)
     errors = unpack_response(answer)[0]
     assert [error.code for error in errors] == [Code.DENIED] * 100
     assert sum(bool(error.message) for error in errors) == MAX_DETAILED_ERRORS

@@ -40,8 +40,8 @@ from dkv.messages.messages import (
     Stop,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.process.gc_settings import GcSettings
 from dkv_actors.state_machine.state_machine import StateMachine

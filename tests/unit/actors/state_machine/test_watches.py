@@ -11,7 +11,8 @@ from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
 from dkv.packing import pack
 from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.operations import end_of_prefix, operation
+from dkv.protocol.ops import operation
+from dkv.protocol.ranges import end_of_prefix
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.scenarios.test_transactions import opened

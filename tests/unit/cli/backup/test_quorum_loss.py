@@ -27,7 +27,7 @@ from dkv.messages.entries import (
     pack_request,
 )
 from dkv.packing import pack
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from dkv_actors.storage import interfaces as ports
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory

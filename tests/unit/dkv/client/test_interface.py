@@ -16,7 +16,7 @@ import dkv.testing
 from dkv.client import AsyncClient, Client
 from dkv.client.calls import PageOptions
 from dkv.client.deprecation import DeprecatedAlias
-from dkv.protocol.operations import OPERATIONS
+from dkv.protocol.ops import OPERATIONS
 from tools import sync_methods
 
 EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in x.__all__}

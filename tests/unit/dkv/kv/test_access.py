@@ -16,6 +16,7 @@ from dkv.limits import (
     MAX_USERS,
 )
 from dkv.messages.entries import NO_CERTIFICATE, Caller, EntryKind, pack_bootstrapped
+from dkv.protocol.ops import Put
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 from tests.unit.actors.state_machine.test_restricted_names import write
@@ -102,7 +103,7 @@ def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key(
 
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
     revoked = UNRESTRICTED.revoke(Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", 0))
-    assert not revoked.require(True).denial_reason(NO_CERTIFICATE, ("put", b"k", b""))
+    assert not revoked.require(True).denial_reason(NO_CERTIFICATE, Put(b"k", b""))
 
 
 def test_users_have_a_limit_and_can_be_changed_at_it() -> None:

@@ -13,8 +13,8 @@ from dkv.errors import Code
 from dkv.kv.compaction import compact
 from dkv.kv.state import State
 from dkv.limits import ClusterLimits
-from dkv.protocol.frames import RawOp
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import Replica
 

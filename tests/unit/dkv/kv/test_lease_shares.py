@@ -4,7 +4,7 @@ from dkv.errors import Code
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MAX_LEASES
 from dkv.messages.entries import EntryKind, pack_bootstrapped
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from dkv.protocol.txn import Txn, pack_txn
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica

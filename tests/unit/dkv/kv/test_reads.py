@@ -9,7 +9,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.version import Version
 from dkv.limits import MAX_LIST_BYTES
-from dkv.protocol.operations import operation
+from dkv.protocol.ops import operation
 from tests.support.replica import OpenRead, Replica, answers_of
 from tests.support.stores import MemoryStateStore
 

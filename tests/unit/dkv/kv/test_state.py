@@ -8,7 +8,7 @@ from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.apply import Applier
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry, EntryKind, pack_state_hash
-from dkv.protocol.frames import RawOp
+from dkv.protocol.schema import RawOp
 from tests.support.replica import Replica
 
 

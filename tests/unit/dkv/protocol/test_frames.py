@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from dkv.errors import Code
 from dkv.kv.response import pack_response
 from dkv.limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, MIB
+from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import (
     Reply,
     RequestMessage,
@@ -20,7 +21,6 @@ from dkv.protocol.frames import (
     read_message,
     read_replies,
 )
-from dkv.protocol.operations import InvalidRequestError
 from dkv_actors.gateway import replies
 from dkv_actors.gateway.pending import ReplyAddress
 

@@ -9,7 +9,8 @@ import pytest
 
 from dkv.kv.access import UNRESTRICTED, _plan
 from dkv.messages.entries import Caller
-from dkv.protocol.operations import OPERATIONS, Argument, OperationKind, Role, Scope
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Argument, OperationKind, Role, Scope
 from dkv.protocol.txn import _ALLOWED, TARGETS, Txn
 
 _HARMLESS = {

@@ -9,14 +9,10 @@ from hypothesis import strategies as st
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, ClusterLimits
 from dkv.protocol import validation as checking
-from dkv.protocol.operations import (
-    OPERATIONS,
-    Argument,
-    InvalidRequestError,
-    end_of_prefix,
-    named_arguments,
-    operation,
-)
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import OPERATIONS, named_arguments, operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import Argument
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 

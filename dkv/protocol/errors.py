@@ -1,0 +1,31 @@
+"""Exceptions for requests that violate the protocol."""
+
+from dkv.errors import Code
+
+
+class InvalidRequestError(Exception):
+    """An operation or a whole message is rejected.
+
+    Attributes:
+        code: The error code for the client.
+        message: What is wrong with the request.
+    """
+
+    def __init__(self, code: Code, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+
+
+class FeatureLevelError(InvalidRequestError):
+    """This release knows an operation or argument, but the cluster has not enabled it yet.
+
+    See `dkv.release` for feature levels.
+    """
+
+    def __init__(self, feature: str) -> None:
+        message = (
+            f"{feature} is refused until every member's software knows it, and no member holds the "
+            "feature level (--feature-level-max)"
+        )
+        super().__init__(Code.UNSUPPORTED, message)

@@ -1,0 +1,728 @@
+"""The operations that clients can request, one class each.
+
+On the wire, an operation is an array: the class name in snake case, then the fields in order. An
+argument that is nil, or omitted at the end, has its default value. docs/protocol.md specifies each
+operation in full, and a test compares its tables with these declarations.
+
+A new operation or argument needs a new feature level (see `dkv.release`). Add arguments at the end.
+"""
+
+from typing import Annotated, Any, TypeVar
+
+from msgspec.structs import replace
+
+from dkv.limits import (
+    DEFAULT_LIST_LIMIT,
+    INT_MAX,
+    MAX_HISTORY_LIMIT,
+    MAX_LEASE_ID,
+    MAX_LEASE_TTL_MS,
+    MAX_LIST_LIMIT,
+    MAX_NAME_BYTES,
+    MAX_RANGE_DELETE_KEYS,
+    MAX_SPACE_DEPTH,
+    MAX_TAIL_ENTRIES,
+    MAX_TAIL_WAIT_MS,
+    MAX_WATCH_EVENTS,
+    MAX_WATCH_WAIT_MS,
+)
+from dkv.protocol.schema import Operation as Operation
+from dkv.protocol.schema import (
+    OperationKind,
+    RawOp,
+    Role,
+    Rules,
+    Scope,
+    describe_arguments,
+    to_snake_case,
+)
+from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3, FEATURE_LEVEL_4, TXN_LEVEL
+
+# The description and the class of every operation, by wire name.
+OPERATIONS: dict[str, OperationKind] = {}
+CLASSES: dict[str, type[Operation]] = {}
+
+# Stands in for unknown operation names, so that no client-chosen text reaches logs or metrics.
+UNKNOWN = "unknown"
+
+_OperationT = TypeVar("_OperationT", bound=Operation)
+
+
+def register(op_class: type[_OperationT]) -> type[_OperationT]:
+    """Add an operation to the protocol, and fill in the name and arguments of its `kind`."""
+    name = to_snake_case(op_class.__name__)
+    op_class.kind = replace(op_class.kind, name=name, arguments=describe_arguments(op_class))
+    OPERATIONS[name] = op_class.kind
+    CLASSES[name] = op_class
+    return op_class
+
+
+# -- Shared argument types and templates for `kind` ------------------------------------------------
+_KEY_LIMIT = "key_bytes_max"
+_Key = Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.KEY)]
+_RangeStart = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.RANGE)]
+_RangeEnd = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)]
+_LeaseId = Annotated[int, Rules(1, MAX_LEASE_ID, scope=Scope.LEASE)]
+_TxnBody = Annotated[bytes, Rules(0, "request_bytes_max", scope=Scope.BODY)]
+_PageToken = Annotated[bytes, Rules(0, 2 * 4096, scope=Scope.NOTHING)]
+_Bytes32 = Annotated[bytes, Rules(32, 32, scope=Scope.NOTHING)]
+_Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
+_Address = Annotated[str, Rules(0, 300)]
+_PositiveInt = Annotated[int, Rules(minimum=1)]
+_TxnLevelFlag = Annotated[bool, Rules(level=TXN_LEVEL)]
+
+# The weight of operations that occupy the leader or have a large response.
+_HEAVY_WEIGHT = 255
+_TXN_RESULT = "[succeeded bool, results array, revision int, changes int]"
+_PAGE_RESULT = "[rows array, token bin]"
+_MEMBER_LIST_RESULT = (
+    "{leader str, term int, index int, pending bool, commit int, level int, removed array, "
+    "members array}"
+)
+
+_WRITE = OperationKind("write", Role.WRITER, returns="int", is_sequenced=True)
+_SESSION = OperationKind("write", Role.WRITER, returns="nil", scope=Scope.NOTHING)
+_ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
+_ACCESS = replace(_ADMIN_WRITE, returns="bool", level=FEATURE_LEVEL_3)
+_READ = OperationKind("read", Role.READER, returns="nil")
+_LOCAL = OperationKind("here", Role.READER, returns="nil", scope=Scope.NOTHING)
+_LEADER = OperationKind(
+    "lead", Role.ADMIN, _MEMBER_LIST_RESULT, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
+)
+
+
+# -- Writes ----------------------------------------------------------------------------------------
+@register
+class Put(Operation, frozen=True):
+    """Set the value of a key.
+
+    Attributes:
+        key: The key.
+        value: The new value.
+        expected: Write only if the key was last modified at this revision; 0 if it must be absent.
+        lease: The lease to attach the key to, or 0.
+        keep_lease: Keep the key's current lease.
+        keep_value: Keep the key's current value.
+        stamp: Append a unique, increasing suffix to the key. Permissions are granted on prefixes,
+            so a permission for the key also covers the longer key.
+    """
+
+    kind = replace(_WRITE, needs_space=True)
+
+    key: _Key
+    value: Annotated[bytes, Rules(0, "value_bytes_max", scope=Scope.NOTHING)]
+    expected: int | None = None
+    lease: Annotated[int, Rules(0, MAX_LEASE_ID, level=TXN_LEVEL, scope=Scope.LEASE)] = 0
+    keep_lease: _TxnLevelFlag = False
+    keep_value: _TxnLevelFlag = False
+    stamp: _TxnLevelFlag = False
+
+
+@register
+class Delete(Operation, frozen=True):
+    """Delete a key, optionally only if it was last modified at the `expected` revision."""
+
+    kind = _WRITE
+
+    key: _Key
+    expected: int | None = None
+
+
+@register
+class DeleteRange(Operation, frozen=True):
+    """Delete up to `limit` keys in a range."""
+
+    kind = replace(_WRITE, returns="[deleted int, more bool]", weight=3)
+
+    start: _RangeStart = b""
+    end: _RangeEnd = b""
+    limit: Annotated[int, Rules(1, MAX_RANGE_DELETE_KEYS)] = MAX_RANGE_DELETE_KEYS
+
+
+@register
+class Compact(Operation, frozen=True):
+    """Discard the history before `revision`, or all but the last `keep` revisions.
+
+    It needs no key permissions, because automatic compaction runs without a principal.
+    """
+
+    kind = replace(_ADMIN_WRITE, returns="[compacted int]")
+
+    revision: int | None = None
+    keep: int | None = None
+
+
+@register
+class Txn(Operation, frozen=True):
+    """Execute a transaction. `dkv.protocol.txn` encodes and parses the body."""
+
+    kind = replace(_WRITE, returns=_TXN_RESULT, level=TXN_LEVEL)
+
+    body: _TxnBody
+
+
+@register
+class Add(Operation, frozen=True):
+    """Add `by` to the decimal integer that a key holds."""
+
+    kind = replace(_WRITE, needs_space=True, level=TXN_LEVEL)
+
+    key: _Key
+    by: Annotated[int, Rules(minimum=-INT_MAX - 1)] = 1
+
+
+@register
+class Copy(Operation, frozen=True):
+    """Copy or move all keys under `prefix` to the prefix `to`."""
+
+    kind = replace(_WRITE, needs_space=True, level=TXN_LEVEL)
+
+    prefix: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.SOURCE)]
+    to: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.PREFIX)]
+    move: _TxnLevelFlag = False
+
+
+@register
+class Grant(Operation, frozen=True):
+    """Create a lease with an id that the client chooses."""
+
+    kind = replace(_WRITE, level=TXN_LEVEL)
+
+    lease: _LeaseId
+    ttl_ms: Annotated[int, Rules(0, MAX_LEASE_TTL_MS)]
+
+
+@register
+class Revoke(Operation, frozen=True):
+    """Revoke a lease and delete its keys."""
+
+    kind = replace(_WRITE, level=TXN_LEVEL, weight=15)
+
+    lease: _LeaseId
+
+
+@register
+class Renew(Operation, frozen=True):
+    """Restart the TTL of a lease."""
+
+    kind = replace(_WRITE, is_sequenced=False, level=TXN_LEVEL)
+
+    lease: _LeaseId
+
+
+@register
+class OpenSession(Operation, frozen=True):
+    """Open a client session, which deduplicates retried writes (Raft thesis, section 6.3)."""
+
+    kind = replace(_SESSION, returns="[session int, ttl_ms int]")
+
+
+@register
+class KeepAlive(Operation, frozen=True):
+    """Restart the TTL of a client session."""
+
+    kind = _SESSION
+
+    session: _PositiveInt
+
+
+@register
+class CloseSession(Operation, frozen=True):
+    """Close a client session."""
+
+    kind = _SESSION
+
+    session: _PositiveInt
+
+
+@register
+class AccessGrant(Operation, frozen=True):
+    """Permit the principal `name` to read, or also to write, the keys under a prefix."""
+
+    kind = _ACCESS
+
+    name: _Name
+    prefix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = b""
+    write: bool = False
+
+
+@register
+class AccessRemove(Operation, frozen=True):
+    """Remove one grant of a principal, or all of its grants if `prefix` is None."""
+
+    kind = _ACCESS
+
+    name: _Name
+    prefix: Annotated[bytes | None, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = None
+    write: bool = False
+
+
+@register
+class AccessForget(Operation, frozen=True):
+    """Treat a principal as if it had never been given a grant."""
+
+    kind = _ACCESS
+
+    name: _Name
+
+
+@register
+class AccessRequire(Operation, frozen=True):
+    """Set whether all principals except admins need grants to access keys."""
+
+    kind = _ACCESS
+
+    on: bool
+
+
+@register
+class AccessRevoke(Operation, frozen=True):
+    """Revoke certificates.
+
+    Attributes:
+        name: The principal whose certificates are revoked.
+        serial: The highest serial number to revoke. INT_MAX is reserved for internal callers.
+        until: When all of these certificates will have expired, in Unix seconds.
+        key: If not empty, also revoke every certificate for this public key.
+    """
+
+    kind = _ACCESS
+
+    name: _Name
+    serial: Annotated[int, Rules(0, INT_MAX - 1)]
+    until: int
+    key: _Bytes32 = b""
+
+
+@register
+class AccessUnrevoke(Operation, frozen=True):
+    """Delete the certificate revocation that matches all arguments."""
+
+    kind = replace(_ACCESS, level=FEATURE_LEVEL_4)
+
+    name: _Name
+    serial: int
+    author: _Name
+    key: _Bytes32 = b""
+
+
+@register
+class AccessUser(Operation, frozen=True):
+    """Add, change or remove a user of the etcd API.
+
+    Attributes:
+        name: The user name.
+        role: The user's role. An empty role removes the user.
+        password: A password hash, "" for no password, or None to keep the current password.
+    """
+
+    kind = _ACCESS
+
+    name: _Name
+    role: Annotated[str, Rules(0, 16)] = ""
+    password: Annotated[str | None, Rules(0, 128)] = None
+
+
+@register
+class AccessTokenKey(Operation, frozen=True):
+    """Store the key that verifies a user's auth tokens, unless the password has changed."""
+
+    kind = replace(_ACCESS, returns="nil", is_sequenced=False, level=FEATURE_LEVEL_4)
+
+    name: _Name
+    password_id: _Bytes32
+    public_key: _Bytes32
+
+
+@register
+class Begin(Operation, frozen=True):
+    """Advance an empty store to revision 1, where etcd clients expect it to start."""
+
+    kind = replace(_ADMIN_WRITE, returns="nil", level=FEATURE_LEVEL_3)
+
+
+# -- Reads -----------------------------------------------------------------------------------------
+@register
+class Access(Operation, frozen=True):
+    """Read the grants, certificate revocations and users."""
+
+    kind = replace(
+        _READ,
+        returns="{required bool, names array, revoked array, users array, version int}",
+        level=FEATURE_LEVEL_3,
+        scope=Scope.NOTHING,
+    )
+
+    serializable: bool = False
+
+
+@register
+class Get(Operation, frozen=True):
+    """Read one key, as of `revision` unless that is 0."""
+
+    kind = replace(
+        _READ,
+        returns="[value bin, key_revision int, created int, version int, author str, wall int, "
+        "lease int]",
+    )
+
+    key: _Key
+    serializable: bool = False
+    revision: Annotated[int, Rules(level=TXN_LEVEL)] = 0
+
+
+@register
+class List(Operation, frozen=True):
+    """Read one page of the keys in a range.
+
+    `token` continues after an earlier page. `full` adds each key's author, modification time and
+    lease. `total` also counts the keys beyond this page.
+    """
+
+    kind = replace(_READ, returns="[items array, count int, token bin, total int, newest int]")
+
+    start: _RangeStart = b""
+    end: _RangeEnd = b""
+    limit: Annotated[int, Rules(1, MAX_LIST_LIMIT)] = DEFAULT_LIST_LIMIT
+    token: _PageToken = b""
+    revision: int = 0
+    keys_only: bool = False
+    count_only: bool = False
+    serializable: bool = False
+    full: _TxnLevelFlag = False
+    total: _TxnLevelFlag = False
+
+
+@register
+class Read(Operation, frozen=True):
+    """Execute a read-only transaction, without writing to the Raft log."""
+
+    kind = replace(_READ, returns=_TXN_RESULT, level=TXN_LEVEL)
+
+    body: _TxnBody
+    serializable: bool = False
+
+
+@register
+class Watch(Operation, frozen=True):
+    """Long-poll for changes in a range.
+
+    Attributes:
+        start: The first key of the range.
+        end: The end of the range. Watching the longest possible key takes one extra byte here.
+        revision: The first revision to report, or 0.
+        cursor: Resume after an earlier response. With neither a revision nor a cursor, the watch
+            immediately returns a cursor for the current revision.
+        wait_ms: How long to wait for the first event.
+        limit: The maximum number of events.
+        only: If not empty, report only events of this type.
+        previous: Include each key's previous value.
+        access: If not 0, the version of the access rules that the client knows. The result then
+            includes the current version.
+    """
+
+    kind = replace(
+        _READ,
+        returns="[events array, cursor bin, through int, whole bool]",
+        is_long_poll=True,
+        level=TXN_LEVEL,
+    )
+
+    start: _RangeStart = b""
+    end: Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)] = b""
+    revision: int = 0
+    cursor: Annotated[bytes, Rules(0, 64, scope=Scope.NOTHING)] = b""
+    wait_ms: Annotated[int, Rules(0, MAX_WATCH_WAIT_MS)] = 0
+    limit: Annotated[int, Rules(1, MAX_WATCH_EVENTS)] = 1_000
+    only: Annotated[str, Rules(0, 16)] = ""
+    previous: _TxnLevelFlag = False
+    access: Annotated[int, Rules(level=FEATURE_LEVEL_3)] = 0
+
+
+@register
+class Withdraw(Operation, frozen=True):
+    """Cancel the pending watch that this connection sent in the message `id`.
+
+    It needs a feature level although it is not a write: a message with a session may carry it into
+    the log, where all replicas must reject it with the same error code.
+    """
+
+    kind = replace(_LOCAL, returns="bool", level=FEATURE_LEVEL_3)
+
+    id: int
+
+
+@register
+class History(Operation, frozen=True):
+    """Read one page of the versions of a key."""
+
+    kind = replace(_READ, returns="[versions array, token bin]", level=TXN_LEVEL)
+
+    key: _Key
+    limit: Annotated[int, Rules(1, MAX_HISTORY_LIMIT)] = 100
+    token: _PageToken = b""
+    serializable: bool = False
+
+
+@register
+class Leases(Operation, frozen=True):
+    """List the leases, or the keys of one lease. Keys that the caller may not read are omitted."""
+
+    kind = replace(_READ, returns=_PAGE_RESULT, level=TXN_LEVEL, scope=Scope.NOTHING)
+
+    lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.NOTHING)] = 0
+    token: _PageToken = b""
+    serializable: bool = False
+
+
+@register
+class Hash(Operation, frozen=True):
+    """Read the state hash at a log index, or the latest hash if `index` is 0.
+
+    It needs permission for all keys, because a short value can be guessed from two hashes.
+    """
+
+    kind = replace(_READ, returns="[index int, hash str]", scope=Scope.ALL)
+
+    index: int = 0
+    serializable: bool = False
+
+
+@register
+class Snapshot(Operation, frozen=True):
+    """Read one page of a backup, starting after the version id `after`.
+
+    Requests for later pages repeat `revision`, `index`, `compacted` and `cluster` from the first
+    response, so that all pages describe the same state.
+    """
+
+    kind = replace(
+        _READ, returns="[versions array, next int, of map]", role=Role.ADMIN, scope=Scope.ALL
+    )
+
+    revision: int = 0
+    after: int = 0
+    index: int = 0
+    compacted: int = 0
+    cluster: Annotated[bytes, Rules(0, 16, scope=Scope.NOTHING)] = b""
+    serializable: bool = False
+
+
+@register
+class Space(Operation, frozen=True):
+    """Report the space used under a prefix, grouped by the next `depth` path segments."""
+
+    kind = replace(_READ, returns=_PAGE_RESULT)
+
+    prefix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.PREFIX)] = b""
+    depth: Annotated[int, Rules(0, MAX_SPACE_DEPTH)] = 1
+    token: Annotated[bytes, Rules(0, 64, scope=Scope.NOTHING)] = b""
+    serializable: bool = False
+
+
+# -- Node status, membership and authentication ----------------------------------------------------
+@register
+class Members(Operation, frozen=True):
+    """Read this node's view of the members, the leader and the cluster's limits."""
+
+    kind = replace(
+        _LOCAL, returns="{node str, leader str, term int, members array, limits map, cluster bin}"
+    )
+
+
+@register
+class Status(Operation, frozen=True):
+    """Read the status of this node."""
+
+    kind = replace(
+        _LOCAL,
+        returns="{node map, gateway map, consensus map, log map, machine map}",
+        weight=_HEAVY_WEIGHT,
+    )
+
+
+@register
+class Tail(Operation, frozen=True):
+    """Long-poll for summaries of the log entries that were applied after the index `after`.
+
+    `prefix` and `author` filter the operations in the entries, and `brief` omits the operations.
+    `after_term`, `settled` and `committed` are ignored, but keep their positions on the wire.
+    """
+
+    kind = replace(
+        _LOCAL,
+        returns="{items array, after int, first int, applied int, cluster bin, role str, leader "
+        "str, term int, last int, saved int, commit int, after_term int, settled int}",
+        role=Role.ADMIN,
+        is_long_poll=True,
+        weight=_HEAVY_WEIGHT,
+        scope=Scope.ALL,
+    )
+
+    after: int = 0
+    after_term: int = 0
+    settled: int = 0
+    limit: Annotated[int, Rules(1, MAX_TAIL_ENTRIES)] = MAX_TAIL_ENTRIES
+    wait_ms: Annotated[int, Rules(0, MAX_TAIL_WAIT_MS)] = 0
+    prefix: Annotated[bytes | None, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = None
+    author: Annotated[str | None, Rules(0, MAX_NAME_BYTES)] = None
+    brief: bool = False
+    committed: bool = False
+
+
+@register
+class MemberList(Operation, frozen=True):
+    """Read the leader's view of the members and their replication progress."""
+
+    kind = replace(_LEADER, role=Role.READER)
+
+
+@register
+class MemberAdd(Operation, frozen=True):
+    """Add a member. Unless `learner` is set, it becomes a voter once it has caught up."""
+
+    kind = _LEADER
+
+    name: _Name
+    peer_address: _Address = ""
+    client_address: _Address = ""
+    learner: bool = False
+
+
+@register
+class MemberRemove(Operation, frozen=True):
+    """Remove a member. `force` overrides the availability checks."""
+
+    kind = _LEADER
+
+    name: _Name
+    force: bool = False
+
+
+@register
+class MemberPromote(Operation, frozen=True):
+    """Promote a learner to a voter. `force` overrides the availability checks."""
+
+    kind = _LEADER
+
+    name: _Name
+    force: bool = False
+
+
+@register
+class MemberReplace(Operation, frozen=True):
+    """Allow a member to rejoin with a new data directory."""
+
+    kind = _LEADER
+
+    name: _Name
+
+
+@register
+class MemberUpdate(Operation, frozen=True):
+    """Change a member's addresses or certificate. An empty argument changes nothing."""
+
+    kind = _LEADER
+
+    name: _Name
+    peer_address: _Address = ""
+    client_address: _Address = ""
+    certificate: Annotated[bytes, Rules(0, 4096, scope=Scope.NOTHING)] = b""
+
+
+@register
+class LeaderTransfer(Operation, frozen=True):
+    """Transfer leadership to the member `name`, or let the leader choose if `name` is empty."""
+
+    kind = replace(_LEADER, returns="{leader str}")
+
+    name: Annotated[str, Rules(0, MAX_NAME_BYTES)] = ""
+
+
+@register
+class Join(Operation, frozen=True):
+    """Join the cluster as a node, with the data directory id `disk` and the feature level `level`.
+
+    The weight is very high because even a node that was never added may send this request.
+    """
+
+    kind = replace(_LEADER, role=Role.GUEST, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
+
+    name: _Name
+    disk: _PositiveInt
+    peer_address: _Address = ""
+    client_address: _Address = ""
+    level: int = BOOTSTRAP_LEVEL
+
+
+@register
+class Introduce(Operation, frozen=True):
+    """Read the cluster settings that a new node needs to create its data directory and join."""
+
+    kind = replace(
+        _LOCAL,
+        returns="{authority bin, token str, names array, salt bin, limits map, members array, "
+        "open bool, backup bin}",
+        role=Role.GUEST,
+        allows_nodes=True,
+    )
+
+
+@register
+class Present(Operation, frozen=True):
+    """Authenticate by presenting a certificate. The weight pays for verifying its signature."""
+
+    kind = replace(
+        _LOCAL, returns="{name str, role str, not_after int}", role=Role.GUEST, weight=31
+    )
+
+    certificate: Annotated[bytes, Rules(1, 4096, scope=Scope.NOTHING)]
+
+
+# -- Operations in wire format ---------------------------------------------------------------------
+def from_wire(raw: RawOp) -> Operation:
+    """Build an operation from its wire format. Use `Validator.parse` for untrusted input."""
+    return CLASSES[raw[0]].from_wire(raw)
+
+
+def operation(name: str, /, **arguments: Any) -> RawOp:
+    """Build the wire format of an operation that is chosen at run time.
+
+    Args:
+        name: The operation's wire name.
+        **arguments: Its arguments, which are not validated. None stands for the default.
+
+    Raises:
+        TypeError: The operation has no such argument.
+    """
+    values = [arguments.pop(argument.name, None) for argument in OPERATIONS[name].arguments]
+    if arguments:
+        raise TypeError(f"{name} has no argument {', '.join(arguments)}")
+    while values and values[-1] is None:
+        values.pop()
+    return name, *values
+
+
+def operation_name(raw: object) -> str:
+    """Return the name of a possibly invalid operation, or UNKNOWN if there is no such operation."""
+    if type(raw) is tuple and raw:
+        name = raw[0]
+        if type(name) is str and name in OPERATIONS:
+            return name
+    return UNKNOWN
+
+
+def named_arguments(raw: RawOp) -> dict[str, Any]:
+    """Return all arguments of a valid operation by name, including the defaults."""
+    op_class = CLASSES[raw[0]]
+    defaults = {argument.name: argument.default for argument in op_class.kind.arguments}
+    return defaults | explicit_arguments(raw)
+
+
+def explicit_arguments(raw: RawOp) -> dict[str, Any]:
+    """Return by name the arguments that the sender specified. The operation may be invalid."""
+    op_class = CLASSES.get(operation_name(raw))
+    if op_class is None:
+        return {}
+    fields = zip(op_class.__struct_fields__, raw[1:], strict=False)
+    return {name: value for name, value in fields if value is not None}

@@ -1,0 +1,173 @@
+"""The base class of operations, and the metadata that describes them.
+
+`dkv.protocol.ops` declares the operations with these types. Validation, access control and routing
+are all driven by the metadata, so that they cannot overlook a new operation.
+"""
+
+import re
+from enum import Enum, IntEnum
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self, get_args, get_origin
+
+from msgspec import Struct, structs
+
+from dkv.limits import INT_MAX
+from dkv.release import BOOTSTRAP_LEVEL
+
+# An operation in wire format: an array of its name and its arguments. It may be invalid.
+RawOp = tuple[Any, ...]
+
+# Where an operation is executed. "write": on every replica, through the Raft log. "read": in one
+# node's state machine. "here": in the gateway that received it. "lead": on the Raft leader.
+Route = Literal["write", "read", "here", "lead"]
+
+
+class Role(IntEnum):
+    """The role in a client's certificate. Each role has the permissions of all lower roles."""
+
+    GUEST = 0  # No access to keys: an unauthenticated client, or a node that wants to join.
+    READER = 1
+    WRITER = 2
+    ADMIN = 3
+
+
+class Scope(Enum):
+    """The data that an argument or operation accesses, and that the caller needs permission for."""
+
+    NOTHING = "no key"
+    KEY = "this key"
+    RANGE = "the keys from this argument up to the argument `end`"
+    PREFIX = "the keys with this prefix"
+    SOURCE = "the keys with this prefix, which are only read unless the argument `move` is true"
+    LEASE = "this lease"
+    BODY = "everything that the compares and both branches of this transaction access"
+    ALL = "all keys"
+
+
+class Rules(NamedTuple):
+    """`Annotated` metadata for a field of an operation. See `Argument` for the attributes."""
+
+    minimum: int = 0
+    maximum: int | str = INT_MAX
+    level: int = BOOTSTRAP_LEVEL
+    scope: Scope | None = None
+
+
+class Argument(NamedTuple):
+    """The description of one argument of an operation.
+
+    Attributes:
+        name: The name of the field.
+        type: bytes, int, str or bool.
+        maximum: The highest value of an int, or the greatest length of bytes or str. A string
+            refers to the field of `ClusterLimits` that holds the number.
+        default: The value to use if the argument is omitted or nil.
+        minimum: The lowest value, or the smallest length.
+        required: Whether the argument must be present.
+        level: The cluster feature level that enables the argument (see `dkv.release`).
+        scope: The data that the argument refers to. To be safe, access control treats a bytes
+            argument without a scope as accessing all keys.
+    """
+
+    name: str
+    type: Any
+    maximum: int | str = INT_MAX
+    default: Any = None
+    minimum: int = 0
+    required: bool = False
+    level: int = BOOTSTRAP_LEVEL
+    scope: Scope | None = None
+
+
+class OperationKind(Struct, frozen=True):
+    """The description of one operation.
+
+    Attributes:
+        route: Where the operation is executed.
+        role: The lowest role that may use the operation.
+        returns: The shape of the result: a single value (`int`), an array (`[deleted int, more
+            bool]`) or a map (`{leader str, term int}`).
+        needs_space: Whether the operation is rejected while disk space is low.
+        is_sequenced: Whether it can have a sequence number in a client session, which ensures
+            that it is executed at most once.
+        allows_nodes: Whether it is meant for node certificates. Admins may use it too.
+        is_long_poll: Whether it may wait for changes, so that a long duration is normal.
+        level: The cluster feature level that enables the operation (see `dkv.release`).
+        weight: Extra cost for fair scheduling, where a small put or get costs 1.
+        scope: NOTHING or ALL, if no argument has a scope. Otherwise None.
+        name: The name on the wire. `ops.register` derives it from the class.
+        arguments: The arguments in wire order. `ops.register` derives them from the fields.
+    """
+
+    route: Route
+    role: Role
+    returns: str
+    needs_space: bool = False
+    is_sequenced: bool = False
+    allows_nodes: bool = False
+    is_long_poll: bool = False
+    level: int = BOOTSTRAP_LEVEL
+    weight: int = 0
+    scope: Scope | None = None
+    name: str = ""
+    arguments: tuple[Argument, ...] = ()
+
+    @property
+    def is_mutation(self) -> bool:
+        """Whether it may change state, so that a lost response leaves the outcome unknown."""
+        return self.route == "write" or (self.route == "lead" and self.name != "member_list")
+
+
+def to_snake_case(class_name: str) -> str:
+    """Return the wire name for an operation's class: "delete_range" for "DeleteRange"."""
+    return re.sub(r"\B(?=[A-Z])", "_", class_name).lower()
+
+
+class Operation(Struct, frozen=True, array_like=True, tag=to_snake_case, gc=False):
+    """The base class of all operations. The fields are the arguments, in wire order."""
+
+    kind: ClassVar[OperationKind]
+
+    def to_wire(self) -> RawOp:
+        """Return the operation in wire format.
+
+        Default values become nil, and trailing ones are omitted. Older nodes reject an argument
+        that they do not know, even if it has its default value.
+        """
+        raw: list[Any] = [self.kind.name]
+        for argument, value in zip(self.kind.arguments, structs.astuple(self), strict=True):
+            is_default = value == argument.default and type(value) is argument.type
+            raw.append(None if is_default else value)
+        while raw[-1] is None:
+            raw.pop()
+        return tuple(raw)
+
+    @classmethod
+    def from_wire(cls, raw: RawOp) -> Self:
+        """Build the operation from its wire format, which must already be known to be valid."""
+        values = raw[1:]
+        if None not in values:
+            return cls(*values)
+        fields = zip(cls.__struct_fields__, values, strict=False)
+        return cls(**{name: value for name, value in fields if value is not None})
+
+
+def describe_arguments(op_class: type[Operation]) -> tuple[Argument, ...]:
+    """Return the descriptions of an operation's arguments, derived from its field annotations."""
+    arguments = []
+    for field in structs.fields(op_class):
+        value_type = field.type
+        rules = Rules()
+        if get_origin(value_type) is Annotated:
+            value_type, rules = get_args(value_type)
+        if field.default is None:
+            value_type, _none_type = get_args(value_type)
+        arguments.append(
+            Argument(
+                name=field.name,
+                type=value_type,
+                default=None if field.required else field.default,
+                required=field.required,
+                **rules._asdict(),
+            )
+        )
+    return tuple(arguments)
