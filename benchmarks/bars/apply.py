@@ -57,8 +57,15 @@ class Feed:
     def entry(self, requests: list[bytes]) -> Entry:
         self._index += 1
         payload = pack_batch("n1", 1, self._index, tuple(requests))
-        row = (self._index, 1, int(EntryKind.COMMANDS), self._index, self._index, payload)
-        found = create_entry(self._check, row)
+        found = create_entry(
+            self._check,
+            index=self._index,
+            term=1,
+            kind=int(EntryKind.COMMANDS),
+            cluster_time_ms=self._index,
+            wall_ms=self._index,
+            payload=payload,
+        )
         self._check = found.checksum
         return found
 

@@ -33,7 +33,7 @@ from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import UNRESTRICTED, Access
 from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
-from dkv.messages.messages import Hello, MemberAddress, PeerList
+from dkv.messages.messages import DiskMember, Hello, MemberAddress, PeerList
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 
@@ -96,7 +96,7 @@ class AddressBook:
             record = current.record(name)
             if self.is_replaying(config) and record and record.key and not record.certificate:
                 is_old = True  # a leader of 0.4 sends no certificate with which to compare ours
-            self._note((name, peer, b"" if is_old else key, client))
+            self._note(MemberAddress(name, peer, b"" if is_old else key, client))
 
     def _note(self, member: MemberAddress) -> None:
         known = self._stated.get(member[0])
@@ -106,7 +106,7 @@ class AddressBook:
     # -- what is known ---------------------------------------------------------------------------
     def known(self, name: str) -> MemberAddress:
         """A member's address and key, without what other members say about it."""
-        member = self._stated.get(name, (name, "", b"", ""))
+        member = self._stated.get(name, MemberAddress(name, "", b"", ""))
         return _over(member, self._moved.get(name, member))
 
     def certificate(self, name: str) -> bytes:
@@ -206,7 +206,9 @@ class AddressBook:
             teller, config
         ) is teller:
             before = self._moved.get(teller.name)
-            member = _over(before, (teller.name, msg.peer_address, b"", msg.client_address))
+            member = _over(
+                before, MemberAddress(teller.name, msg.peer_address, b"", msg.client_address)
+            )
             self.changes += member != before
             self._moved[teller.name] = member
 
@@ -247,7 +249,9 @@ class AddressBook:
         for record in settled.records:
             name, peer, key, client = self.known(record.name)
             if record.disk_id:
-                members.append((record.disk_id, (name, peer, record.key or key, client)))
+                members.append(
+                    DiskMember(record.disk_id, MemberAddress(name, peer, record.key or key, client))
+                )
         return Hello(settled.index, tuple(members))
 
 
@@ -266,7 +270,7 @@ def _is_outdated(statement: Statement, before: Configuration, now: Configuration
 
 
 def _place(record: MemberRecord) -> MemberAddress:
-    return record.name, record.peer_address, record.key, record.client_address
+    return MemberAddress(record.name, record.peer_address, record.key, record.client_address)
 
 
 def _over(known: MemberAddress | None, member: MemberAddress) -> MemberAddress:
@@ -274,4 +278,4 @@ def _over(known: MemberAddress | None, member: MemberAddress) -> MemberAddress:
     if known is None:
         return member
     name, peer, key, client = member
-    return name, peer or known[1], key or known[2], client or known[3]
+    return MemberAddress(name, peer or known[1], key or known[2], client or known[3])

@@ -6,6 +6,8 @@ change may be made now.
 
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin_requests import AdminRequest, read_request
@@ -60,7 +62,7 @@ class Admin:
         elif role.leader is None:
             self._answer(peer, batch, Code.NO_LEADER, "no leader is known here")
         else:
-            raft.send(role.leader, msg._replace(round=role.round))
+            raft.send(role.leader, replace(msg, round=role.round))
 
     def answer_waiting(self) -> None:
         """Answer the waiting request, if it is done or has failed."""

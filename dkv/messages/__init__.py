@@ -1,2 +1,1 @@
-"""What actors and nodes send each other: the letters, their addresses, their bytes, and the
-entries of the log that they carry."""
+"""The messages that actors and nodes exchange, their encoding, and the entries of the Raft log."""

@@ -1,66 +1,80 @@
-"""Destinations of letters, and the time that the event loop passes to its actors."""
+"""The types in an actor's interface: message destinations, the outbox, and the current time."""
 
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from dkv.messages.messages import Message
 
 
 class Local(Enum):
-    """The actors of this node; the event loop that runs them; and the node around them."""
+    """A destination on this node: an actor, the event loop, or the node's main thread."""
 
     CONSENSUS = "consensus"
     LOG = "log"
-    MACHINE = "machine"
+    MACHINE = "machine"  # The state machine.
     GATEWAY = "gateway"
     EVENT_LOOP = "event_loop"
     NODE = "node"
 
-    __hash__ = object.__hash__  # that of `Enum` is Python code, and every letter needs it
+    # Routing hashes the destination of every message, and `Enum.__hash__` is slow Python code.
+    __hash__ = object.__hash__
 
 
-# Plain names, because to look up a member of an enum is slow.
+# Aliases for hot paths, where looking up an enum member is too slow.
 CONSENSUS = Local.CONSENSUS
 LOG = Local.LOG
 MACHINE = Local.MACHINE
 GATEWAY = Local.GATEWAY
 
-# The names of a node's four actors, in the order in which a write passes them.
+# In the order in which a write passes through the actors.
 ACTOR_NAMES = ("gateway", "consensus", "log", "machine")
 
 
 class Peer(NamedTuple):
-    """The consensus actor of another member, with the disk and boot that a letter is for (0:
-    any)."""
+    """The consensus actor of a member, as the sender or destination of a message.
+
+    Attributes:
+        name: The member's name.
+        disk_id: The random id of the member's data directory, or 0 for any.
+        boot_id: The random id of the member's current run, or 0 for any.
+    """
 
     name: str
     disk_id: int
     boot_id: int
 
 
-class PeerConnection(NamedTuple):
-    """A member that a sealed frame goes to. The event loop knows the address and key for the
-    name."""
+class PeerConnection(Struct, frozen=True):
+    """The connection to the named member, as the destination of an encoded frame."""
 
     name: str
 
 
-class ClientConnection(NamedTuple):
-    """A connection on the client port, by its ZeroMQ routing id."""
+class ClientConnection(Struct, frozen=True):
+    """A connection on the client port, as the destination of an encoded response."""
 
     routing_id: bytes
 
 
 Destination = Local | Peer | PeerConnection | ClientConnection
-Outbox = list[tuple[Destination, Message | bytes]]  # bytes: a frame to a member or a client
+
+# What an actor wants sent. Connections take encoded frames, and other destinations take messages.
+Outbox = list[tuple[Destination, Message | bytes]]
 
 
 @dataclass(slots=True)
 class Instant:
-    """The present time, as the event loop passes it to an actor: monotonic microseconds for
-    computing, and Unix milliseconds to show to people. The loop changes it before the actor's next
-    turn, so keep its numbers and not the object."""
+    """The current time, as the event loop passes it to an actor.
+
+    The event loop updates the object in place before each turn. To remember a time, copy a field.
+
+    Attributes:
+        us: The monotonic clock in microseconds, for timeouts and durations.
+        wall_ms: Unix time in milliseconds, for timestamps.
+    """
 
     us: int
     wall_ms: int

@@ -1,83 +1,113 @@
-"""Converts the letters between nodes to bytes and back. No other module does that.
+"""Serializes messages with msgpack, both between nodes and between the actors of one node.
 
-A frame is a msgpack array: the letter version, the envelope, and each letter as [tag, field, ...].
-What another node sends may be hostile. So msgspec reads it by the field types in messages.py: it
-checks every type, the range of every number, and the length of an array before it allocates one.
+A peer frame is the array `[protocol version, envelope, [message, ...]]`. Peer frames are untrusted,
+so msgspec validates them against the annotations in `dkv.messages.messages`. It checks every type,
+the range of every integer, and the length of every array before allocating it. Extra fields from a
+newer release are ignored, and fields that an older release omits get their defaults.
 
-New fields of a letter go last and have a default. So the extra fields of a newer node are dropped,
-and those that an older node lacks get their default.
+A local batch is simply `[message, ...]`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache, reduce
 from operator import or_
 from types import GenericAlias
-from typing import Annotated, Any, Literal, get_args, get_type_hints
+from typing import Annotated, Literal
 
-from msgspec import NODEFAULT, Meta, defstruct
+from msgspec import Meta
 from msgspec.msgpack import Decoder, encode
-from msgspec.structs import astuple
 
 from dkv.ids import CLUSTER_ID_BYTES, is_valid_name
-from dkv.limits import FRAME_MARGIN_BYTES, INT_MAX, MAX_TXN_PARTS, SEQUENCE_WINDOW, ClusterLimits
+from dkv.limits import FRAME_MARGIN_BYTES, MAX_TXN_PARTS, SEQUENCE_WINDOW, ClusterLimits
 from dkv.messages.entries import CHECKSUM_BYTES, MAX_ENTRY_BYTES
 from dkv.messages.messages import (
     CHUNK_BYTES,
     MAX_APPEND_BYTES,
+    MAX_ARRAY_ITEMS,
     PEER_MESSAGE_TYPES,
     PEER_PROTOCOL_VERSION,
     Envelope,
+    LocalMessage,
+    Message,
 )
-from dkv.packing import new, unpack
+from dkv.packing import unpack
 
-TAGS: dict[type, int] = {msg: tag for tag, msg in PEER_MESSAGE_TYPES.items()}
+TAGS = {message_type: tag for tag, message_type in PEER_MESSAGE_TYPES.items()}
 MAX_MESSAGES_PER_FRAME = 4_096
-MAX_ARRAY_ITEMS = 65_536
-MAX_SESSION_BYTES = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)  # packed; an int has 9 bytes
+# A session caches one response per sequence number, with a 9-byte integer per transaction part.
+MAX_SESSION_BYTES = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)
 
 
 class DecodeError(Exception):
-    """A frame from another node is not valid."""
+    """A frame from another node is invalid."""
 
 
-def max_peer_frame_bytes(limits: ClusterLimits) -> int:
-    """The largest frame that a member may send. libzmq closes the connection after a larger one.
+def _list_type(message_types: Iterable[type[Message]]) -> GenericAlias:
+    """Build the type `list[A | B | ...]`, which msgspec decodes as a tagged union."""
+    return GenericAlias(list, reduce(or_, message_types))
 
-    An Append holds MAX_APPEND_BYTES of entries or one larger entry; an entry holds MAX_ENTRY_BYTES
-    of commands or one larger command; a command is a request. A Chunk is larger still: it holds
-    CHUNK_BYTES, one more version, and one session.
+
+def _create_frame_decoder() -> Decoder[tuple[int, Envelope, list[Message]]]:
+    messages: object = Annotated[
+        _list_type(PEER_MESSAGE_TYPES.values()), Meta(max_length=MAX_MESSAGES_PER_FRAME)
+    ]
+    return Decoder(GenericAlias(tuple, (Literal[PEER_PROTOCOL_VERSION], Envelope, messages)))
+
+
+_FRAME_DECODER = _create_frame_decoder()
+_BATCH_DECODER: Decoder[list[Message]] = Decoder(
+    _list_type([*LocalMessage.__subclasses__(), *PEER_MESSAGE_TYPES.values()])
+)
+
+
+def encode_batch(messages: Sequence[Message]) -> bytes:
+    """Encode messages for an actor on this node."""
+    return encode(messages)
+
+
+def decode_batch(frame: bytes) -> list[Message]:
+    """Decode the result of `encode_batch`.
+
+    Raises:
+        msgspec.ValidationError: A field does not match its annotation. This is a bug in the
+            sending actor, which must validate external input before putting it in a message.
     """
-    largest_entry = max(MAX_ENTRY_BYTES, limits.request_bytes_max) + FRAME_MARGIN_BYTES
-    return (
-        max(MAX_APPEND_BYTES, largest_entry + CHUNK_BYTES + MAX_SESSION_BYTES)
-        + 2 * FRAME_MARGIN_BYTES
-    )
+    return _BATCH_DECODER.decode(frame)
 
 
-def encode_frame(envelope: Envelope, letters: Sequence[Any]) -> bytes:
-    """One frame of letters from this node to another."""
-    return encode((PEER_PROTOCOL_VERSION, envelope, [(TAGS[type(x)], *x) for x in letters]))
+def encode_frame(envelope: Envelope, messages: Sequence[Message]) -> bytes:
+    """Encode a frame for another node.
+
+    Args:
+        envelope: The sender and the receiver.
+        messages: At most MAX_MESSAGES_PER_FRAME peer messages.
+    """
+    return encode((PEER_PROTOCOL_VERSION, envelope, messages))
 
 
-def decode_frame(frame: bytes) -> tuple[Envelope, list[Any]]:
-    """Envelope and letters of another node's frame. Raises `DecodeError` if anything in it is wrong."""
+def decode_frame(frame: bytes) -> tuple[Envelope, list[Message]]:
+    """Decode and validate a frame from another node.
+
+    Returns:
+        The envelope and the messages.
+
+    Raises:
+        DecodeError: Any part of the frame is invalid.
+    """
     try:
-        try:
-            _version, sender, structs = _decode(frame)
-        except ValueError:
-            # A newer node may send more fields. They have limits too, but msgspec only skips them.
+        contents = _FRAME_DECODER.decode(frame)
+        # msgspec skips unknown fields without applying limits to them. Encoding the contents again
+        # is the cheapest way to find out whether anything may have been skipped.
+        if encode(contents) != frame:
             unpack(frame, max_array_len=MAX_ARRAY_ITEMS, max_map_len=0, max_ext_len=0)
-            _version, sender, structs = _decode_newer(frame)
     except (ValueError, RecursionError) as error:
         raise DecodeError(error) from error
-    return _envelope(sender), [new(x.msg, astuple(x)) for x in structs]
+    _version, envelope, messages = contents
+    return _validate_envelope(envelope), messages
 
 
-@lru_cache(64)
-def _envelope(fields: tuple[Any, ...]) -> Envelope:
-    """Check an envelope. The result is cached, because a member sends the same one with every
-    frame."""
-    envelope = Envelope(*fields)
+@lru_cache(64)  # A member sends the same envelope with every frame.
+def _validate_envelope(envelope: Envelope) -> Envelope:
     if (
         not is_valid_name(envelope.name)
         or not envelope.disk_id
@@ -90,39 +120,13 @@ def _envelope(fields: tuple[Any, ...]) -> Envelope:
     return envelope
 
 
-def _bounded(hint: Any) -> Any:
-    """The type of a field, with a range for each number and a limit for each array."""
-    if hint is int:
-        return Annotated[int, Meta(ge=0, le=INT_MAX)]
-    if not get_args(hint):
-        return hint
-    inner = GenericAlias(tuple, tuple(map(_bounded, get_args(hint))))
-    return Annotated[inner, Meta(max_length=MAX_ARRAY_ITEMS)] if ... in get_args(hint) else inner
+def max_peer_frame_bytes(limits: ClusterLimits) -> int:
+    """Return the size limit of a peer frame. libzmq closes a connection that exceeds it.
 
-
-def _decoder(*, skips_unknown_fields: bool) -> Decoder[Any]:
-    """A decoder of frames. msgspec tells only its own structs apart by a tag, so it reads each
-    letter into one with the same fields, whose attribute `msg` is the letter's class."""
-    structs = [
-        defstruct(
-            msg.__name__,
-            [
-                (name, _bounded(hint), msg._field_defaults.get(name, NODEFAULT))
-                for name, hint in get_type_hints(msg).items()
-            ],
-            namespace={"msg": msg},
-            tag=tag,
-            array_like=True,
-            forbid_unknown_fields=not skips_unknown_fields,
-        )
-        for tag, msg in PEER_MESSAGE_TYPES.items()
-    ]
-    envelope = _bounded(GenericAlias(tuple, tuple(get_type_hints(Envelope).values())))
-    letters: Any = Annotated[
-        GenericAlias(list, reduce(or_, structs)), Meta(max_length=MAX_MESSAGES_PER_FRAME)
-    ]
-    return Decoder(GenericAlias(tuple, (Literal[PEER_PROTOCOL_VERSION], envelope, letters)))
-
-
-_decode = _decoder(skips_unknown_fields=False).decode
-_decode_newer = _decoder(skips_unknown_fields=True).decode
+    An `AppendEntries` holds MAX_APPEND_BYTES of entries or a single larger entry, and an entry
+    holds MAX_ENTRY_BYTES of requests or a single larger request. A `Chunk` can be larger still: it
+    holds CHUNK_BYTES, one more key version, and one session.
+    """
+    largest_entry = max(MAX_ENTRY_BYTES, limits.request_bytes_max) + FRAME_MARGIN_BYTES
+    largest_chunk = largest_entry + CHUNK_BYTES + MAX_SESSION_BYTES
+    return max(MAX_APPEND_BYTES, largest_chunk) + 2 * FRAME_MARGIN_BYTES

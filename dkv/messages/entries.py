@@ -1,44 +1,47 @@
-"""The entries of the replicated log, and the checksum chain that reveals damage.
+"""The entries of the Raft log: their kinds, payloads and checksums.
 
-The checksum (a short BLAKE2b) of each entry covers the entry and the checksum before it.
-So two logs with the same checksum at an index are equal up to there, and a flipped bit or a missing
-row is found. SQLite alone returns such rows, and its `integrity_check` says "ok".
+Each entry's checksum (a short BLAKE2b) covers the entry and the previous checksum. Two logs with
+the same checksum at an index are therefore identical up to that index. The chain also detects
+flipped bits and missing rows, which SQLite's own `integrity_check` does not.
 """
 
 from enum import IntEnum
 from hashlib import blake2b, sha256
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+
 from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
 from dkv.limits import INT_MAX, MIB, ClusterLimits
-from dkv.packing import new, pack, pack_array_header, unpack, unpack_fast
+from dkv.packing import pack, pack_array_header, unpack, unpack_fast
 from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3
 
 CHECKSUM_BYTES = 8
-MAX_ENTRY_BYTES = 1 * MIB  # commands in one entry; a larger command gets its own entry
-MAX_COMMANDS_PER_ENTRY = 1_000
-WINDOW_BYTES = 16 * MIB  # of entries: on their way to a member or to state.db, and kept in memory
 NO_CHECKSUM = bytes(CHECKSUM_BYTES)
-ENTRY_HEADER_BYTES = 64  # what an entry counts beside its payload
+MAX_ENTRY_BYTES = 1 * MIB  # A larger request gets an entry of its own.
+MAX_COMMANDS_PER_ENTRY = 1_000
+# The limit on entry bytes in flight to a follower or to the state machine, and cached in memory.
+WINDOW_BYTES = 16 * MIB
+ENTRY_HEADER_BYTES = 64  # The overhead per entry that such limits assume.
 _DIGEST_BYTES = 16
-_SHORT_DIGEST_BYTES = 7  # less than 2^63
+_SHORT_DIGEST_BYTES = 7  # Fits in a signed 64-bit integer.
 
-# Of the writes of a request: the first bytes of their SHA-256. A gateway of dkv 0.4 writes a short
-# digest, as an int, until it learns the cluster's level. So logs and sessions may contain both.
+# The truncated SHA-256 of a request's operations. A dkv 0.4 gateway writes a shorter digest, as an
+# integer, until it learns the cluster's feature level, so logs and sessions may contain both forms.
 Digest = bytes | int
 
 
 class EntryKind(IntEnum):
-    """What an entry means. A node stops at an unknown kind, because a newer version wrote it."""
+    """The type of an entry. A node exits on an unknown kind, which a newer release has written."""
 
-    GENESIS = 0  # index 1, term 0: the cluster's seed and the cluster-wide limits
-    NOOP = 1  # a new leader's first entry (thesis §6.4)
-    INITIAL_CONFIG = 2  # the first configuration: the disks that voted
-    BOOTSTRAPPED = 3  # every member has acknowledged FORMED: clients are served
-    COMMANDS = 4  # a batch of clients' requests
-    EXPIRE = 5  # cluster time has passed: expire what is due
-    STATE_HASH = 6  # the state hash that a majority of the replicas had at an index
-    CONFIG_CHANGE = 7  # a new configuration, complete, with one member added, removed or changed
+    GENESIS = 0  # Index 1, term 0: the cluster's identity and its limits.
+    NOOP = 1  # A new leader's first entry (Raft thesis §6.4).
+    INITIAL_CONFIG = 2  # The first configuration: the members that voted in the first election.
+    BOOTSTRAPPED = 3  # Every member has acknowledged INITIAL_CONFIG, so clients may be served.
+    COMMANDS = 4  # A batch of client requests.
+    EXPIRE = 5  # Advances cluster time, so that leases and sessions expire.
+    STATE_HASH = 6  # The state hash that a majority of the replicas had at some index.
+    CONFIG_CHANGE = 7  # A complete configuration with one member added, removed or changed.
 
 
 # What the client protocol calls each kind, in the response to `tail`.
@@ -53,15 +56,22 @@ KIND_LABELS: dict[int, str] = {
     EntryKind.CONFIG_CHANGE: "members",
 }
 
-CONFIGURATION_KINDS = (
-    EntryKind.INITIAL_CONFIG,
-    EntryKind.BOOTSTRAPPED,
-    EntryKind.CONFIG_CHANGE,
-)  # entries that change the configuration
+CONFIGURATION_KINDS = (EntryKind.INITIAL_CONFIG, EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE)
 
 
-class Entry(NamedTuple):
-    """One entry of the log. `tick` is cluster time, `wall` Unix time, both in milliseconds."""
+class Entry(Struct, frozen=True, array_like=True, gc=False):
+    """An entry of the Raft log.
+
+    Attributes:
+        index: The entry's position in the log, starting at 1.
+        term: The term of the leader that created the entry.
+        kind: An `EntryKind`, unless a newer release created the entry.
+        cluster_time_ms: The cluster's monotonic clock, which each leader continues from the last
+            entry. Leases and sessions expire by this clock.
+        wall_ms: The leader's Unix time.
+        payload: The content, whose format depends on `kind`.
+        checksum: Covers the other fields and the previous entry's checksum.
+    """
 
     index: int
     term: int
@@ -72,11 +82,8 @@ class Entry(NamedTuple):
     checksum: bytes
 
 
-_TYPES = (int, int, int, int, int, bytes, bytes, bytes)  # of an entry, and the checksum before it
-
-
 class LogPosition(NamedTuple):
-    """An entry without its content: enough to compare two logs at this index."""
+    """Identifies an entry, which is enough to compare two logs up to its index."""
 
     index: int
     term: int
@@ -84,60 +91,110 @@ class LogPosition(NamedTuple):
 
 
 def entry_position(entry: Entry) -> LogPosition:
+    """Return the index, term and checksum of an entry."""
     return LogPosition(entry.index, entry.term, entry.checksum)
 
 
 def compute_checksum(
-    before: bytes, index: int, term: int, kind: int, tick: int, wall: int, payload: bytes
+    prev_checksum: bytes,
+    index: int,
+    term: int,
+    kind: int,
+    cluster_time_ms: int,
+    wall_ms: int,
+    payload: bytes,
 ) -> bytes:
-    """The checksum of an entry that follows an entry with the checksum `before`."""
-    digest = blake2b(before, digest_size=CHECKSUM_BYTES)
-    digest.update(b"%d,%d,%d,%d,%d;" % (index, term, kind, tick, wall))
+    """Compute an entry's checksum from the previous checksum and the other fields of `Entry`."""
+    digest = blake2b(prev_checksum, digest_size=CHECKSUM_BYTES)
+    digest.update(b"%d,%d,%d,%d,%d;" % (index, term, kind, cluster_time_ms, wall_ms))
     digest.update(payload)
     return digest.digest()
 
 
-def create_entry(before: bytes, fields: tuple[int, int, int, int, int, bytes]) -> Entry:
-    """The `Entry` with this content (without checksum) that follows an entry with the checksum
-    `before`."""
-    return new(Entry, (*fields, compute_checksum(before, *fields)))
+def create_entry(
+    prev_checksum: bytes,
+    index: int,
+    term: int,
+    kind: int,
+    cluster_time_ms: int,
+    wall_ms: int,
+    payload: bytes,
+) -> Entry:
+    """Create an `Entry` from its fields, chaining its checksum to that of the previous entry."""
+    checksum = compute_checksum(prev_checksum, index, term, kind, cluster_time_ms, wall_ms, payload)
+    return Entry(
+        index=index,
+        term=term,
+        kind=kind,
+        cluster_time_ms=cluster_time_ms,
+        wall_ms=wall_ms,
+        payload=payload,
+        checksum=checksum,
+    )
 
 
-def is_intact(entry: Entry, before: Any) -> bool:
-    """Whether the checksum fits the entry's content and the checksum `before` it. The types are
-    checked too: SQLite's columns have none, so a damaged row may hold a text or NULL instead of a
-    number."""
-    is_typed = all(map(isinstance, (*entry, before), _TYPES))
-    return is_typed and entry.checksum == compute_checksum(before, *entry[:6])
+def is_intact(entry: Entry, prev_checksum: bytes) -> bool:
+    """Return whether an entry read from disk matches its checksum.
+
+    SQLite does not enforce column types, so a corrupt row may hold text or NULL in any field. Such
+    an entry, or such a `prev_checksum`, gives False.
+    """
+    integers = (entry.index, entry.term, entry.kind, entry.cluster_time_ms, entry.wall_ms)
+    blobs = (entry.payload, prev_checksum)
+    return (
+        all(isinstance(value, int) for value in integers)
+        and all(isinstance(value, bytes) for value in blobs)
+        and entry.checksum == compute_checksum(prev_checksum, *integers, entry.payload)
+    )
 
 
 def entry_bytes(entry: Entry) -> int:
-    """The size of an entry as windows and caches count it."""
+    """Return the size that an entry counts for in flow control windows and caches."""
     return len(entry.payload) + ENTRY_HEADER_BYTES
 
 
 def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
-    """The first entry of a cluster. All members that were given the same settings make the same
-    bytes."""
+    """Create a cluster's first entry. Members with equal settings create identical entries.
+
+    Args:
+        seed: The settings that identify the cluster.
+        limits: The limits that all members must share.
+    """
     identity = (seed.authority, seed.token, seed.names, seed.salt)
     fields = (seed.cluster_id(), identity, tuple(limits))
     payload = pack((*fields, seed.backup) if seed.backup else fields)
-    return create_entry(NO_CHECKSUM, (1, 0, EntryKind.GENESIS, 0, 0, payload))
+    return create_entry(
+        NO_CHECKSUM,
+        index=1,
+        term=0,
+        kind=EntryKind.GENESIS,
+        cluster_time_ms=0,
+        wall_ms=0,
+        payload=payload,
+    )
 
 
 def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
-    """Seed and limits from the entry that `genesis` made."""
-    _cluster, seed, limits, *backup = unpack(entry.payload, use_list=False)
-    return ClusterSeed(*seed, *backup[:1]), ClusterLimits(*limits)
+    """Return the seed and the limits in a GENESIS entry."""
+    _cluster_id, identity, limits, *backup = unpack(entry.payload, use_list=False)
+    return ClusterSeed(*identity, *backup[:1]), ClusterLimits(*limits)
 
 
 class Caller(NamedTuple):
-    """Who asks: name, role, serial and Curve key (32 bytes) of a certificate. A name alone has the
-    least rights that it can have, and is revoked if any of its certificates is.
+    """The authenticated identity behind a request: a dkv certificate or a user of the etcd port.
 
-    A user of the etcd port has the role by which the gateway has admitted it, and its serial says
-    when its password or X.509 certificate was made. Its `key` is the `User.password_id` with which
-    it has logged in, or empty if it has shown a certificate."""
+    A caller with only a name gets the fewest permissions possible for that name, and counts as
+    revoked if any certificate with that name is revoked.
+
+    Attributes:
+        name: The name of the certificate or the user.
+        is_admin: Whether the caller has the admin role.
+        serial: The certificate's serial number. For an etcd user, the time at which its password
+            or X.509 certificate was created.
+        key: The certificate's 32-byte CURVE key. For an etcd user, the `User.password_id` that it
+            logged in with, or empty if it used an X.509 certificate.
+        user_role: For an etcd user, the role under which the gateway admitted the request.
+    """
 
     name: str
     is_admin: bool = False
@@ -146,17 +203,23 @@ class Caller(NamedTuple):
     user_role: str = ""
 
 
-# The node itself, and every client of a cluster without security. No revocation reaches its serial.
-NO_CERTIFICATE = Caller(INSECURE_PRINCIPAL, True, INT_MAX)
+# The node itself, and every client in insecure mode. The serial is too high to be revoked.
+NO_CERTIFICATE = Caller(INSECURE_PRINCIPAL, is_admin=True, serial=INT_MAX)
 
 
 class Request(NamedTuple):
-    """The writes of one client's message, and who sent them (`author`, a certificate name).
+    """The writes of one client message, as stored in a COMMANDS entry.
 
-    In a session, the writes have the sequence numbers from `first` on, and `digest` tells a retry
-    from other writes; without one, all of these are 0. `ops` are operations as clients send them,
-    not necessarily valid. `caller` has the fields of `Caller` after the name. A gateway of dkv 0.4
-    leaves it out until it learns the cluster's feature level."""
+    Attributes:
+        author: The name of the caller.
+        session: The session that deduplicates retries. If it is 0, so are the next three fields.
+        first: The sequence number of the first write.
+        lowest: The lowest sequence number that the client may still retry.
+        digest: Distinguishes a retry from different writes with the same sequence numbers.
+        ops: The operations in the client's wire format. They are not necessarily valid.
+        caller: The fields of `Caller` after `name`. A dkv 0.4 gateway omits them until it learns
+            the cluster's feature level.
+    """
 
     author: str
     session: int
@@ -167,29 +230,26 @@ class Request(NamedTuple):
     caller: tuple[Any, ...] = ()
 
 
-def pack_request(
-    author: str,
-    session: int,
-    first: int,
-    lowest: int,
-    ops: tuple[Any, ...],
-) -> bytes:
-    """Pack a `Request` without a caller."""
+def pack_request(author: str, session: int, first: int, lowest: int, ops: tuple[Any, ...]) -> bytes:
+    """Pack a `Request` that has no `caller`, computing its digest."""
     packed_ops = pack(ops)
     digest = compute_digest(packed_ops) if session else 0
     return join_request(author, session, first, lowest, digest, packed_ops)
 
 
 def compute_digest(packed_ops: bytes) -> bytes:
+    """Compute `Request.digest` from the packed operations."""
     return sha256(packed_ops).digest()[:_DIGEST_BYTES]
 
 
-def is_same_digest(one: Digest, other: Digest) -> bool:
-    """Whether two digests agree as far as both go. A retry may come through another gateway."""
-    return one == other if type(one) is type(other) else _short(one) == _short(other)
+def is_same_digest(first: Digest, second: Digest) -> bool:
+    """Compare two digests, which may differ in form if a retry came through another gateway."""
+    if type(first) is type(second):
+        return first == second
+    return _shorten(first) == _shorten(second)
 
 
-def _short(digest: Digest) -> int:
+def _shorten(digest: Digest) -> int:
     return int.from_bytes(digest[:_SHORT_DIGEST_BYTES]) if isinstance(digest, bytes) else digest
 
 
@@ -202,57 +262,74 @@ def join_request(
     packed_ops: bytes,
     caller: bytes = b"",
 ) -> bytes:
-    """Make a packed `Request` of its fields, if `ops` and `caller` are packed already."""
-    header = pack((author, session, first, lowest, digest))
-    return b"%c%b%b%b" % (0x97 if caller else 0x96, header[1:], packed_ops, caller)  # 7 or 6 fields
+    """Pack a `Request` whose `ops` and `caller` are already packed. An empty caller is omitted."""
+    # Appending fields only requires replacing the array's one-byte header.
+    fields = pack((author, session, first, lowest, digest))[1:]
+    field_count = 7 if caller else 6
+    return b"".join((pack_array_header(field_count), fields, packed_ops, caller))
 
 
 class Batch(NamedTuple):
-    """The payload of COMMANDS: the origin and the requests.
+    """The payload of a COMMANDS entry.
 
-    The origin is (node, boot, number). The state machine of that node passes the results to its
-    gateway, and drops those of an earlier boot. The fields of each request are those of `Request`,
-    as a plain tuple, because every put on every node is read here."""
+    Attributes:
+        node: The proposing node. Only its state machine sends the responses to its gateway.
+        boot_id: The run of that node. Responses to batches of an earlier run are dropped.
+        number: The gateway's number for the batch.
+        requests: The requests, in the order in which they are applied.
+    """
 
     node: str
     boot_id: int
     number: int
-    requests: tuple[Any, ...]
+    requests: tuple[Request, ...]
 
 
-def pack_batch(node: str, boot: int, number: int, requests: tuple[bytes, ...]) -> bytes:
-    """Pack a `Batch` of packed requests."""
-    header = pack((node, boot, number))
-    return b"".join((b"\x94", header[1:], pack_array_header(len(requests)), *requests))
+def pack_batch(node: str, boot_id: int, number: int, requests: tuple[bytes, ...]) -> bytes:
+    """Pack a `Batch` whose requests are already packed."""
+    # The last byte is the empty array, which the requests replace.
+    prefix = pack((node, boot_id, number, ()))[:-1]
+    return b"".join((prefix, pack_array_header(len(requests)), *requests))
 
 
 def read_batch(payload: bytes) -> Batch:
-    return Batch(*unpack_fast(payload, use_list=False))
+    """Unpack the payload of a COMMANDS entry."""
+    node, boot_id, number, requests = unpack_fast(payload, use_list=False)
+    return Batch(node, boot_id, number, tuple([Request(*fields) for fields in requests]))
 
 
 def read_level(payload: bytes) -> int:
-    """The feature level in the payload of OPENED or MEMBERS, which begins with it."""
-    level: int = unpack(payload, use_list=False)[0] if payload else BOOTSTRAP_LEVEL
-    return level
+    """Return the feature level, which is the first field of BOOTSTRAPPED and CONFIG_CHANGE."""
+    if not payload:
+        return BOOTSTRAP_LEVEL
+    feature_level, *_ = unpack(payload, use_list=False)
+    return int(feature_level)
 
 
-def pack_bootstrapped(level: int, nonce: bytes = b"") -> bytes:
-    """The payload of OPENED: the feature level with which the cluster begins, and its nonce
-    (`dkv.kv.incarnation`)."""
-    return pack((level, nonce))
+def pack_bootstrapped(feature_level: int, nonce: bytes = b"") -> bytes:
+    """Pack the payload of a BOOTSTRAPPED entry.
+
+    Args:
+        feature_level: The cluster's initial feature level (see `dkv.release`).
+        nonce: Random bytes that distinguish the cluster from earlier ones with the same settings.
+    """
+    return pack((feature_level, nonce))
 
 
 def read_nonce(payload: bytes) -> bytes:
-    """The nonce in the payload of OPENED; empty if it has none."""
-    return unpack(payload)[1] if read_level(payload) >= FEATURE_LEVEL_3 else b""
+    """Return the nonce in a BOOTSTRAPPED payload. It is empty below feature level 3."""
+    if read_level(payload) < FEATURE_LEVEL_3:
+        return b""
+    _feature_level, nonce, *_ = unpack(payload)
+    return bytes(nonce)
 
 
 def pack_state_hash(index: int, state_hash: int) -> bytes:
-    """The payload of AGREED: the state hash that a majority of the replicas had at `index`."""
+    """Pack the payload of a STATE_HASH entry: the hash that a majority had at `index`."""
     return pack((index, state_hash))
 
 
 def read_state_hash(payload: bytes) -> tuple[int, int]:
-    """(index, state hash) of an AGREED entry."""
+    """Return the index and the state hash in a STATE_HASH payload."""
     index, state_hash = unpack(payload)
     return index, state_hash

@@ -1,47 +1,176 @@
-"""Every letter that the actors of a node, and the nodes, send to each other.
+"""Every message that actors and nodes exchange, grouped by sender and receiver.
 
-Read this first. A new feature usually begins with a new letter or a new field here. Each letter is
-a NamedTuple of immutable values; they are grouped by sender and receiver. Requests are verbs,
-reports are past participles. The most significant field comes first. Inside a node letters pass by
-reference. Those between nodes have a tag (`codec.py`), and new fields go last, with a default.
+A write takes this path:
 
-    client ─1 Put─▶ gateway ─2 Propose─▶ consensus ─3 Write─▶ log ─4 Appended─▶ consensus
-       ▲               ▲                  │  └─3' Append─▶ peers ─▶ their logs ─4' Appended─┘
-       └──7 reply──────┴─6 Applied─ state machine ◀─5 Apply─┘
+    gateway --Propose--> consensus --Persist--> log --Persisted--> consensus
+                         consensus --AppendEntries--> followers --AppendAccepted--> consensus
+                         consensus --Apply--> state machine --Applied--> gateway
 
-Units: `_ms` is milliseconds, `_us` microseconds. Each gateway numbers its batches, from 1 at each
-boot. An index, term or disk of 0 means "none".
+Messages are always serialized, even inside a node, and decoding enforces the annotations in this
+file (see `dkv.messages.codec`). Section numbers refer to Ongaro's Raft thesis.
+
+Terms used throughout:
+
+- A batch is a group of client requests. A gateway numbers its batches from 1 after each start.
+- A disk id is the random id of a data directory, and a boot id that of one run of a node.
+- Cluster time is a monotonic clock that leaders record in log entries. Leases expire by it.
+- The feature level is the newest set of features that all members support (`dkv.release`).
+- "Packed" means encoded with msgpack.
+- An index, term or disk id of 0 means "none".
 """
 
-from typing import Any, Literal, NamedTuple
+from enum import IntEnum
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from zlib import crc32
 
-from dkv.limits import KIB, MIB
+from msgspec import Meta, Struct
+
+from dkv.limits import INT_MAX, KIB, MIB
 from dkv.messages.entries import Caller, Entry, LogPosition
 from dkv.release import BOOTSTRAP_LEVEL
 
-MAX_APPEND_BYTES = 1 * MIB  # entries in one Append; a larger entry travels alone
-CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
+MAX_APPEND_BYTES = 1 * MIB  # Entry bytes per AppendEntries. A larger entry is sent alone.
+CHUNK_BYTES = 256 * KIB  # Target size of a snapshot chunk, which one key version may exceed.
+MAX_ARRAY_ITEMS = 65_536
 PEER_PROTOCOL_VERSION = 2
 
-EntryFields = tuple[int, int, int, int, bytes]  # in an Append: term, kind, tick, wall, payload
-MemberAddress = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address
-DiskAck = tuple[
-    int, int
-]  # disk id, and the highest committed index that this disk has acknowledged
-DiskMember = tuple[int, MemberAddress]  # a member and its disk id
-EntryTimes = tuple[int, int]  # when an entry reached this node, and was saved (us); 0: unknown
+_T = TypeVar("_T")
+
+# Input from other nodes is untrusted, so peer messages use these bounded types.
+Uint = Annotated[int, Meta(ge=0, le=INT_MAX)]
+Array = Annotated[tuple[_T, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
 
 
-# == event loop ↔ consensus and gateway: what the ports receive and send =========================
-class FromPeer(NamedTuple):
-    """A frame that the peer port received, or one that this node's own log sent to it."""
+class Message(Struct, frozen=True, array_like=True, gc=False):
+    """Base class of all messages. A message is encoded as the array `[tag, field, ...]`."""
 
-    key: bytes  # the connection's Curve key; empty for the node's own frames, and without security
+
+class LocalMessage(Message, frozen=True, tag=lambda name: crc32(name.encode())):
+    """A message that never leaves its node. Its tag is derived from the class name."""
+
+
+class PeerMessage(Message, frozen=True):
+    """A message that may also be sent to another node, which may run a different release.
+
+    Never reuse a tag or reorder fields. Add new fields at the end, with a default.
+    """
+
+
+# == Records inside messages ======================================================================
+class DiskPressure(IntEnum):
+    """How short a node is of disk space."""
+
+    NONE = 0
+    LOW = 1  # Writes that need more space are rejected.
+    CRITICAL = 2  # The log accepts no entries.
+
+
+class ReplicatedEntry(NamedTuple):
+    """An `Entry` without its index and checksum, which the follower computes itself."""
+
+    term: Uint
+    kind: Uint
+    cluster_time_ms: Uint
+    wall_ms: Uint
+    payload: bytes
+
+    @classmethod
+    def from_entry(cls, entry: Entry) -> "ReplicatedEntry":
+        """Return the part of `entry` that is sent to followers."""
+        return cls(entry.term, entry.kind, entry.cluster_time_ms, entry.wall_ms, entry.payload)
+
+
+class MemberAddress(NamedTuple):
+    """How to reach a member. `key` is the public CURVE key of its peer port."""
+
+    name: str
+    peer_address: str
+    key: bytes
+    client_address: str
+
+
+class DiskMember(NamedTuple):
+    """A member together with its disk id."""
+
+    disk_id: Uint
+    member: MemberAddress
+
+
+class MemberCertificate(NamedTuple):
+    """A member's name and the text of its peer certificate."""
+
+    name: str
+    certificate: bytes
+
+
+class DiskAck(NamedTuple):
+    """The highest committed index that a disk has acknowledged.
+
+    Members exchange these records in `acknowledged` fields to detect a data directory that was
+    replaced by an older copy (`dkv.raft.rollback_detection`).
+    """
+
+    disk_id: Uint
+    index: Uint
+
+
+class EntryTimes(NamedTuple):
+    """When this node received and persisted an entry, on the monotonic clock. 0 if unknown."""
+
+    received_us: int = 0
+    persisted_us: int = 0
+
+
+class OutgoingFrame(NamedTuple):
+    """An encoded peer frame and the name of the member to send it to."""
+
+    member: str
     frame: bytes
 
 
-class FromClient(NamedTuple):
-    """A frame that the client port received, and its sender (routing id, User-Id, IP address)."""
+class ClientRead(NamedTuple):
+    """A client's read request.
+
+    Attributes:
+        client: The routing id of the client's connection.
+        deadline_us: When the client stops waiting, on the monotonic clock.
+        ops: The packed operations: any number of gets, or one other read.
+        caller: The identity whose permissions apply.
+    """
+
+    client: bytes
+    deadline_us: int
+    ops: bytes
+    caller: Caller
+
+
+class SessionRecord(NamedTuple):
+    """A packed row of the table that stores sessions and leases, as sent in a snapshot."""
+
+    record_id: Uint
+    packed: bytes
+
+
+# == Network ports ↔ consensus and gateway ========================================================
+class FromPeer(LocalMessage, frozen=True):
+    """A frame from the peer port, or from this node's own log actor.
+
+    `key` is the sender's CURVE key. It is empty for the node's own frames and in insecure mode.
+    """
+
+    key: bytes
+    frame: bytes
+
+
+class FromClient(LocalMessage, frozen=True):
+    """A frame from the client port.
+
+    Attributes:
+        client: The ZeroMQ routing id of the connection.
+        user_id: The connection's ZAP User-Id, which identifies the client's key.
+        frame: The encoded request.
+        address: The client's IP address.
+    """
 
     client: bytes
     user_id: str
@@ -49,98 +178,133 @@ class FromClient(NamedTuple):
     address: str = ""
 
 
-class CloseConnections(NamedTuple):
-    """The client port must end all connections of these keys (User-Ids)."""
+class CloseConnections(LocalMessage, frozen=True):
+    """Close all client connections that have one of these ZAP User-Ids."""
 
     user_ids: frozenset[str]
 
 
-# == gateway → consensus; one that does not lead forwards them to the leader, once ================
-class Propose(NamedTuple):
-    """Append these requests as one entry. `round` is the leader's last heartbeat that the
-    forwarding node had heard, from which the leader knows the letter's minimum age. A gateway
-    writes 0."""
+# == Gateway → consensus. A follower forwards these to the leader, at most once. ==================
+class Propose(PeerMessage, frozen=True, tag=120):
+    """Append a batch of write requests as one log entry.
 
-    batch: int
-    ttl_ms: int
-    round: int
-    needs_space: bool  # the requests need space, so they are refused while the disk is low
-    requests: tuple[bytes, ...]
+    Attributes:
+        batch: The batch number.
+        ttl_ms: How long the proposal remains valid.
+        round: The last heartbeat round that the forwarding follower received, from which the
+            leader derives the proposal's minimum age. The gateway sets 0.
+        needs_space: Whether to reject the requests while disk space is low.
+        requests: The packed `dkv.messages.entries.Request`s.
+    """
 
-
-class ReadIndex(NamedTuple):
-    """Ask which index the state must have applied before it can answer these reads linearizably
-    (thesis §6.4). `term` is that of the forwarding node, which thereby confirms the leader for
-    these reads; 0 confirms nothing."""
-
-    batch: int
-    term: int = 0
+    batch: Uint
+    ttl_ms: Uint
+    round: Uint
+    needs_space: bool
+    requests: Array[bytes]
 
 
-class AdminCall(NamedTuple):
-    """A request about the cluster itself, for the leader (`dkv.cluster.admin_requests`).
-    The answer is AdminResponse. `round` is as in Propose."""
+class ReadIndex(PeerMessage, frozen=True, tag=121):
+    """Request the index that must be applied before a batch of linearizable reads runs (§6.4).
 
-    batch: int
-    ttl_ms: int
-    round: int
-    request: bytes  # packed AdminRequest
+    A forwarding voter sets `term`, which counts as its confirmation of the leader for these reads.
+    """
 
-
-# == consensus → gateway (for what was forwarded: through the origin's consensus) ================
-class Refused(NamedTuple):
-    """This consensus actor neither appended nor forwarded the batch."""
-
-    batch: int
-    code: int
+    batch: Uint
+    term: Uint = 0
 
 
-class ReadIndexResponse(NamedTuple):
-    """The reads of this batch may be answered once `index` is applied."""
+class AdminCall(PeerMessage, frozen=True, tag=122):
+    """An administrative request for the leader, such as a membership change.
 
-    batch: int
-    index: int
+    `request` is packed by `dkv.cluster.admin_requests`. The other fields are as in `Propose`.
+    """
+
+    batch: Uint
+    ttl_ms: Uint
+    round: Uint
+    request: bytes
 
 
-class AdminResponse(NamedTuple):
-    """The answer to an AdminCall: code OK and a packed map, or another code and a packed sentence.
-    `applied` says whether the change was made: "no", "yes" or "unknown"."""
+# == Consensus → gateway. Responses to forwarded requests return through the follower. ============
+class Refused(PeerMessage, frozen=True, tag=20):
+    """The batch was neither appended nor forwarded. `code` is a `dkv.errors.Code`."""
 
-    batch: int
-    code: int
+    batch: Uint
+    code: Uint
+
+
+class ReadIndexResponse(PeerMessage, frozen=True, tag=21):
+    """The reads of this batch may run once `index` is applied."""
+
+    batch: Uint
+    index: Uint
+
+
+class AdminResponse(PeerMessage, frozen=True, tag=24):
+    """The response to an `AdminCall`.
+
+    Attributes:
+        batch: The batch number of the call.
+        code: A `dkv.errors.Code`.
+        result: A packed map on success, otherwise a packed error message.
+        applied: Whether the change took effect: "no", "yes" or "unknown".
+    """
+
+    batch: Uint
+    code: Uint
     result: bytes
     applied: str = "no"
 
 
-class LeaderChanged(NamedTuple):
-    """The leader, as far as this node knows. `waiting` names the members that must still come
-    before the cluster opens; or, while no leader is known, the members that this node does not
-    hear."""
+class LeaderChanged(LocalMessage, frozen=True):
+    """This node's view of the cluster's leadership has changed.
+
+    Attributes:
+        term: The current term.
+        leader: The leader's name, or empty if no leader is known.
+        is_bootstrapped: Whether the cluster has completed its bootstrap and serves clients.
+        waiting_for: The members that the bootstrap still needs or, while no leader is known, the
+            members from which this node receives nothing.
+        feature_level: The cluster's committed feature level.
+        is_level_stale: Whether the feature level may have risen without this node's knowledge.
+    """
 
     term: int
     leader: str
     is_bootstrapped: bool
     waiting_for: tuple[str, ...]
-    feature_level: int = BOOTSTRAP_LEVEL  # the cluster's feature level, as far as it is committed
-    is_level_stale: bool = False  # the level may have risen without this node's knowledge
+    feature_level: int = BOOTSTRAP_LEVEL
+    is_level_stale: bool = False
 
 
-class LeaderAlive(NamedTuple):
-    """Sent at each heartbeat: the cluster has a leader. This node leads, or has just heard the
-    leader. `commit` is the leader's; this node's state machine lacks `lag` of these entries."""
+class LeaderAlive(LocalMessage, frozen=True):
+    """Sent at each heartbeat while this node is the leader or is in contact with the leader.
+
+    Attributes:
+        commit_index: The leader's commit index.
+        lag: The number of committed entries that this node's state machine lacks.
+    """
 
     commit_index: int
     lag: int = 0
 
 
-# == consensus → log =============================================================================
-class Persist(NamedTuple):
-    """Delete the entries from `cut_from` on, add `entries`, save term and vote; after the commit,
-    send the sealed letters.
+# == Consensus → log ==============================================================================
+class Persist(LocalMessage, frozen=True):
+    """Write entries, term and vote to disk, and then send the frames that depend on them.
 
-    Every letter that promises durability is sealed in a Write, so it cannot leave before its
-    promise is true. `commit` lets the log raise its watermark. A sealed letter is addressed to a
-    member's name. If `acknowledged` has changed, it is saved with the next write of the watermark.
+    Attributes:
+        sequence: Numbers the writes, so that `Persisted` can refer to them.
+        truncate_from: The first index to delete before appending, or 0 to delete nothing.
+        entries: The entries to append.
+        term: The current term.
+        voted_for: The disk id of the candidate that received this node's vote in `term`.
+        commit_index: Lets the log actor advance its watermark, a separate file that records what
+            the log must at least contain.
+        send_after_sync: Votes, vote requests and acknowledgements. They promise durability, so
+            only the log actor sends them, after the fsync.
+        acknowledged: Set when changed, and stored with the next write of the watermark.
     """
 
     sequence: int
@@ -149,72 +313,83 @@ class Persist(NamedTuple):
     term: int
     voted_for: int
     commit_index: int
-    send_after_sync: tuple[tuple[str, bytes], ...]
+    send_after_sync: tuple[OutgoingFrame, ...]
     acknowledged: tuple[DiskAck, ...] = ()
 
 
-class Fetch(NamedTuple):
-    """Read entries from `first` to `last`: as many as fit into 4 MiB, at least two."""
+class Fetch(LocalMessage, frozen=True):
+    """Read the entries from index `first` to `last`: as many as fit in 4 MiB, but at least two."""
 
     first: int
     last: int
 
 
-class AdvanceBase(NamedTuple):
-    """Delete the log's entries through this index. The log answers with the `Position` of its new
-    base: it holds only what follows that entry."""
+class AdvanceBase(LocalMessage, frozen=True):
+    """Compact the log by deleting all entries up to and including the index `through`."""
 
     through: int
 
 
-class DeclareDataLost(NamedTuple):
-    """This disk has lost entries that it had acknowledged, through `index`. Record that in the
-    watermark, then end the node."""
+class DeclareDataLost(LocalMessage, frozen=True):
+    """Record in the watermark that acknowledged entries up to `index` are lost, then exit."""
 
     index: int
     message: str
 
 
-# == log → consensus =============================================================================
-class Persisted(NamedTuple):
-    """Every Write through `number` is on disk. For a leader this is its own acknowledgement."""
+# == Log → consensus ==============================================================================
+class Persisted(LocalMessage, frozen=True):
+    """Every `Persist` up to `sequence` is on disk. This is a leader's own acknowledgement."""
 
     sequence: int
 
 
-class Fetched(NamedTuple):
-    """The entries that a Fetch asked for, from `first` on."""
+class Fetched(LocalMessage, frozen=True):
+    """The response to a `Fetch`: consecutive entries, starting at index `first`."""
 
     first: int
     entries: tuple[Entry, ...]
 
 
-class DiskSpaceChanged(NamedTuple):
-    """How full the disk is: 0 enough space, 1 low (refuse what needs space), 2 critical (accept no
-    entries)."""
+class BaseAdvanced(LocalMessage, frozen=True):
+    """The response to `AdvanceBase`: the log now holds only the entries after `base`."""
 
-    disk_pressure: int
+    base: LogPosition
 
 
-# == consensus → state machine ===================================================================
-class Apply(NamedTuple):
-    """Apply these entries: they are committed, and this node's own log has saved them. `times`
-    are those of each entry, for `tail`."""
+class DiskSpaceChanged(LocalMessage, frozen=True):
+    """The free disk space has crossed a threshold."""
+
+    disk_pressure: DiskPressure
+
+
+# == Consensus → state machine ====================================================================
+class Apply(LocalMessage, frozen=True):
+    """Apply entries that are both committed and persisted in this node's own log.
+
+    `times` has one item per entry. It is only used for `dkvctl tail`.
+    """
 
     entries: tuple[Entry, ...]
     times: tuple[EntryTimes, ...] = ()
 
 
-class CatchUpTo(NamedTuple):
-    """The state's permissions count as current once this index is applied; see
-    `dkv.cluster.catch_up`. INT_MAX: the index is not known yet. Replaces the previous CatchUpTo."""
+class CatchUpTo(LocalMessage, frozen=True):
+    """Treat the permissions in the state as stale until `index` is applied.
+
+    INT_MAX means that the index is not known yet. Each message supersedes the previous one. See
+    `dkv.cluster.catch_up`.
+    """
 
     index: int
 
 
-class ReadChunk(NamedTuple):
-    """Read one chunk of the state for `member`; see ChunkRequest. `configuration` is the committed one,
-    packed."""
+class ReadChunk(LocalMessage, frozen=True):
+    """Read a snapshot chunk for `member`.
+
+    `configuration` is the packed committed configuration. The other fields are copied from the
+    member's `ChunkRequest`.
+    """
 
     member: str
     configuration: bytes
@@ -224,47 +399,58 @@ class ReadChunk(NamedTuple):
     checksum: bytes
 
 
-# == state machine → consensus ===================================================================
-class Durable(NamedTuple):
-    """state.db has saved everything through this entry. So the log may delete it, and the state
-    machine can take more. Sent after each commit, and at a start with a full quota.
+# == State machine → consensus ====================================================================
+class Durable(LocalMessage, frozen=True):
+    """Sent after each commit of state.db, and at startup if the quota is exhausted.
 
-    `is_full`: the quota is reached, so what needs space is refused. `compaction` holds the requests
-    that this node's retention policy asks for now. Only a leader appends them."""
+    Attributes:
+        index: The last entry that state.db contains. The log may be compacted up to here, and the
+            state machine can accept more entries.
+        is_full: Whether the quota is exhausted, so that writes that need space must be rejected.
+        compaction: Packed requests that this node's retention policy wants proposed now. Only a
+            leader appends them.
+    """
 
     index: int
     is_full: bool = False
     compaction: tuple[bytes, ...] = ()
 
 
-class NextExpiry(NamedTuple):
-    """Something expires at this tick (0: nothing does). Replaces the previous NextExpiry. `applied`
-    is the last entry that the state machine had applied then."""
+class NextExpiry(LocalMessage, frozen=True):
+    """When the next lease or session expires. Each message supersedes the previous one.
+
+    Attributes:
+        cluster_time_ms: The time of the next expiry, or 0 if there is none.
+        applied_index: The last applied entry when that time was computed.
+        has_leases: Whether any lease exists.
+    """
 
     cluster_time_ms: int
     applied_index: int = 0
     has_leases: bool = False
 
 
-class StateHashed(NamedTuple):
-    """The hash of this replica's state at `index`. Consensus passes it on to the leader."""
+class StateHashed(PeerMessage, frozen=True, tag=63):
+    """The hash of this replica's state at `index`. Consensus forwards it to the leader."""
 
-    index: int
-    state_hash: int
+    index: Uint
+    state_hash: Uint
 
 
-class ChunkRead(NamedTuple):
-    """The answer to a ReadChunk, to be sent to `member`."""
+class ChunkRead(LocalMessage, frozen=True):
+    """The response to a `ReadChunk`. Consensus sends the chunk to `member`."""
 
     member: str
     chunk: "Chunk"
 
 
-class Installed(NamedTuple):
-    """state.db now holds a snapshot at this entry. The gateway hears it too, because entries up to
-    there were not applied one by one and have no results. If the log does not hold the entry,
-    consensus passes this on, and the log begins anew after it. `configuration` is the one at that
-    entry, packed."""
+class Installed(LocalMessage, frozen=True):
+    """A snapshot was installed in state.db. The fields describe the last entry that it includes.
+
+    The gateway also receives this message, because the entries in a snapshot yield no responses.
+    If the log does not contain the last entry, consensus forwards the message to the log actor,
+    which restarts the log after that entry. `configuration` is packed.
+    """
 
     index: int
     term: int
@@ -273,44 +459,58 @@ class Installed(NamedTuple):
     configuration: bytes
 
 
-class Identified(NamedTuple):
-    """The id by which clients know this cluster, once it is final. For the gateway."""
+# == Gateway ↔ state machine ======================================================================
+class Identified(LocalMessage, frozen=True):
+    """Gives the gateway the cluster id to report to clients, once that id is final."""
 
     cluster_id: bytes
 
 
-class AccessChanged(NamedTuple):
-    """Grants and revocations (`dkv.kv.access.Access`), at the start and after each change. For the
-    gateway, before the answers of the entry that changed them. `is_current` is False while the
-    state has not reached the index in `CatchUpTo`. If revocations have changed, the
-    gateway passes it on to consensus."""
+class AccessChanged(LocalMessage, frozen=True):
+    """The access rules, sent at startup and after each change.
+
+    The gateway receives them before the responses of the entry that changed them. It forwards the
+    message to consensus if the revocations have changed.
+
+    Attributes:
+        access: The packed `dkv.kv.access.Access`.
+        is_current: False until the state machine has applied the index in `CatchUpTo`.
+    """
 
     access: Any
     is_current: bool = True
 
 
-# == gateway ↔ state machine =====================================================================
-class Read(NamedTuple):
-    """Answer these reads once `index` is applied (0: from any state). Each is a connection, a
-    deadline (monotonic us), the packed operations of a request (any number of gets, or one other
-    read), and who asks. Each gets its answer in a ReadResponse, in any order."""
+class Read(LocalMessage, frozen=True):
+    """Execute reads once `index` is applied. The `ReadResponse`s may arrive in any order."""
 
     batch: int
     index: int
-    reads: tuple[tuple[bytes, int, bytes, Caller], ...]
+    reads: tuple[ClientRead, ...]
 
 
-class CancelReads(NamedTuple):
-    """Nobody waits any more for the reads of these connections, or for the AwaitChanges with the
-    batch number `poll`."""
+class CancelReads(LocalMessage, frozen=True):
+    """Discard reads that nobody is waiting for any longer.
+
+    Attributes:
+        clients: The routing ids of connections whose reads are all cancelled.
+        poll: The batch number of an `AwaitChanges` to cancel, or 0.
+    """
 
     clients: frozenset[bytes] = frozenset()
     poll: int = 0
 
 
-class AwaitChanges(NamedTuple):
-    """Answer this poll of a watch when it has events, or after `wait_ms`. `read` is packed as in
-    Read. The answer comes in a ReadResponse. After `ttl_ms` the client no longer waits."""
+class AwaitChanges(LocalMessage, frozen=True):
+    """A long poll for watch events. The state machine replies with a `ReadResponse`.
+
+    Attributes:
+        batch: The batch number.
+        wait_ms: How long to wait for events before sending an empty response.
+        read: The watch operation, packed like `ClientRead.ops`.
+        caller: The identity whose permissions apply.
+        ttl_ms: How long the client waits for the response.
+    """
 
     batch: int
     wait_ms: int
@@ -319,10 +519,16 @@ class AwaitChanges(NamedTuple):
     ttl_ms: int
 
 
-class ReadResponse(NamedTuple):
-    """The packed answers to the reads at `places` of a batch, from a state that had applied the
-    entry `applied`. Without answers, their deadlines have passed. The last answer lacks the last
-    `left` gets of its request, which come in later letters."""
+class ReadResponse(LocalMessage, frozen=True):
+    """The responses to some of the reads in a batch.
+
+    Attributes:
+        batch: The batch number.
+        indexes: The positions of these reads in `Read.reads`.
+        responses: One packed response per read, or none at all if the reads have timed out.
+        applied_index: The last applied entry when the reads were executed.
+        remaining_gets: How many gets the last response omits. They follow in later messages.
+    """
 
     batch: int
     indexes: tuple[int, ...]
@@ -331,52 +537,62 @@ class ReadResponse(NamedTuple):
     remaining_gets: int = 0
 
 
-class Applied(NamedTuple):
-    """The packed answers to the requests of a batch that this node proposed, in their order.
-    `taken_us` says when the state machine received the committed entry (monotonic)."""
+class Applied(LocalMessage, frozen=True):
+    """A batch that this node proposed has been applied.
+
+    Attributes:
+        batch: The batch number.
+        responses: One packed response per request, in order.
+        received_us: When the state machine received the committed entry, on the monotonic clock.
+    """
 
     batch: int
     responses: tuple[bytes, ...]
     received_us: int = 0
 
 
-class StateCommitted(NamedTuple):
-    """The thread that writes state.db to the state machine: a commit has ended, or has failed."""
+# == Node process ↔ actors ========================================================================
+class StateCommitted(LocalMessage, frozen=True):
+    """Notifies the state machine that a background commit of state.db has finished or failed."""
 
 
-# == every actor =================================================================================
-class PeerList(NamedTuple):
-    """Names, addresses and keys of the members. Consensus sends it to the event loop and the
-    gateway. `gone` names those that were removed; they are told so when they connect.
-    `unconfirmed`: a part of it comes from a single member, so use it for connections only; do not
-    save it or pass it on. `certificates` (name, text) are those in this node's settings, for
-    consensus."""
+class PeerList(LocalMessage, frozen=True):
+    """The members' addresses and keys. Consensus sends them to the event loop and the gateway.
+
+    Attributes:
+        members: All known members.
+        removed: The names of former members, which are notified of their removal if they connect.
+        unconfirmed: Whether part of the list rests on the report of a single member. Such a list
+            may be used to connect, but must not be stored or forwarded.
+        certificates: The certificates in this node's settings. Only set when sent to consensus.
+    """
 
     members: tuple[MemberAddress, ...]
     removed: tuple[str, ...] = ()
     unconfirmed: bool = False
-    certificates: tuple[tuple[str, bytes], ...] = ()
+    certificates: tuple[MemberCertificate, ...] = ()
 
 
-class Probe(NamedTuple):
-    """The HTTP server asks the gateway to try a linearizable read. Only the latest counts."""
+class Probe(LocalMessage, frozen=True):
+    """Make the gateway try a linearizable read for a health check. Supersedes earlier probes."""
 
     number: int
 
 
-class CheckDisk(NamedTuple):
-    """Somebody asks about this node's health. The log must try out its disk, because an idle
-    node would not notice that the disk is hung or full."""
+class CheckDisk(LocalMessage, frozen=True):
+    """Make the log actor test its disk, because an idle node would not notice a hung or full one."""
 
 
-class StallChanged(NamedTuple):
-    """From the event loop to consensus: the first vital part of this node that is stalled
-    (`dkv.health`), or "" if none is any more."""
+class StallChanged(LocalMessage, frozen=True):
+    """Notifies consensus that a vital part of this node has stalled or recovered.
+
+    `part` names the first stalled part (see `dkv.health`), and is empty after recovery.
+    """
 
     part: str
 
 
-# What a line of the node's log is about. `make docs-tables` copies the comments.
+# The `reason` field of a log line. `make docs-tables` copies these comments to the documentation.
 Reason = Literal[
     "admin",  # an admin asks for a change of access or members, a compaction or a snapshot
     "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
@@ -419,9 +635,15 @@ Reason = Literal[
 ]
 
 
-class LogLine(NamedTuple):
-    """A line for the node's log output, which the event loop writes. `severity` is debug, info,
-    warning or error; `request_id` names the request that the line is about, if there is one."""
+class LogLine(LocalMessage, frozen=True):
+    """A line for the node's log output.
+
+    Attributes:
+        severity: "debug", "info", "warning" or "error".
+        reason: A stable identifier for the kind of event.
+        message: The text for the operator.
+        request_id: The request that the line is about, if any.
+    """
 
     severity: str
     reason: Reason
@@ -429,269 +651,286 @@ class LogLine(NamedTuple):
     request_id: bytes = b""
 
 
-class Stop(NamedTuple):
-    """Take no new work, finish what can be finished, close files, then answer Stopped."""
+class Stop(LocalMessage, frozen=True):
+    """Accept no new work, finish pending work, close files, and reply with `Stopped`."""
 
 
-class Stopped(NamedTuple):
-    """This actor has stopped."""
+class Stopped(LocalMessage, frozen=True):
+    """The named actor has stopped."""
 
     actor: str
 
 
-# == consensus ↔ consensus of another node =======================================================
-class Envelope(NamedTuple):
-    """Sender and receiver of a frame between nodes. `to_disk` and `to_boot` are 0 while the sender
-    does not know them.
+# == Consensus ↔ consensus on another node ========================================================
+class Envelope(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The header of a peer frame, which identifies its sender and its receiver.
 
-    `formed` is the checksum of the FORMED entry that the sender knows (NO_CHECKSUM: none),
-    `genesis` that of its first entry. In an answer, `to_boot` is the boot that the request came
-    from."""
+    Attributes:
+        cluster_id: The sender's cluster.
+        genesis_checksum: The checksum of the sender's first log entry.
+        name: The sender's member name.
+        disk_id: The sender's disk id.
+        boot_id: The sender's boot id.
+        to_disk_id: The receiver's disk id, or 0 if unknown.
+        to_boot_id: The receiver's boot id, or 0 if unknown. A response uses the request's boot id.
+        bootstrap_checksum: The checksum of the sender's INITIAL_CONFIG entry, or NO_CHECKSUM.
+    """
 
     cluster_id: bytes
     genesis_checksum: bytes
     name: str
-    disk_id: int
-    boot_id: int
-    to_disk_id: int
-    to_boot_id: int
+    disk_id: Uint
+    boot_id: Uint
+    to_disk_id: Uint
+    to_boot_id: Uint
     bootstrap_checksum: bytes
 
 
-class Hello(NamedTuple):
-    """Tells another node this one's disk and boot (in the envelope) and the index of the newest
-    configuration that this node knows to be committed. It is also the answer to a letter for
-    another disk or boot. A member that knows a later configuration answers with its members; see
-    `dkv.cluster.address_book`. `peer` and `client` are the sender's own addresses; they
-    replace what it said earlier."""
+class Hello(PeerMessage, frozen=True, tag=90):
+    """Announces the sender, whose disk id and boot id are in the envelope.
 
-    index: int = 0
-    members: tuple[DiskMember, ...] = ()
+    It is also the reply to a frame that was addressed to another disk id or boot id.
+
+    Attributes:
+        index: The index of the newest configuration that the sender knows to be committed.
+        members: That configuration's members. Only set in reply to a node that has an older
+            configuration (see `dkv.cluster.address_book`).
+        peer_address: The sender's own peer address, which replaces any that it announced before.
+        client_address: Likewise, the sender's own client address.
+    """
+
+    index: Uint = 0
+    members: Array[DiskMember] = ()
     peer_address: str = ""
     client_address: str = ""
 
 
-class ClusterMismatched(NamedTuple):
-    """Tells a node of another cluster, or with other limits, the settings of this one, so that it
-    can name the differences."""
+class ClusterMismatched(PeerMessage, frozen=True, tag=91):
+    """This cluster's settings, sent to a node whose settings differ so that it can report how.
 
-    names: tuple[str, ...]
+    Attributes:
+        names: The initial members.
+        token_check: A hash of the initial cluster token.
+        authority_check: A hash of the certificate authority's key.
+        limits: The values of `dkv.limits.ClusterLimits`.
+    """
+
+    names: Array[str]
     token_check: bytes
     authority_check: bytes
-    limits: tuple[int, ...]
+    limits: Array[Uint]
 
 
-class DiskReplaced(NamedTuple):
-    """Tells a node that the member of its name has another disk."""
+class DiskReplaced(PeerMessage, frozen=True, tag=92):
+    """Notifies a node that the cluster knows its member name under a different disk id."""
 
     is_bootstrapped: bool
 
 
-class Removed(NamedTuple):
-    """Tells a node that its disk was a member's and is none any more, by the committed entry
-    `index`. `disk` is the removed one; it is 0 if the envelope names it. Only 0.4 reads it."""
+class Removed(PeerMessage, frozen=True, tag=93):
+    """Notifies a node that the committed entry at `index` removed it from the cluster.
 
-    index: int
-    disk_id: int = 0
-
-
-class PreVote(NamedTuple):
-    """Ask whether the receiver would vote for the sender in `term`. No term changes (thesis §9.6).
-    `acknowledged`, here and in other letters, is what the sender knows of the members' disks
-    (`dkv.raft.rollback_detection`)."""
-
-    term: int
-    last_index: int
-    last_term: int
-    acknowledged: tuple[DiskAck, ...] = ()
-
-
-class PreVoteResponse(NamedTuple):
-    """The answer to a PreVote. `term` is the voter's own, `asked` the one in the question."""
-
-    term: int
-    requested_term: int
-    granted: bool
-    acknowledged: tuple[DiskAck, ...] = ()
-
-
-class RequestVote(NamedTuple):
-    """Ask for a vote. Sealed: the candidate's own term and vote are on its disk (thesis §3.4).
-    `transfer`: the leader told the candidate to take over, so voters must not ignore it although
-    they hear that leader (§3.10)."""
-
-    term: int
-    last_index: int
-    last_term: int
-    transfer: bool = False
-    acknowledged: tuple[DiskAck, ...] = ()
-
-
-class VoteResponse(NamedTuple):
-    """The answer to a RequestVote. A granted vote is sealed, a refusal is not."""
-
-    term: int
-    granted: bool
-
-
-class AppendEntries(NamedTuple):
-    """The entries after (prev_index, prev_term, prev_checksum). Without entries it asks whether the
-    receiver's log matches there (thesis §3.5).
-
-    `match` is the index through which the receiver's disk must hold the log, as the leader knows:
-    acknowledged in this term, or committed and acknowledged before. `min_match` is the lowest match
-    of all members.
+    `disk_id` is the removed disk, or 0 if the envelope names it. Only dkv 0.4 reads that field.
     """
 
-    term: int
-    prev_index: int
-    prev_term: int
+    index: Uint
+    disk_id: Uint = 0
+
+
+class PreVote(PeerMessage, frozen=True, tag=100):
+    """Check whether the receiver would vote for the sender in `term`. No term changes (§9.6)."""
+
+    term: Uint
+    last_index: Uint
+    last_term: Uint
+    acknowledged: Array[DiskAck] = ()
+
+
+class PreVoteResponse(PeerMessage, frozen=True, tag=101):
+    """The response to a `PreVote` for `requested_term`. `term` is the voter's current term."""
+
+    term: Uint
+    requested_term: Uint
+    granted: bool
+    acknowledged: Array[DiskAck] = ()
+
+
+class RequestVote(PeerMessage, frozen=True, tag=102):
+    """Request a vote (§3.4). Sent only after the candidate's own term and vote are on disk.
+
+    `transfer` marks a leadership transfer, which voters must not ignore even though they are in
+    contact with a leader (§3.10).
+    """
+
+    term: Uint
+    last_index: Uint
+    last_term: Uint
+    transfer: bool = False
+    acknowledged: Array[DiskAck] = ()
+
+
+class VoteResponse(PeerMessage, frozen=True, tag=103):
+    """The response to a `RequestVote`. A granted vote is sent only after it is on disk."""
+
+    term: Uint
+    granted: bool
+
+
+class AppendEntries(PeerMessage, frozen=True, tag=110):
+    """Replicate entries or, without entries, probe whether the follower's log matches (§3.5).
+
+    Attributes:
+        term: The leader's term.
+        prev_index: The index of the entry that precedes `entries`.
+        prev_term: The term of that entry.
+        prev_checksum: The checksum of that entry.
+        entries: The entries to append.
+        commit_index: The leader's commit index.
+        match_index: How far the follower's log must reach unless it has lost data. It covers what
+            the follower acknowledged in this term, and committed entries acknowledged earlier.
+        min_match_index: The lowest match index of all members, which guides log compaction.
+    """
+
+    term: Uint
+    prev_index: Uint
+    prev_term: Uint
     prev_checksum: bytes
-    entries: tuple[EntryFields, ...]
-    commit_index: int
-    match_index: int
-    min_match_index: int
+    entries: Array[ReplicatedEntry]
+    commit_index: Uint
+    match_index: Uint
+    min_match_index: Uint
 
 
-class AppendAccepted(NamedTuple):
-    """Sealed: this disk holds the leader's log of `term` through `index`, whose checksum is
-    `checksum`."""
+class AppendAccepted(PeerMessage, frozen=True, tag=111):
+    """The follower has persisted the leader's log up to the entry with this index and checksum."""
 
-    term: int
-    index: int
+    term: Uint
+    index: Uint
     checksum: bytes
 
 
-class AppendRejected(NamedTuple):
-    """The receiver of an Append has no entry (prev_index, prev_term). The hint is its largest index
-    up to there whose term is not newer, with that term. So finding the common part of two diverged
-    logs costs one round trip per term (§5.3)."""
+class AppendRejected(PeerMessage, frozen=True, tag=112):
+    """The follower's log has no entry that matches `prev_index` and `prev_term`.
 
-    term: int
-    prev_index: int
-    last_index: int
-    hint_term: int
-    hint_index: int
+    The hint is the follower's last entry up to `prev_index` whose term is at most `prev_term`.
+    With it, finding the common prefix of two logs takes one round trip per term (§3.5).
+    """
 
-
-class Heartbeat(NamedTuple):
-    """The leader is alive. `round` numbers the heartbeats, so that answers can confirm that it
-    still leads. Regular heartbeats carry `acknowledged`, those for reads do not."""
-
-    term: int
-    round: int
-    commit_index: int
-    match_index: int
-    min_match_index: int
-    acknowledged: tuple[DiskAck, ...] = ()
+    term: Uint
+    prev_index: Uint
+    last_index: Uint
+    hint_term: Uint
+    hint_index: Uint
 
 
-class HeartbeatResponse(NamedTuple):
-    """The answer to a Heartbeat; it never waits for the log. `space` says how full the member's
-    disk is, as in DiskSpaceChanged. `level` and `version` are those of its software
-    (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap_guard`. `stalled` is as in
-    StallChanged."""
+class Heartbeat(PeerMessage, frozen=True, tag=113):
+    """Asserts leadership. The indexes are as in `AppendEntries`.
 
-    term: int
-    round: int
-    disk_pressure: int
-    feature_level: int = BOOTSTRAP_LEVEL
+    `round` numbers the heartbeats, so that responses can confirm the leader for ReadIndex. Only
+    periodic heartbeats carry `acknowledged`; the extra heartbeats for reads do not.
+    """
+
+    term: Uint
+    round: Uint
+    commit_index: Uint
+    match_index: Uint
+    min_match_index: Uint
+    acknowledged: Array[DiskAck] = ()
+
+
+class HeartbeatResponse(PeerMessage, frozen=True, tag=114):
+    """The response to a `Heartbeat`. It never waits for the follower's disk.
+
+    Attributes:
+        term: The follower's term.
+        round: The round of the heartbeat.
+        disk_pressure: A `DiskPressure`, as an integer so that later releases can add values.
+        feature_level: The highest feature level that the follower supports.
+        version: The follower's dkv version.
+        bootstraps_alone: Whether the follower would start a second cluster if it lost its data
+            directory (see `dkv.cluster.bootstrap_guard`).
+        stalled: The follower's stalled part, as in `StallChanged`.
+    """
+
+    term: Uint
+    round: Uint
+    disk_pressure: Uint
+    feature_level: Uint = BOOTSTRAP_LEVEL
     version: str = ""
     bootstraps_alone: bool = False
     stalled: str = ""
 
 
-class Commit(NamedTuple):
-    """The commit index. Members whose clients wait for it get it at once; the others only if no
-    Append or heartbeat has told them within 10 ms (`Timing.append_delay_us`)."""
+class Commit(PeerMessage, frozen=True, tag=115):
+    """Announces a new commit index.
 
-    term: int
-    commit_index: int
+    A follower with waiting clients receives it immediately. Other followers receive it only if no
+    `AppendEntries` or `Heartbeat` has carried the index within 10 ms.
+    """
 
-
-class TimeoutNow(NamedTuple):
-    """From the leader of `term` to a voter that holds its whole log: start an election now (thesis
-    §3.10)."""
-
-    term: int
+    term: Uint
+    commit_index: Uint
 
 
-class InstallSnapshot(NamedTuple):
-    """The leader's log holds only entries after `base`, and the member needs earlier ones. Its
-    state machine must ask for the state with ChunkRequest, or ask again (thesis §5.3). `level` is the
-    cluster's feature level, which the state may need."""
+class TimeoutNow(PeerMessage, frozen=True, tag=116):
+    """Make an up-to-date voter start an election now, to transfer leadership to it (§3.10)."""
 
-    term: int
-    base_index: int
-    feature_level: int = BOOTSTRAP_LEVEL
+    term: Uint
 
 
-class ChunkRequest(NamedTuple):
-    """From the receiving state machine to the leader's consensus actor: send the versions after
-    `version_id`. When it has all versions, it asks for the sessions from `place` on, of the copy
-    made at entry `copy`. `checksum` is the running checksum of everything received so far. Any
-    member that has applied as much can answer."""
+class InstallSnapshot(PeerMessage, frozen=True, tag=130):
+    """Make a follower start or resume pulling a snapshot with `ChunkRequest`s (§5.1).
 
-    version_id: int
-    copy_index: int
-    session_offset: int
+    Attributes:
+        term: The leader's term.
+        base_index: The leader has deleted its entries up to here, and the follower lacks some.
+        feature_level: The cluster's feature level, which the snapshot may require.
+    """
+
+    term: Uint
+    base_index: Uint
+    feature_level: Uint = BOOTSTRAP_LEVEL
+
+
+class ChunkRequest(PeerMessage, frozen=True, tag=131):
+    """Request the next chunk of a snapshot. Any member that has applied enough can respond.
+
+    A snapshot consists of all key versions, followed by a point-in-time copy of the sessions.
+
+    Attributes:
+        version_id: The last key version received.
+        copy_index: The log index at which the sender copied the sessions, once they are being sent.
+        session_offset: The number of session records received from that copy.
+        checksum: The running checksum of everything received so far.
+    """
+
+    version_id: Uint
+    copy_index: Uint
+    session_offset: Uint
     checksum: bytes
 
 
-class Chunk(NamedTuple):
-    """One part of a snapshot: the versions after `version_id`, in order. The last part also has
-    the metadata (`meta`) and the sessions from `place` on; `more` says that further sessions
-    follow. `checksum` continues the checksum in ChunkRequest. The letter has no term, because all
-    members apply the same entries."""
+class Chunk(PeerMessage, frozen=True, tag=132):
+    """A part of a snapshot. It needs no term, because all members apply the same entries.
 
-    version_id: int
-    session_offset: int
+    Attributes:
+        version_id: The key version that precedes `versions`.
+        session_offset: The number of session records that precede `sessions`.
+        checksum: The running checksum of the `ChunkRequest`, extended by this chunk.
+        versions: Packed key versions, in order.
+        sessions: Session records. Only set once all versions have been sent.
+        meta: The state's packed metadata. Only set once all versions have been sent.
+        has_more: Whether more session records follow.
+    """
+
+    version_id: Uint
+    session_offset: Uint
     checksum: bytes
     versions: bytes
-    sessions: tuple[tuple[int, bytes], ...]
+    sessions: Array[SessionRecord]
     meta: bytes
     has_more: bool
 
 
-# fmt: off
-Message = (
-    FromPeer | FromClient | Propose | ReadIndex | AdminCall | Refused | ReadIndexResponse | AdminResponse
-    | LeaderChanged | LeaderAlive | Persist | Fetch | AdvanceBase | DeclareDataLost | Persisted | Fetched
-    | LogPosition | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
-    | ChunkRead | Installed | Identified | Read | CancelReads | AwaitChanges | ReadResponse
-    | AccessChanged | Applied | StateCommitted | PeerList | Probe | LogLine | Stop | Stopped | Hello
-    | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoteResponse | RequestVote | VoteResponse
-    | AppendEntries | AppendAccepted | AppendRejected | Heartbeat | HeartbeatResponse | Commit | TimeoutNow
-    | InstallSnapshot | ChunkRequest | Chunk | CloseConnections | CatchUpTo | CheckDisk | StallChanged
-)
-# fmt: on
-
-# The letters that may come from another node, by their tags on the wire. A tag never changes its
-# meaning. A frame with any other letter is dropped as a whole, and counted.
-PEER_MESSAGE_TYPES: dict[int, Any] = {
-    20: Refused,
-    21: ReadIndexResponse,
-    24: AdminResponse,
-    63: StateHashed,
-    90: Hello,
-    91: ClusterMismatched,
-    92: DiskReplaced,
-    93: Removed,
-    100: PreVote,
-    101: PreVoteResponse,
-    102: RequestVote,
-    103: VoteResponse,
-    110: AppendEntries,
-    111: AppendAccepted,
-    112: AppendRejected,
-    113: Heartbeat,
-    114: HeartbeatResponse,
-    115: Commit,
-    116: TimeoutNow,
-    120: Propose,
-    121: ReadIndex,
-    122: AdminCall,
-    130: InstallSnapshot,
-    131: ChunkRequest,
-    132: Chunk,
-}
+# The messages that other nodes may send, by tag. A frame with any other tag is dropped.
+PEER_MESSAGE_TYPES = {cls.__struct_config__.tag: cls for cls in PeerMessage.__subclasses__()}

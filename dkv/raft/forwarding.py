@@ -4,7 +4,6 @@ leader's answers back (thesis §6.2)."""
 from dkv.errors import Code
 from dkv.messages.address import GATEWAY, Peer
 from dkv.messages.messages import Propose, ReadIndex, ReadIndexResponse, Refused
-from dkv.packing import new
 from dkv.raft.core import SPACE_CRITICAL, Raft
 from dkv.raft.roles import Follower, Role
 
@@ -17,8 +16,18 @@ def forward_proposal(raft: Raft, role: Role, peer: Peer, msg: Propose) -> None:
     elif raft.disk_pressure >= SPACE_CRITICAL:
         raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
-        fields = msg.batch, msg.ttl_ms, role.round, msg.needs_space, msg.requests
-        raft.outbox.append((role.leader, new(Propose, fields)))
+        raft.outbox.append(
+            (
+                role.leader,
+                Propose(
+                    batch=msg.batch,
+                    ttl_ms=msg.ttl_ms,
+                    round=role.round,
+                    needs_space=msg.needs_space,
+                    requests=msg.requests,
+                ),
+            )
+        )
 
 
 def forward_read(raft: Raft, role: Role, peer: Peer, msg: ReadIndex) -> None:
@@ -28,7 +37,7 @@ def forward_read(raft: Raft, role: Role, peer: Peer, msg: ReadIndex) -> None:
         _refuse(raft, peer, msg.batch)
     else:
         term = raft.term if type(role) is Follower and role.is_disk_checked else 0
-        raft.outbox.append((role.leader, new(ReadIndex, (msg.batch, term))))
+        raft.outbox.append((role.leader, ReadIndex(batch=msg.batch, term=term)))
 
 
 def _refuse(raft: Raft, peer: Peer, batch: int) -> None:

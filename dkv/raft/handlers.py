@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.messages.address import Peer
-from dkv.messages.entries import LogPosition
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
+    BaseAdvanced,
     Chunk,
     ChunkRead,
     ChunkRequest,
@@ -124,7 +124,7 @@ _TABLE: dict[type, tuple[type, Handler, Handler]] = {
     Installed: (Role, snapshots.install, ignored),
     Persisted: (Role, note_saved, ignored),
     Fetched: (Role, pass_fetched, ignored),
-    LogPosition: (Role, log_retention.note_base, ignored),
+    BaseAdvanced: (Role, log_retention.note_base, ignored),
     DiskSpaceChanged: (Role, note_space, ignored),
     StallChanged: (Role, note_stall, ignored),
     Durable: (Role, note_durable, ignored),

@@ -2,8 +2,8 @@
 
 from dkv.limits import MAX_BACKLOG_BYTES
 from dkv.messages.address import Local, Peer
-from dkv.messages.entries import WINDOW_BYTES, LogPosition
-from dkv.messages.messages import MAX_APPEND_BYTES, AdvanceBase
+from dkv.messages.entries import WINDOW_BYTES
+from dkv.messages.messages import MAX_APPEND_BYTES, AdvanceBase, BaseAdvanced
 from dkv.raft.core import Raft
 from dkv.raft.roles import Role
 
@@ -32,8 +32,9 @@ def trim(raft: Raft) -> None:
         raft.send(Local.LOG, AdvanceBase(through))
 
 
-def note_base(raft: Raft, _role: Role, _me: Peer, base: LogPosition) -> None:
+def note_base(raft: Raft, _role: Role, _me: Peer, msg: BaseAdvanced) -> None:
     """The log has deleted the entries through `base`."""
+    base = msg.base
     if base.index > raft.tail.base.index:  # unless a snapshot was installed meanwhile
         raft.tail.rebase(base)
         raft.log_size.trim(base.index)

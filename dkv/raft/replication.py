@@ -1,7 +1,5 @@
 """Replication (thesis §3.5): what the leader sends to each member, and what it sends again."""
 
-from operator import itemgetter
-
 from dkv.limits import NEVER_US, take_within_size
 from dkv.messages.address import Local, Peer
 from dkv.messages.entries import Entry, entry_bytes
@@ -15,8 +13,8 @@ from dkv.messages.messages import (
     Heartbeat,
     HeartbeatResponse,
     LeaderAlive,
+    ReplicatedEntry,
 )
-from dkv.packing import new
 from dkv.raft import member_health, reads, snapshots
 from dkv.raft.core import Beat, Raft
 from dkv.raft.progress import Progress
@@ -25,7 +23,6 @@ from dkv.release import Release
 
 _VERSION_LENGTH_MAX = 64  # of the software version that a member states
 _PART_LENGTH_MAX = 32  # of the name of a stalled part
-_fields_of = itemgetter(slice(1, 6))  # an entry as an Append carries it
 
 
 # -- what members are sent -----------------------------------------------------------------------
@@ -63,7 +60,7 @@ def replicate(raft: Raft, lead: Leader) -> None:
         if progress.commit_sent < commit:
             if is_due or progress.commit_sent < progress.awaited:
                 progress.commit_sent = commit
-                raft.outbox.append((progress.peer, new(Commit, (raft.term, commit))))
+                raft.outbox.append((progress.peer, Commit(term=raft.term, commit_index=commit)))
             else:
                 holds_back = True
     if not holds_back:
@@ -122,9 +119,22 @@ def _send_append(
     prev = progress.next_index - 1
     commit = raft.commit_index
     term = raft.tail.term_at(prev)
-    sent = tuple(map(_fields_of, entries))
-    fields = (raft.term, prev, term, prev_checksum, sent, commit, progress.holds, raft.min_match)
-    raft.outbox.append((progress.peer, new(AppendEntries, fields)))
+    sent = tuple(map(ReplicatedEntry.from_entry, entries))
+    raft.outbox.append(
+        (
+            progress.peer,
+            AppendEntries(
+                term=raft.term,
+                prev_index=prev,
+                prev_term=term,
+                prev_checksum=prev_checksum,
+                entries=sent,
+                commit_index=commit,
+                match_index=progress.holds,
+                min_match_index=raft.min_match,
+            ),
+        )
+    )
     progress.commit_sent = commit
     progress.asked_us = raft.now.us
     if entries:
@@ -137,7 +147,7 @@ def beat(raft: Raft, lead: Leader) -> None:
     now = raft.now.us
     timing = raft.timing
     lead.deadline = now + timing.heartbeat_us
-    held = [(p.disk, min(p.match_index, raft.commit_index)) for p in lead.progress.values()]
+    held = [DiskAck(p.disk, min(p.match_index, raft.commit_index)) for p in lead.progress.values()]
     raft.min_match = max(raft.min_match, min(index for _disk, index in held))
     raft.acknowledged.learn(held, raft.config)
     _start_round(raft, lead)
@@ -187,15 +197,19 @@ def _send_heartbeat(
 ) -> None:
     progress.round_sent = lead.round
     progress.commit_sent = raft.commit_index
-    fields = (
-        raft.term,
-        lead.round,
-        raft.commit_index,
-        progress.holds,
-        raft.min_match,
-        acknowledged,
+    raft.outbox.append(
+        (
+            progress.peer,
+            Heartbeat(
+                term=raft.term,
+                round=lead.round,
+                commit_index=raft.commit_index,
+                match_index=progress.holds,
+                min_match_index=raft.min_match,
+                acknowledged=acknowledged,
+            ),
+        )
     )
-    raft.outbox.append((progress.peer, new(Heartbeat, fields)))
 
 
 # -- what members answer -------------------------------------------------------------------------

@@ -35,4 +35,6 @@ class AcknowledgedIndexes:
     def of_members(self, config: Configuration) -> tuple[DiskAck, ...]:
         """What this node knows of the members' disks, to be sent and saved."""
         known = self._known
-        return tuple([(disk, known[disk]) for _name, disk in config.members if known.get(disk)])
+        return tuple(
+            [DiskAck(disk, known[disk]) for _name, disk in config.members if known.get(disk)]
+        )

@@ -3,6 +3,8 @@
 The state machines read and install the chunks. Consensus only passes them on.
 """
 
+from msgspec.structs import asdict
+
 from dkv.errors import ObsoleteFeatureLevelError
 from dkv.messages.address import LOG, MACHINE, Peer
 from dkv.messages.entries import LogPosition
@@ -42,7 +44,7 @@ def read_chunk(raft: Raft, lead: Leader, peer: Peer, msg: ChunkRequest) -> None:
     if progress is not None and progress.installing:
         progress.heard_us = progress.asked_us = raft.now.us
         packed = pack_configuration(raft.config_history.committed)
-        raft.send(MACHINE, ReadChunk(peer.name, packed, **msg._asdict()))
+        raft.send(MACHINE, ReadChunk(peer.name, packed, **asdict(msg)))
 
 
 def send_chunk(raft: Raft, lead: Leader, _me: Peer, msg: ChunkRead) -> None:

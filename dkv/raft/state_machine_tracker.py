@@ -3,9 +3,10 @@
 from dkv.messages.address import LOG, MACHINE, Outbox
 from dkv.messages.entries import WINDOW_BYTES, Entry
 from dkv.messages.messages import Apply, EntryTimes, Fetch, Fetched, NextExpiry
-from dkv.packing import new
 from dkv.raft.log_size import LogSize
 from dkv.raft.log_tail import LogTail
+
+_UNKNOWN_TIMES = EntryTimes()
 
 
 class StateMachineTracker:
@@ -49,5 +50,5 @@ class StateMachineTracker:
             self.dispatched_index,
         )
         self.dispatched_index = entries[-1].index
-        times = tuple([self.times.pop(entry.index, (0, 0)) for entry in entries])
-        out.append((MACHINE, new(Apply, (entries, times))))
+        times = tuple([self.times.pop(entry.index, _UNKNOWN_TIMES) for entry in entries])
+        out.append((MACHINE, Apply(entries=entries, times=times)))

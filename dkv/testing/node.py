@@ -100,7 +100,7 @@ class MemoryNode:
         while self._letters:
             to, msg = self._letters.popleft()
             if isinstance(to, ClientConnection):
-                self.replies.append((to[0], msg))
+                self.replies.append((to.routing_id, msg))
             elif to in self._actors:
                 self._letters += self._actors[to].handle([msg], _now())
             elif answer := self._stand_in(to, msg):

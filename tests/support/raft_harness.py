@@ -13,6 +13,7 @@ from dkv.messages.messages import (
     Persist,
     Persisted,
     PreVoteResponse,
+    ReplicatedEntry,
     VoteResponse,
 )
 from dkv.raft import handlers, turn
@@ -31,15 +32,34 @@ CONFIGURED = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, FORMED, 
 
 def log_of(*terms: int) -> list[Entry]:
     """Return a log: the same first entry for all, then one entry of each term."""
-    entries = [create_entry(bytes(8), (1, 0, EntryKind.GENESIS, 0, 0, b""))]
+    entries = [
+        create_entry(
+            bytes(8),
+            index=1,
+            term=0,
+            kind=EntryKind.GENESIS,
+            cluster_time_ms=0,
+            wall_ms=0,
+            payload=b"",
+        )
+    ]
     for term in terms:
-        row = (len(entries) + 1, term, EntryKind.COMMANDS, 0, 0, b"of %d" % term)
-        entries.append(create_entry(entries[-1].checksum, row))
+        entries.append(
+            create_entry(
+                entries[-1].checksum,
+                index=len(entries) + 1,
+                term=term,
+                kind=EntryKind.COMMANDS,
+                cluster_time_ms=0,
+                wall_ms=0,
+                payload=b"of %d" % term,
+            )
+        )
     return entries
 
 
-def row_of(term: int, payload: bytes = b"") -> tuple[int, int, int, int, bytes]:
-    return (term, EntryKind.COMMANDS, 0, 0, payload or b"of %d" % term)
+def row_of(term: int, payload: bytes = b"") -> ReplicatedEntry:
+    return ReplicatedEntry(term, EntryKind.COMMANDS, 0, 0, payload or b"of %d" % term)
 
 
 def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> RecoveredState:

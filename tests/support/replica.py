@@ -81,8 +81,17 @@ class Replica:
     def enter(self, kind: int, payload: bytes = b"") -> EntryResults:
         """Apply the next entry."""
         state = self.state
-        row = (state.applied_index + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
-        return Applier(state).apply(create_entry(state.checksum or NO_CHECKSUM, row))
+        return Applier(state).apply(
+            create_entry(
+                state.checksum or NO_CHECKSUM,
+                index=state.applied_index + 1,
+                term=1,
+                kind=kind,
+                cluster_time_ms=self.tick,
+                wall_ms=1_000 + self.tick,
+                payload=payload,
+            )
+        )
 
     def request(
         self,

@@ -34,14 +34,17 @@ from dkv.ids import ClusterSeed
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import MS, NEVER_US, RETENTION, SECOND, ClusterLimits, LogRetention, Timing
 from dkv.messages.address import ClientConnection, Instant, Local, PeerConnection
-from dkv.messages.codec import TAGS, decode_frame, encode_frame
+from dkv.messages.codec import TAGS, decode_batch, decode_frame, encode_batch, encode_frame
 from dkv.messages.messages import (
     MAX_APPEND_BYTES,
+    AccessChanged,
     AdminResponse,
     Apply,
     FromClient,
     FromPeer,
     LogLine,
+    MemberAddress,
+    MemberCertificate,
     PeerList,
     Persist,
     Propose,
@@ -78,11 +81,6 @@ Then = Callable[[list[Outcome]], None]
 
 def everything(*_: Any) -> bool:
     return True
-
-
-def _plain(value: Any) -> Any:
-    """Return a set or an `Access` in a letter as something that msgpack can pack."""
-    return sorted(value) if isinstance(value, set | frozenset) else value.pack()
 
 
 class SimulatedActor:
@@ -174,8 +172,8 @@ class World(Members, Network):
         self.limits = limits or ClusterLimits()
         self.timing = timing or Timing()
         peer_list = PeerList(
-            tuple((n, f"{n}:2380", key_of(n), f"{n}:3000") for n in self.names),
-            certificates=tuple((n, certificate_of(n)) for n in self.names),
+            tuple(MemberAddress(n, f"{n}:2380", key_of(n), f"{n}:3000") for n in self.names),
+            certificates=tuple(MemberCertificate(n, certificate_of(n)) for n in self.names),
         )
         cluster_seed = ClusterSeed(b"", token, self.names)
         raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
@@ -316,7 +314,7 @@ class World(Members, Network):
         node = self.nodes[name]
         self.moved[name] = knows[name] = f"{name}-moved:2380"
         members = tuple(
-            (n, knows.get(n, peer), key, client)
+            MemberAddress(n, knows.get(n, peer), key, client)
             for n, peer, key, client in node.plan.peer_list.members
         )
         self.start_node(name, node.plan._replace(peer_list=PeerList(members)))
@@ -476,15 +474,12 @@ class World(Members, Network):
     def _post(self, node: Node, outbox: Any) -> None:
         for to, msg in outbox:
             if to in ACTORS:
-                # It passes by reference. No list, dict or set can be hashed, no object packed.
-                hash(msg)
-                if self._trace is not None:
-                    self._note(
-                        node,
-                        to._value_,
-                        msgpack.packb((type(msg).__name__, msg), default=_plain),
-                    )
-                self.deliver(node.name, to, msg)
+                if type(msg) is AccessChanged:
+                    self.deliver(node.name, to, msg)
+                    continue
+                frame = encode_batch([msg])
+                self._note(node, to._value_, frame)
+                self.deliver(node.name, to, *decode_batch(frame))
             elif type(to) is PeerConnection:
                 self._note(node, to.name, msg)
                 self._send(node, to.name, msg)

@@ -6,6 +6,8 @@ the addresses and keys of the members, and reports facts for `status`.
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
@@ -26,6 +28,7 @@ from dkv.messages.messages import (
     Envelope,
     FromPeer,
     LogLine,
+    OutgoingFrame,
     PeerList,
     Persist,
     Propose,
@@ -208,8 +211,8 @@ class Consensus:
             elif kind is Persist and msg.send_after_sync:
                 sealed = []
                 for peer, promise in msg.send_after_sync:
-                    sealed.append((peer.name, self._frame(peer, [promise])[1]))
-                out.append((to, msg._replace(send_after_sync=tuple(sealed))))
+                    sealed.append(OutgoingFrame(peer.name, self._frame(peer, [promise])[1]))
+                out.append((to, replace(msg, send_after_sync=tuple(sealed))))
             else:
                 out.append((to, msg))
         for to, group in groups.items():

@@ -71,8 +71,9 @@ class Intake:
         """Read a message now, let it wait, or refuse it. One small message of each flow may use
         its user's reserve, so that a user's flood keeps out neither its renewals nor its other
         connections."""
-        client, user, frame, _address = msg
-        name = self._unsent.names[client] = self._admission.account_of(user, frame)
+        client = msg.client
+        frame = msg.frame
+        name = self._unsent.names[client] = self._admission.account_of(msg.user_id, frame)
         if self.budget > 0 and not self.queue.flows:
             self.budget -= self._read(msg)
             return

@@ -27,7 +27,7 @@ from dkv.messages.entries import (
     compute_digest,
     join_request,
 )
-from dkv.packing import new, new_packer, pack, unpack_fast
+from dkv.packing import new_packer, pack, unpack_fast
 from dkv.protocol.frames import RequestMessage
 from dkv.protocol.ops import OPERATIONS, UNKNOWN
 from dkv.protocol.schema import OperationKind, RawOp, Role
@@ -76,7 +76,7 @@ class Principal(NamedTuple):
 
     @property
     def caller(self) -> Caller:
-        return new(Caller, (self.name, self.role is _ADMIN, self.serial, self.key, self.user_role))
+        return Caller(self.name, self.role is _ADMIN, self.serial, self.key, self.user_role)
 
 
 EVERYBODY = Principal(INSECURE_PRINCIPAL, Role.ADMIN, 2**62, serial=NO_CERTIFICATE.serial)

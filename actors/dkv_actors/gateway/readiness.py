@@ -10,7 +10,15 @@ from dkv.health import PROBE_KEY
 from dkv.limits import SECOND
 from dkv.messages.address import Local, Outbox
 from dkv.messages.entries import NO_CERTIFICATE
-from dkv.messages.messages import Probe, Read, ReadIndex, ReadIndexResponse, ReadResponse, Refused
+from dkv.messages.messages import (
+    ClientRead,
+    Probe,
+    Read,
+    ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
+    Refused,
+)
 from dkv.packing import pack
 from dkv_actors.gateway.pending import code_of_leader
 from dkv_actors.gateway.turn import Turn
@@ -40,7 +48,7 @@ class ReadinessProbe:
         if msg.batch != self._batch:
             return
         if isinstance(msg, ReadIndexResponse):
-            read = b"", turn.now.us + _TTL_US, _GET, NO_CERTIFICATE
+            read = ClientRead(b"", turn.now.us + _TTL_US, _GET, NO_CERTIFICATE)
             turn.out.append((Local.MACHINE, Read(msg.batch, msg.index, (read,))))
         elif isinstance(msg, Refused):
             self.result = self.result[0], RULES[code_of_leader(msg.code)].message

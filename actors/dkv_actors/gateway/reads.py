@@ -14,12 +14,17 @@ Everything else is read once, after the confirmation: an answer that waits here 
 """
 
 from collections.abc import Callable
-from operator import attrgetter
 
 from dkv.errors import Code
 from dkv.messages.address import CONSENSUS, MACHINE
-from dkv.messages.messages import CancelReads, Read, ReadIndex, ReadIndexResponse, ReadResponse
-from dkv.packing import new
+from dkv.messages.messages import (
+    CancelReads,
+    ClientRead,
+    Read,
+    ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
+)
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
     HOLD_US,
@@ -32,7 +37,6 @@ from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches
 
-_ASKED = attrgetter("client", "deadline_us", "packed", "principal.caller")  # as in `Read.reads`
 _BUSY = "this connection waits for other large or long replies: read them, or ask for less at once"
 
 
@@ -101,7 +105,7 @@ class ClientReads:
         if not reads:
             return
         number = self._pending_requests.post(self, reads, self._attempt, turn.now.us)
-        turn.out.append((CONSENSUS, new(ReadIndex, (number, 0))))
+        turn.out.append((CONSENSUS, ReadIndex(batch=number, term=0)))
         is_lone_get = len(reads) == 1 and reads[0].names == ["get"] and not self._attempt
         self.new = []
         self._attempt = 0
@@ -116,7 +120,21 @@ class ClientReads:
 
     def _read(self, number: int, reads: list[PendingRequest], index: int | None) -> None:
         self._reading[number] = _Reading(reads, index)
-        self._turn.out.append((MACHINE, new(Read, (number, index or 0, tuple(map(_ASKED, reads))))))
+        self._turn.out.append(
+            (
+                MACHINE,
+                Read(
+                    batch=number,
+                    index=index or 0,
+                    reads=tuple(
+                        [
+                            ClientRead(p.client, p.deadline_us, p.packed, p.principal.caller)
+                            for p in reads
+                        ]
+                    ),
+                ),
+            )
+        )
 
     def retry(self, number: int, batch: PendingBatch, waiting: list[PendingRequest]) -> None:
         self._pending_requests.remove(number)
@@ -152,7 +170,11 @@ class ClientReads:
             self._pending_requests.hold(self, held, retry_us, batch.attempt + 1)
 
     def answered(self, msg: ReadResponse) -> None:
-        number, places, answers, applied, left = msg
+        number = msg.batch
+        places = msg.indexes
+        answers = msg.responses
+        applied = msg.applied_index
+        left = msg.remaining_gets
         reading = self._reading.get(number)
         if reading is None:
             self._watches.answered(msg)

@@ -10,7 +10,7 @@ from typing import Any
 from dkv.errors import RULES, Applied, Code
 from dkv.limits import KIB, take_within_size
 from dkv.messages.address import ClientConnection, Outbox
-from dkv.packing import new, new_packer, pack_array_header
+from dkv.packing import new_packer, pack_array_header
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv_actors.gateway.pending import ReplyAddress
 
@@ -59,7 +59,7 @@ def send(replies: dict[bytes, list[bytes]], out: Outbox) -> None:
     """Move the replies of each connection to `out`, in their order. A frame has at most
     REPLIES_BYTES_MAX, or one larger reply."""
     for client, waiting in replies.items():
-        to = new(ClientConnection, (client,))
+        to = ClientConnection(routing_id=client)
         while waiting:
             first = waiting[:_REPLIES_MAX]
             if sum(map(len, first)) > REPLIES_BYTES_MAX:

@@ -23,7 +23,6 @@ from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
 from dkv.messages.messages import Applied, Propose
-from dkv.packing import new
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.fair_queue import FairQueue
 from dkv_actors.gateway.pending import (
@@ -176,7 +175,9 @@ class ClientWrites:
             self._counters.add("batches")
             self._counters.add("commands", count)
             ttl_ms = max((deadline_us - now_us) // MS, 1)
-            msg = new(Propose, (number, ttl_ms, 0, grows, tuple(requests)))
+            msg = Propose(
+                batch=number, ttl_ms=ttl_ms, round=0, needs_space=grows, requests=tuple(requests)
+            )
             self._turn.out.append((CONSENSUS, msg))
             writes = others
 

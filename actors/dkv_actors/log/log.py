@@ -28,8 +28,10 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import (
     AdvanceBase,
+    BaseAdvanced,
     CheckDisk,
     DeclareDataLost,
+    DiskPressure,
     DiskSpaceChanged,
     Fetch,
     Fetched,
@@ -141,7 +143,7 @@ class Log:
                 entries = self._read(msg.first, msg.last) if is_kept else ()
                 out.append((CONSENSUS, Fetched(msg.first, entries)))
             elif type(msg) is AdvanceBase:
-                out.append((CONSENSUS, self._advance_base(msg.through)))
+                out.append((CONSENSUS, BaseAdvanced(self._advance_base(msg.through))))
             elif type(msg) is Installed:
                 self._rebase(msg)
             elif type(msg) is CheckDisk:
@@ -319,7 +321,7 @@ class Log:
         self._unchecked_bytes, space = 0, self._disk_space.measure()
         if space != self._space:
             self._space = space
-            out.append((CONSENSUS, DiskSpaceChanged(space)))
+            out.append((CONSENSUS, DiskSpaceChanged(DiskPressure(space))))
 
     def facts(self) -> dict[str, Any]:
         """`turn_began_us` (monotonic; 0 between turns) shows a turn that hangs on the disk."""

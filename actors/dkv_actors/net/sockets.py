@@ -23,7 +23,6 @@ from dkv.host.resolver import Resolver, Route, look_up_with_timeout
 from dkv.ids import Address
 from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
 from dkv.messages.messages import FromClient, FromPeer
-from dkv.packing import new
 from dkv_actors.net.connections import Connection, Connections
 from dkv_actors.net.mailbox import NOBLOCK, SNDMORE, Budget, Context, has_more, receive, send
 from dkv_actors.unsent import Unsent
@@ -293,7 +292,7 @@ class PeerPort(Port):
                     continue
                 connection, frame = message
                 size += len(frame)
-                letters.append(new(FromPeer, (_key_of(connection.user), frame)))
+                letters.append(FromPeer(key=_key_of(connection.user), frame=frame))
                 if size > budget.bytes or not has_more(self.socket):
                     break
         except zmq.Again:
@@ -349,8 +348,14 @@ class ClientPort(Port):
                 if message := self.receive():
                     connection, frame = message
                     size += len(frame)
-                    fields = connection.id, connection.user, frame, connection.address
-                    letters.append(new(FromClient, fields))
+                    letters.append(
+                        FromClient(
+                            client=connection.id,
+                            user_id=connection.user,
+                            frame=frame,
+                            address=connection.address,
+                        )
+                    )
                 if size > budget.bytes or not (count or has_more(self.socket)):
                     break
         except zmq.Again:

@@ -12,6 +12,9 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import asdict
+
 from dkv.redaction import REDACTED, redact
 
 _TEMPLATE = """\
@@ -76,6 +79,9 @@ def write_crash_dump(
 
 def _source(value: Any) -> str:
     """Like `repr`, but redact secrets and produce valid source for enum members."""
+    if isinstance(value, Struct):
+        fields = [f"{name}={_source(field)}" for name, field in asdict(value).items()]
+        return f"{type(value).__name__}({', '.join(fields)})"
     if isinstance(value, tuple):
         kind = "" if type(value) is tuple else type(value).__name__
         return f"{kind}({''.join(f'{_source(field)}, ' for field in value)})"

@@ -10,7 +10,7 @@ from typing import Any
 from dkv.errors import FatalError
 from dkv.host.resolver import Resolver, Route
 from dkv.ids import WILDCARD_HOSTS, Address
-from dkv.messages.messages import PeerList
+from dkv.messages.messages import MemberAddress, PeerList
 from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.net.credentials import AllowedKeys
 from dkv_actors.process.logger import log_event
@@ -83,7 +83,9 @@ class MemberAddresses:
     def peer_list(self, allowed: AllowedKeys) -> PeerList:
         """Build the peer list for the consensus actor, with the keys from `allowed`."""
         members = tuple(
-            (name, address, allowed.by_name.get(name, b""), self._client_addresses.get(name, ""))
+            MemberAddress(
+                name, address, allowed.by_name.get(name, b""), self._client_addresses.get(name, "")
+            )
             for name, address in self.addresses.items()
         )
         return PeerList(members, certificates=allowed.certificates)

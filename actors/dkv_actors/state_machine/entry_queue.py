@@ -11,7 +11,6 @@ from dkv.limits import NEVER_US
 from dkv.messages.address import GATEWAY, Local, Outbox
 from dkv.messages.entries import Entry, EntryKind
 from dkv.messages.messages import Applied, EntryTimes, StateHashed
-from dkv.packing import new
 from dkv_actors.state_machine.commit_scheduler import COMMAND_BYTES, CommitScheduler
 from dkv_actors.state_machine.next_tick import ExpiryReports
 
@@ -77,7 +76,14 @@ class EntryQueue:
             counts["commands"] += outcome.commands
             self.applied.add(entry, outcome, times, taken_us, now_us)
             if outcome.node == self._node and outcome.boot_id == self._boot:
-                out.append((GATEWAY, new(Applied, (outcome.batch, outcome.responses, taken_us))))
+                out.append(
+                    (
+                        GATEWAY,
+                        Applied(
+                            batch=outcome.batch, responses=outcome.responses, received_us=taken_us
+                        ),
+                    )
+                )
             elif outcome is not NO_RESULTS:
                 counts["entries_of_other_origins"] += 1
             elif entry.kind == EntryKind.EXPIRE:

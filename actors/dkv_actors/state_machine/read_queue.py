@@ -26,7 +26,6 @@ from dkv.limits import MS, NEVER_US
 from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Read, ReadResponse
-from dkv.packing import new
 from dkv.protocol.ops import Get
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.unsent import Unsent
@@ -61,7 +60,9 @@ class ReadQueue:
         return sum(map(len, self.queues.values()))
 
     def add(self, msg: Read) -> None:
-        batch, index, reads = msg
+        batch = msg.batch
+        index = msg.index
+        reads = msg.reads
         for place, (client, deadline_us, packed, caller) in enumerate(reads):
             ops = decode_reads(packed)
             kind = type(ops[0]).__name__
@@ -144,7 +145,13 @@ class ReadQueue:
             answers.append(answer)
         for found_batch, (places, answers) in found.items():
             lacks = left if found_batch == batch else 0
-            msg = new(ReadResponse, (found_batch, tuple(places), tuple(answers), applied, lacks))
+            msg = ReadResponse(
+                batch=found_batch,
+                indexes=tuple(places),
+                responses=tuple(answers),
+                applied_index=applied,
+                remaining_gets=lacks,
+            )
             self._runner.out.append((GATEWAY, msg))
 
     def _read_in_steps(self, queue: _Queue, state: State) -> Job:

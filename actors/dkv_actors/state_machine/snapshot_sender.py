@@ -8,11 +8,13 @@ versions. If the sessions do not fit into one chunk, the copy is kept until they
 
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.version import Version, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, take_within_size
-from dkv.messages.messages import Chunk, ChunkRead, ReadChunk
+from dkv.messages.messages import Chunk, ChunkRead, ReadChunk, SessionRecord
 
 TRANSFER_TIMEOUT_US = 5_000_000  # how long such a copy is held after the last request for it
 
@@ -51,7 +53,7 @@ class SnapshotSender:
         copy = _Copy(state.applied_index, packed_meta, sessions, now_us)
         # Sessions that the member has are of use only if they are of the same entry.
         place = asked.session_offset if asked.copy_index == copy.applied else 0
-        return self._rest(asked._replace(session_offset=place), copy, versions)
+        return self._rest(replace(asked, session_offset=place), copy, versions)
 
     def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[Version, ...]) -> ChunkRead:
         """A chunk of the last versions, if any are left, and as many sessions as fit (at least
@@ -80,5 +82,6 @@ def _chunk(
 ) -> ChunkRead:
     packed = pack_versions(versions) if versions else b""
     checksum = running_checksum(asked.checksum, asked.version_id, packed, sessions, packed_meta)
-    chunk = Chunk(asked.version_id, place, checksum, packed, sessions, packed_meta, more)
+    records = tuple(SessionRecord(*record) for record in sessions)
+    chunk = Chunk(asked.version_id, place, checksum, packed, records, packed_meta, more)
     return ChunkRead(asked.member, chunk)

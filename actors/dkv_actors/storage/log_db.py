@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from msgspec.structs import astuple
+
 from dkv.counters import Histogram
 from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry, LogPosition, compute_checksum
@@ -134,7 +136,7 @@ class SqliteLogStore:
         if not self._db.connection.in_transaction:
             self._db.execute("BEGIN IMMEDIATE")
         for entry in self._added:
-            self._db.execute(_INSERT, entry)
+            self._db.execute(_INSERT, astuple(entry))
         self._added.clear()
 
     def commit(self) -> int:
@@ -147,7 +149,7 @@ class SqliteLogStore:
         self._db.check_lengths()
         began_ns = time.monotonic_ns()
         if len(self._added) == 1 and not self._db.connection.in_transaction:
-            self._db.execute(_INSERT, self._added.pop())
+            self._db.execute(_INSERT, astuple(self._added.pop()))
         else:
             self._begin()
             self._db.execute("COMMIT")

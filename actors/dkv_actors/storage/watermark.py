@@ -109,7 +109,7 @@ def _read_acknowledged(body: bytes, raw: bytes) -> tuple[DiskAck, ...]:
     packed = raw[:size]
     if not packed or _sum(body + packed) != raw[size : size + _SUM_BYTES]:
         return ()
-    return tuple(_HELD.iter_unpack(packed[1:]))
+    return tuple(DiskAck(*fields) for fields in _HELD.iter_unpack(packed[1:]))
 
 
 def _sum(body: bytes) -> bytes:

@@ -224,7 +224,7 @@ CATALOGUE = (
         "two_votes_a_term",
         "A follower votes for every candidate, even if it has voted in this term (§5.2).",
         to.DUELS,
-        (Edit(election, "answer_vote", "raft.voted_for in (0, peer.disk)", "True"),),
+        (Edit(election, "answer_vote", "raft.voted_for in (0, peer.disk_id)", "True"),),
     ),
     Mutant(
         "vote_for_a_shorter_log",
@@ -253,7 +253,7 @@ CATALOGUE = (
             ),
             Edit(sender_status.MemberRegister, "of", "if envelope.disk_id in disks", "if True"),
             Edit(peer_filter.PeerFilter, "_read", "or not config.opened_index", "or True"),
-            Edit(core.Raft, "peer", "disk in (0, heard.disk)", "heard.disk"),
+            Edit(core.Raft, "peer", "disk in (0, heard.disk_id)", "heard.disk_id"),
             Edit(
                 progress.Progress,
                 "record_ack",
@@ -337,8 +337,8 @@ CATALOGUE = (
             Edit(
                 replication,
                 "replicate",
-                "(raft.term, commit)",
-                "(raft.term, last)",
+                "commit_index=commit",
+                "commit_index=last",
             ),
         ),
     ),

@@ -20,7 +20,7 @@ EXPIRY_FORGOTTEN = Edit(
     lease_timer,
     "expire",
     "lead.ticked = raft.tail.last.index",
-    "raft.state_machine.next_expiry = expiry._replace(cluster_time_ms=0)",
+    "raft.state_machine.next_expiry = type(expiry)(0, expiry.applied_index, expiry.has_leases)",
 )
 
 DATA_MODEL = (

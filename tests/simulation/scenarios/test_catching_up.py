@@ -9,7 +9,7 @@ from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.schema import Role
 from dkv_actors.gateway.pending import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
-from tests.simulation.scenarios.test_who_is_believed import replace
+from tests.simulation.scenarios.test_who_is_believed import replace_disk
 from tests.support.plans import changed
 from tests.support.thief import lie_to_everybody
 from tests.support.world import World, everything
@@ -79,7 +79,7 @@ def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> N
     world.revoke("eve")
     stop_replay(world, name, index)
     if replaces:
-        replace(world, world.first, name)
+        replace_disk(world, world.first, name)
     else:
         world.join(name, world.first)
     world.run_until(lambda: world.nodes[name].state.applied_index == index)
@@ -146,7 +146,7 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
     former = next(name for name in world.names if name != leader)
     index = world.nodes[leader].raft.commit_index
     if is_replaced:
-        replace(world, leader, former)
+        replace_disk(world, leader, former)
     else:
         world.manage(leader, "member_remove", name=former)
     stop_replay(world, "n4", 1)

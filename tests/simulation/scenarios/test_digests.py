@@ -3,6 +3,8 @@ a client can find collisions. That must harm nobody else."""
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from dkv.errors import Code
 from dkv.limits import INT_MAX
 from dkv.messages.address import Local
@@ -68,7 +70,7 @@ def force_collisions(world: World) -> None:
             return True
         requests = tuple(pack(Request(*unpack(x))._replace(digest=7)) for x in msg.requests)
         if requests != msg.requests:
-            world.deliver(node, actor, msg._replace(requests=requests))
+            world.deliver(node, actor, replace(msg, requests=requests))
         return requests == msg.requests
 
     world.message_filter = passes

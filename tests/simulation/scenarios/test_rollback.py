@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, ClusterLimits, LogRetention
@@ -103,7 +104,7 @@ def test_a_flipped_bit_in_the_last_entry_is_damage_and_not_a_torn_write() -> Non
     found = scene(5)
     last = max(found.latest.entries)
     entry = found.latest.entries[last]
-    found.latest.entries[last] = entry._replace(payload=entry.payload[:-1] + b"\x01")
+    found.latest.entries[last] = replace(entry, payload=entry.payload[:-1] + b"\x01")
     assert f"entry {last} of the log is missing or damaged" in refused_with(found, found.latest)
 
 

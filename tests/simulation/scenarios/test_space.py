@@ -80,8 +80,21 @@ class Solo:
             self._turn()
 
     def enter(self, kind: EntryKind, payload: bytes = b"") -> None:
-        row = (self.state.applied_index + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
-        self._turn(Apply((create_entry(self.state.checksum, row),)))
+        self._turn(
+            Apply(
+                (
+                    create_entry(
+                        self.state.checksum,
+                        index=self.state.applied_index + 1,
+                        term=1,
+                        kind=kind,
+                        cluster_time_ms=self.now_us // MS,
+                        wall_ms=self.now_us // MS,
+                        payload=payload,
+                    ),
+                )
+            )
+        )
 
     def do(self, *ops: RawOp, session: int = 0, first: int = 0) -> None:
         request = pack_request("anna", session, first, max(first, 1), ops)

@@ -4,6 +4,7 @@ nobody."""
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, ExitCode, FatalError
@@ -50,7 +51,7 @@ def lies_change_nothing(world: World, *names: str, keys: tuple[MemberRecord, ...
     assert world.put(names[0], b"k", b"v").ok
 
 
-def replace(world: World, leader: str, lost: str, certificate: int = 0) -> None:
+def replace_disk(world: World, leader: str, lost: str, certificate: int = 0) -> None:
     """Remove the lost disk, and let a node of the same name join with another."""
     world.wipe(lost)
     assert not isinstance(world.manage(leader, "member_remove", name=lost), Code)
@@ -88,7 +89,7 @@ def test_a_thief_with_the_key_of_a_replaced_node_changes_nothing(
     world = World(seed)
     leader = world.serve()
     lost = next(n for n in world.names if n != leader)
-    replace(world, leader, lost, certificate)
+    replace_disk(world, leader, lost, certificate)
     lies_change_nothing(world, "n1", "n2", "n3")
 
 
@@ -99,7 +100,7 @@ def test_a_leader_being_removed_ignores_a_thief_with_a_replaced_nodes_key(seed: 
     world = World(seed)
     leader = world.serve()
     lost = next(n for n in world.names if n != leader)
-    replace(world, leader, lost)
+    replace_disk(world, leader, lost)
     world.peer_filter = lambda _a, b, x: b != leader or not isinstance(x, AppendAccepted)
     raft = world.nodes[leader].raft
     removal = world.ask_leader(leader, "member_remove", name=leader)
@@ -168,7 +169,7 @@ def test_a_key_that_was_replaced_takes_no_members_place(seed: int, disk_is_lost:
     leader = world.serve()
     name = next(n for n in world.names if n != leader)
     if disk_is_lost:
-        replace(world, leader, name, certificate=1)
+        replace_disk(world, leader, name, certificate=1)
     else:
         renew_key(world, leader, name)
     before = record_of(world, leader, name)
@@ -273,7 +274,7 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     node = world.nodes[behind]
     envelope = node.actors.consensus._peer_filter.envelope(Peer(behind, 0, 0))  # type: ignore[union-attr]
     said = Hello(2**41, tuple(as_told((friend, friend._replace(name="n00", disk_id=8)))))
-    frame = encode_frame(envelope._replace(name="n0", disk_id=7), [said])
+    frame = encode_frame(replace(envelope, name="n0", disk_id=7), [said])
     world.deliver(behind, Local.CONSENSUS, FromPeer(friend.key, frame))
     world.run_until(lambda: "n00" in node.address_book.names(node.raft.config))
     assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
@@ -395,7 +396,7 @@ def as_somebody(frame: FromPeer, seat: MemberRecord, msg: Any) -> FromPeer:
     """Return a letter of the same thief under the name, disk and key of a member it introduced."""
     envelope, _letters = decode_frame(frame.frame)
     return FromPeer(
-        seat.key, encode_frame(envelope._replace(name=seat.name, disk_id=seat.disk_id), [msg])
+        seat.key, encode_frame(replace(envelope, name=seat.name, disk_id=seat.disk_id), [msg])
     )
 
 
@@ -416,9 +417,9 @@ def test_a_thief_counts_once_however_many_members_it_introduces(
             envelope, letters = decode_frame(lie.frame)
             world.deliver(target, Local.CONSENSUS, lie)
             other = encode_frame(
-                envelope._replace(bootstrap_checksum=b"another formation"), letters
+                replace(envelope, bootstrap_checksum=b"another formation"), letters
             )
-            world.deliver(target, Local.CONSENSUS, lie._replace(frame=other))
+            world.deliver(target, Local.CONSENSUS, replace(lie, frame=other))
     world.run(SECOND)
     assert world.nodes[target].ended is None
 
@@ -472,7 +473,7 @@ def copy_speaks(world: World, original: str) -> None:
         if name != original:
             envelope = node.actors.consensus._peer_filter.envelope(Peer(name, 0, 0))  # type: ignore[union-attr]
             said = encode_frame(
-                envelope._replace(boot_id=4711),
+                replace(envelope, boot_id=4711),
                 [Hello(peer_address="copy:1", client_address="copy:2")],
             )
             world.deliver(name, Local.CONSENSUS, FromPeer(node.key, said))

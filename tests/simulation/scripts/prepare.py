@@ -40,7 +40,17 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
     entries = [first]
     for index, of in enumerate(terms, 2):
         kind, payload = _content(index, of, disks)
-        entries.append(create_entry(entries[-1].checksum, (index, of, kind, index, index, payload)))
+        entries.append(
+            create_entry(
+                entries[-1].checksum,
+                index=index,
+                term=of,
+                kind=kind,
+                cluster_time_ms=index,
+                wall_ms=index,
+                payload=payload,
+            )
+        )
     disk = SimDisk()
     disk.hard = HardState(
         DIRECTORY_FORMAT,

@@ -7,6 +7,8 @@ shrunk script has gaps. Recorded steps use the same commands (see `steps`).
 from random import Random
 from typing import Any
 
+from msgspec import structs
+
 from dkv.kv.steps import StepSizes
 from dkv.limits import (
     DEFAULT_REQUEST_TTL_MS,
@@ -277,7 +279,9 @@ class Interpreter:
             entry = disk.entries.get(index)
             if entry is not None and index > 1:
                 flipped = bytes([*entry.payload[:-1], *(b ^ 1 for b in entry.payload[-1:])])
-                disk.entries[index] = entry._replace(payload=flipped, wall_ms=entry.wall_ms ^ 1)
+                disk.entries[index] = structs.replace(
+                    entry, payload=flipped, wall_ms=entry.wall_ms ^ 1
+                )
                 self.cluster.must_refuse.add(name)
 
     def image(self, name: str) -> None:

@@ -111,8 +111,17 @@ class LogPair:
             payload = dice.randbytes(dice.choice(_SIZES))
             if kind == EntryKind.INITIAL_CONFIG:
                 payload = pack_members([("n1", 7)])
-            row = (last.index + 1, dice.randint(0, 2**40), kind, dice.randint(0, 2**50), 6, payload)
-            found.append(create_entry(last.checksum, row))
+            found.append(
+                create_entry(
+                    last.checksum,
+                    index=last.index + 1,
+                    term=dice.randint(0, 2**40),
+                    kind=kind,
+                    cluster_time_ms=dice.randint(0, 2**50),
+                    wall_ms=6,
+                    payload=payload,
+                )
+            )
             last = entry_position(found[-1])
         return found
 

@@ -24,7 +24,9 @@ from tests.support.stores import (
 from tests.support.stores.disk import LOG, STATE, WATERMARK
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-SECOND = create_entry(FIRST.checksum, (2, 1, EntryKind.NOOP, 0, 0, b""))
+SECOND = create_entry(
+    FIRST.checksum, index=2, term=1, kind=EntryKind.NOOP, cluster_time_ms=0, wall_ms=0, payload=b""
+)
 HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
 SEEN = ports.Watermark(1, 0, FIRST.checksum, 0, 0)
 VERSION = Version(id_at(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)

@@ -19,7 +19,7 @@ from dkv.kv.version import Version
 from dkv.limits import NEVER_US
 from dkv.messages.address import Instant, Local, Peer
 from dkv.messages.entries import NO_CERTIFICATE, Entry, entry_position
-from dkv.messages.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadResponse
+from dkv.messages.messages import Apply, ClientRead, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.ops import operation
 from dkv.raft import handlers, turn
@@ -131,7 +131,9 @@ class Node:
         """Compare the answers at entry `reached` with those of the model."""
         batch = [
             *letters,
-            Read(1, reached, tuple((b"", NEVER_US, read, NO_CERTIFICATE) for read in reads)),
+            Read(
+                1, reached, tuple(ClientRead(b"", NEVER_US, read, NO_CERTIFICATE) for read in reads)
+            ),
         ]
         while batch or self.actors.machine.deadline == 0:
             out = self.actors.machine.handle(batch, _NOW)

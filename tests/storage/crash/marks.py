@@ -9,6 +9,8 @@ To the recorder, a mark is a write to the file `marks`.
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.msgpack import encode
+
 from dkv import packing
 from dkv.messages.entries import Entry
 
@@ -65,7 +67,7 @@ _KINDS: tuple[type, ...] = (Intended, Promised, Applying, Kept, Faulted)
 
 
 def pack(mark: Mark) -> bytes:
-    return packing.pack((_KINDS.index(type(mark)), *mark))
+    return encode((_KINDS.index(type(mark)), *mark))
 
 
 def handed(path: Path) -> int:

@@ -38,6 +38,7 @@ from dkv.messages.messages import (
     AdvanceBase,
     Apply,
     Durable,
+    MemberAddress,
     PeerList,
     Persist,
     StateCommitted,
@@ -76,7 +77,9 @@ _HUNG_S = 150  # before pytest times out, so that the failure shows the seed and
 
 
 def plan_of(directory: Path) -> Plan:
-    peer_list = PeerList(tuple((name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES))
+    peer_list = PeerList(
+        tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
+    )
     seed = ClusterSeed(b"", "crash", NAMES)
     return Plan(Settings("n1", directory), seed, peer_list)
 
@@ -183,8 +186,17 @@ class Life:
             kind = EntryKind.EXPIRE
         else:
             payload = self._requests(index)
-        row = (index, max(self.term, 1), int(kind), index * _ENTRY_MS, rng.getrandbits(40), payload)
-        self.tail.append(create_entry(self.last.checksum, row))
+        self.tail.append(
+            create_entry(
+                self.last.checksum,
+                index=index,
+                term=max(self.term, 1),
+                kind=int(kind),
+                cluster_time_ms=index * _ENTRY_MS,
+                wall_ms=rng.getrandbits(40),
+                payload=payload,
+            )
+        )
         return self.tail[-1]
 
     def _requests(self, index: int) -> bytes:

@@ -7,7 +7,7 @@ same version.
 import itertools
 import types
 from collections.abc import Iterator
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.messages.codec import encode_frame
@@ -50,9 +50,7 @@ def _example(hint: Any, numbers: Iterator[int]) -> Any:
     if hint in (bytes, str):
         text = f"t\u00e9xt {next(numbers)}"
         return text if hint is str else text.encode()
-    if get_origin(hint) is not tuple:
-        raise TypeError(f"no example of {hint}")
-    hints = get_args(hint)
+    hints = get_args(hint) or tuple(get_type_hints(hint).values())
     if isinstance(hints[-1], types.EllipsisType):
         hints = (hints[0], hints[0])
     return tuple(_example(each, numbers) for each in hints)

@@ -169,7 +169,7 @@ def letters_of(release: Path) -> Any:
 def test_an_old_frame_gives_the_same_letter(release: Path) -> None:
     for record in letters_of(release):
         envelope, found = decode_frame(bytes.fromhex(record["frame"]))
-        assert repr(found) == repr([letter_of(record)])
+        assert found == [letter_of(record)]
         assert envelope == letters.ENVELOPE
 
 
@@ -187,7 +187,7 @@ def test_a_letter_is_encoded_so_that_older_versions_can_read_it(release: Path) -
 def test_a_field_of_a_letter_keeps_its_position(release: Path) -> None:
     """If two numbers changed places, the bytes would be equal. Another name does no harm."""
     for record in letters_of(release):
-        now = kind_of(record)._fields
+        now = kind_of(record).__struct_fields__
         places = {name: place for place, name in enumerate(record["fields"])}
         assert {n: now.index(n) for n in now if n in places} == {
             n: places[n] for n in now if n in places

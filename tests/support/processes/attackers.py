@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any
 
 import zmq
+from msgspec.structs import replace
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
@@ -188,7 +189,7 @@ class Thief(Dealer):
         return self
 
     def post(self, *letters: Any, **changes: Any) -> None:
-        self.say(encode_frame(self.envelope._replace(**changes), letters))
+        self.say(encode_frame(replace(self.envelope, **changes), letters))
 
     def say(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
@@ -219,8 +220,13 @@ def envelope_of(cluster: Cluster, name: str, overheard: Envelope) -> Envelope:
     """The envelope that `name` itself would write now."""
     with cluster.client(name) as kv:
         facts = kv.status()["consensus"]
-    return overheard._replace(
-        name=name, disk_id=facts["disk"], boot_id=facts["boot"], to_disk_id=0, to_boot_id=0
+    return replace(
+        overheard,
+        name=name,
+        disk_id=facts["disk"],
+        boot_id=facts["boot"],
+        to_disk_id=0,
+        to_boot_id=0,
     )
 
 

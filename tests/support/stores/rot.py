@@ -48,7 +48,7 @@ def _entry(disk: SimDisk, dice: Random) -> str:
     index = dice.choice(sorted(disk.entries))
     field = dice.choice(("term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"))
     found: Entry = disk.entries[index]
-    disk.entries[index] = found._replace(**{field: _flip(getattr(found, field), dice)})
+    disk.entries[index] = replace(found, **{field: _flip(getattr(found, field), dice)})
     return f"entry {index}: its {field}"
 
 

@@ -22,10 +22,12 @@ from dkv.errors import Code
 from dkv.messages.entries import CONFIGURATION_KINDS, read_genesis
 from dkv.messages.messages import (
     AdminCall,
+    DiskMember,
     DiskReplaced,
     Envelope,
     Heartbeat,
     Hello,
+    MemberAddress,
     Propose,
     Removed,
     RequestVote,
@@ -65,7 +67,7 @@ def lies(term: int) -> Iterator[Any]:
     yield AdminCall(1, 5_000, FAR, admin_requests.pack_request(remove))
     yield RequestVote(term + 1, FAR, term + 1, True)
     yield Heartbeat(term + 1, 1, 0, FAR, 0)
-    yield Hello(FAR, ((7, ("n9", "127.0.0.1:1", b"k" * 32, "")),))
+    yield Hello(FAR, (DiskMember(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),))
     yield DiskReplaced(True)
     yield Removed(FAR)
 
@@ -144,7 +146,7 @@ def test_an_address_that_only_one_member_claims_is_not_saved(cluster: Cluster) -
 
     wait_until(lambda: not facts("consensus")["leader"], "n1 leads no more")
     with Thief(cluster, "n2", "n1", envelope) as thief:
-        thief.post(Hello(FAR, ((disk, ("n3", elsewhere, b"k" * 32, "")),)))
+        thief.post(Hello(FAR, (DiskMember(disk, MemberAddress("n3", elsewhere, b"k" * 32, "")),)))
         wait_until(lambda: elsewhere in str(facts("node")["unreachable"]), "n1 believes it")
     cluster.stop("n1")
     local_settings = LocalSettings(cluster.data_dir("n1") / "local_settings.db", warn=pytest.fail)

@@ -45,15 +45,20 @@ def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
             config = apply_entry(entry, config)
     last = entries[-1]
     payload = pack_change((*config.records, newcomer), config.removed)
-    row = (
-        last.index + 1,
-        last.term,
-        EntryKind.CONFIG_CHANGE,
-        last.cluster_time_ms,
-        last.wall_ms,
-        payload,
+    log_store.replace(
+        0,
+        [
+            create_entry(
+                last.checksum,
+                index=last.index + 1,
+                term=last.term,
+                kind=EntryKind.CONFIG_CHANGE,
+                cluster_time_ms=last.cluster_time_ms,
+                wall_ms=last.wall_ms,
+                payload=payload,
+            )
+        ],
     )
-    log_store.replace(0, [create_entry(last.checksum, row)])
 
 
 # -- typed addresses -------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import zmq
+from msgspec.structs import replace
 from zmq.utils import z85
 
 from dkv.limits import (
@@ -246,7 +247,7 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
         site.counted(site.target, "consensus", "peer_frame_malformed", len(lies)),
     ):
         for lie in lies:
-            thief.post(sound._replace(**lie))
+            thief.post(replace(sound, **lie))
 
 
 # -- connections ---------------------------------------------------------------------------------

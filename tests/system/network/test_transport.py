@@ -16,7 +16,7 @@ from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB, MS, SECOND
-from dkv.messages.messages import PeerList
+from dkv.messages.messages import MemberAddress, PeerList
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.peer_links import PeerLinks
@@ -38,7 +38,9 @@ def context() -> Iterator[Context]:
 
 def to_n2(context: Context, port: int, came: dict[str, str]) -> PeerLinks:
     links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver(), print)
-    links.introduce(PeerList((("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),)))
+    links.introduce(
+        PeerList((MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),))
+    )
     return links
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgpack
 import pytest
+from msgspec.structs import astuple, replace
 
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
@@ -27,6 +28,7 @@ from dkv.messages.messages import (
     Heartbeat,
     Hello,
     LogLine,
+    MemberAddress,
     PeerList,
     Persist,
     ReadIndex,
@@ -122,7 +124,9 @@ class Peering:
     """The consensus actor of n1. It is given frames of other nodes."""
 
     def __init__(self) -> None:
-        peer_list = PeerList(tuple((n, f"{n}:1", key_of(n), f"{n}:2") for n in FOUNDING.names))
+        peer_list = PeerList(
+            tuple(MemberAddress(n, f"{n}:1", key_of(n), f"{n}:2") for n in FOUNDING.names)
+        )
         start = start_of(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
@@ -176,7 +180,7 @@ def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
 
 def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None:
     peering = Peering()
-    stranger = LEADER._replace(cluster_id=bytes(16))
+    stranger = replace(LEADER, cluster_id=bytes(16))
     assert [type(x) for x in answers(peering.take(stranger, HUGE))] == [ClusterMismatched]
     assert answers(peering.take(stranger, HUGE)) == []
     assert peering.facts() == peering.before
@@ -193,7 +197,7 @@ def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None
 def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter: str) -> None:
     peering = Peering()
     changed: dict[str, Any] = {field: b"\1" * 8}
-    peering.take(LEADER._replace(**changed), HUGE)
+    peering.take(replace(LEADER, **changed), HUGE)
     assert peering.facts() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
 
@@ -205,7 +209,7 @@ def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter
 def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter: str) -> None:
     peering = Peering()
     changed: dict[str, Any] = {field: 5}
-    out = peering.take(LEADER._replace(**changed), HUGE)
+    out = peering.take(replace(LEADER, **changed), HUGE)
     assert [type(msg) for msg in answers(out)] == [Hello]
     assert peering.facts() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
@@ -223,7 +227,7 @@ def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
     """Not even one that knows everything that a member knows."""
     peering = Peering()
     append = AppendEntries(1_000_000, 3, 1, log_of(1, 1)[2].checksum, (), 3, 0, 0)
-    out = peering.take(LEADER._replace(name=name), append, HUGE)
+    out = peering.take(replace(LEADER, name=name), append, HUGE)
     peering.only_counted(out, counter)
 
 
@@ -232,7 +236,7 @@ def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
 )
 def test_row_17_a_foreign_disk_changes_no_term(formed: bytes, counter: str) -> None:
     peering = Peering()
-    peering.take(LEADER._replace(disk_id=99, bootstrap_checksum=formed), HUGE)
+    peering.take(replace(LEADER, disk_id=99, bootstrap_checksum=formed), HUGE)
     assert peering.facts() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
 
@@ -288,7 +292,7 @@ def test_a_request_with_an_unusable_address_is_not_accepted_from_a_peer(address:
 
 def test_a_letter_that_only_a_gateway_may_send_is_refused_from_a_peer() -> None:
     peering = Peering()
-    frame = msgpack.packb((PEER_PROTOCOL_VERSION, LEADER, [(10, 1, 1, True, [b"x"])]))
+    frame = msgpack.packb((PEER_PROTOCOL_VERSION, astuple(LEADER), [(10, 1, 1, True, [b"x"])]))
     peering.only_counted(peering.handle([FromPeer(key_of("n2"), frame)]), "peer_frame_malformed")
 
 
@@ -317,7 +321,7 @@ def test_row_36_a_name_that_could_be_a_path_is_refused(name: str) -> None:
     with pytest.raises(Misconfigured):
         parse_members(f"{name}=10.0.0.1:2380", "--initial-cluster")
     peering = Peering()
-    out = peering.take(LEADER._replace(name=name), HUGE)
+    out = peering.take(replace(LEADER, name=name), HUGE)
     peering.only_counted(out, "peer_frame_malformed")
 
 
@@ -337,7 +341,7 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
 ) -> None:
     peering = Peering()
     misfit = ClusterMismatched((ESCAPE,), bytes(8), b"", ())
-    out = peering.take(LEADER._replace(cluster_id=bytes(16)), misfit)
+    out = peering.take(replace(LEADER, cluster_id=bytes(16)), misfit)
     said = [x for _to, x in out if isinstance(x, LogLine)]
     configure_logging("n1", "debug")
     for say in said:

@@ -15,7 +15,7 @@ from dkv.errors import CODE_BY_NAME
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.codec import DecodeError, decode_frame, encode_frame
 from dkv.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
-from dkv.messages.messages import AppendEntries, Envelope, Propose
+from dkv.messages.messages import AppendEntries, Envelope, Propose, ReplicatedEntry
 from dkv.packing import pack
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION
@@ -191,7 +191,8 @@ def _as_read(found: list[Any]) -> RawOp:
 
 ENVELOPE = Envelope(bytes(16), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(CHECKSUM_BYTES))
 FRAME = encode_frame(
-    ENVELOPE, [AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)]
+    ENVELOPE,
+    [AppendEntries(3, 4, 2, bytes(8), (ReplicatedEntry(3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)],
 )
 
 

@@ -4,6 +4,7 @@ import gc
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.kv.access import UNRESTRICTED
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
@@ -74,7 +75,7 @@ def test_two_users_that_fill_the_node_do_not_lock_out_a_third(front: GatewayHarn
 def test_small_messages_on_many_connections_take_bounded_memory(front: GatewayHarness) -> None:
     (message,) = messages(("put", b"k", bytes(19 * KIB)), user="anna")
     count = MAX_WAITING_BYTES // len(message.frame)
-    front.handle(*[message._replace(client=b"%d" % number) for number in range(count)])
+    front.handle(*[replace(message, client=b"%d" % number) for number in range(count)])
     assert front.codes().count("busy") > count // 5
 
 
@@ -87,7 +88,7 @@ def test_an_unauthenticated_request_is_rejected_before_it_is_decoded(front: Gate
 
 def test_users_of_the_etcd_port_wait_in_separate_shares(front: GatewayHarness) -> None:
     message = through_port("anna", b"", LARGE)
-    many = [message._replace(client=b"%d" % number) for number in range(MAX_WAITING_BYTES // MIB)]
+    many = [replace(message, client=b"%d" % number) for number in range(MAX_WAITING_BYTES // MIB)]
     front.handle(*many, through_port("bert", GENTLE, LARGE))
     assert GENTLE not in [told.client for told in front.told]
     assert "busy" in front.codes()

@@ -33,7 +33,13 @@ class Running:
     def write(self, size: int = 0) -> Persist:
         index = self._last.index + 1
         self._last = create_entry(
-            self._last.checksum, (index, 1, EntryKind.NOOP, 5, 6, bytes(size))
+            self._last.checksum,
+            index=index,
+            term=1,
+            kind=EntryKind.NOOP,
+            cluster_time_ms=5,
+            wall_ms=6,
+            payload=bytes(size),
         )
         return Persist(index - 1, 0, (self._last,), 0, 0, index, ())
 

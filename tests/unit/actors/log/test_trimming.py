@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
@@ -49,7 +50,17 @@ def entries() -> list[Entry]:
         payload = {EntryKind.INITIAL_CONFIG: MEMBERS, EntryKind.CONFIG_CHANGE: JOINED}.get(
             kind, b""
         )
-        found.append(create_entry(found[-1].checksum, (index, 1, kind, 5, 6, payload)))
+        found.append(
+            create_entry(
+                found[-1].checksum,
+                index=index,
+                term=1,
+                kind=kind,
+                cluster_time_ms=5,
+                wall_ms=6,
+                payload=payload,
+            )
+        )
     return found
 
 
@@ -87,7 +98,7 @@ def test_the_configuration_of_intact_entries_is_kept(disk: SimDisk) -> None:
 
 
 def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
-    return lambda disk: disk.entries.update({index: disk.entries[index]._replace(**fields)})
+    return lambda disk: disk.entries.update({index: replace(disk.entries[index], **fields)})
 
 
 @pytest.mark.parametrize(
@@ -103,7 +114,7 @@ def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
         damaged(6, checksum=bytes(8)),
         damaged(6, kind=EntryKind.NOOP),  # once, the node forgot who had joined
         damaged(6, payload=MEMBERS),
-        damaged(7, tick=6),
+        damaged(7, cluster_time_ms=6),
         damaged(7, kind=EntryKind.BOOTSTRAPPED),
         lambda disk: disk.entries.pop(7),
         lambda disk: disk.entries.pop(6),
@@ -132,7 +143,15 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
 
     def write(size: int) -> Persist:
         held.append(
-            create_entry(held[-1].checksum, (len(held) + 1, 1, EntryKind.NOOP, 5, 6, bytes(size)))
+            create_entry(
+                held[-1].checksum,
+                index=len(held) + 1,
+                term=1,
+                kind=EntryKind.NOOP,
+                cluster_time_ms=5,
+                wall_ms=6,
+                payload=bytes(size),
+            )
         )
         return Persist(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
 
@@ -159,6 +178,14 @@ def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: i
     stores = MemoryLogStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     last = entry_position(held[-1])
     log = Log(*stores, hard, watermark, last, (last,), (), Counters())
-    other = create_entry(hard.base.checksum, (7, 2, EntryKind.NOOP, 5, 6, b""))
+    other = create_entry(
+        hard.base.checksum,
+        index=7,
+        term=2,
+        kind=EntryKind.NOOP,
+        cluster_time_ms=5,
+        wall_ms=6,
+        payload=b"",
+    )
     log.handle([Persist(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
     assert list(disk.entries.values()) == [other]

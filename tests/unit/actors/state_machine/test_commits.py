@@ -25,6 +25,7 @@ from dkv.messages.entries import (
 from dkv.messages.messages import (
     Apply,
     ChunkRequest,
+    ClientRead,
     Durable,
     Installed,
     InstallSnapshot,
@@ -71,7 +72,15 @@ class Running:
 
     def entry_of(self, kind: EntryKind, payload: bytes) -> Entry:
         self.index += 1
-        entry = create_entry(self.checksum, (self.index, 1, kind, 1, 1, payload))
+        entry = create_entry(
+            self.checksum,
+            index=self.index,
+            term=1,
+            kind=kind,
+            cluster_time_ms=1,
+            wall_ms=1,
+            payload=payload,
+        )
         self.checksum = entry.checksum
         return entry
 
@@ -117,7 +126,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     half = STATE_COMMIT_COMMANDS // 2
     running.turn(Apply(running.entries([half] * 10)))
     assert (running.state.applied_index, len(running.ends)) == (4, 1)
-    read = Read(1, 4, ((b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
+    read = Read(1, 4, (ClientRead(b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
     assert [type(x) for x in running.turn(read)] == [ReadResponse]
     assert running.machine.deadline == NEVER_US
     assert running.end_commit() == [2]
@@ -201,7 +210,7 @@ def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
 
 def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_it() -> None:
     running = Running()
-    read = Read(1, 0, ((b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
+    read = Read(1, 0, (ClientRead(b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
     out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
     assert (out[1:], running.state.applied_index, running.machine.deadline) == (
         [],

@@ -32,7 +32,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.messages.messages import Apply, AwaitChanges, Read
+from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv.packing import pack
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
@@ -73,7 +73,8 @@ def one_turn(replica: Replica, read: RawOp) -> list[Any]:
     """Return the answers that two batches of this read get in one turn."""
     machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
     batches = [
-        Read(batch, 0, ((b"%d" % batch, 2, pack([read]), NO_CERTIFICATE),) * 20) for batch in (1, 2)
+        Read(batch, 0, (ClientRead(b"%d" % batch, 2, pack([read]), NO_CERTIFICATE),) * 20)
+        for batch in (1, 2)
     ]
     out = machine.handle(batches, Instant(1, 1))
     return [answer for _to, msg in out for answer in getattr(msg, "answers", ())]
@@ -300,7 +301,13 @@ def applying(replica: Replica, *ops: RawOp) -> tuple[StateMachine, Apply]:
     state = replica.state
     batch = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
     entry = create_entry(
-        state.checksum, (state.applied_index + 1, state.term, EntryKind.COMMANDS, 0, 0, batch)
+        state.checksum,
+        index=state.applied_index + 1,
+        term=state.term,
+        kind=EntryKind.COMMANDS,
+        cluster_time_ms=0,
+        wall_ms=0,
+        payload=batch,
     )
     return StateMachine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 

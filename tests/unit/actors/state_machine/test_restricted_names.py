@@ -22,7 +22,7 @@ from dkv.messages.entries import (
     pack_batch,
     pack_request,
 )
-from dkv.messages.messages import Apply, AwaitChanges, Read
+from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv.packing import pack
 from dkv.protocol.ops import Get, Leases, operation
 from dkv.protocol.schema import RawOp
@@ -71,7 +71,13 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
     if meanwhile == "a put":
         put = pack_batch("n2", 1, 1, (pack_request("anna", 0, 0, 0, (("put", b"web/a", b""),)),))
         entry = create_entry(
-            state.checksum, (state.applied_index + 1, 1, EntryKind.COMMANDS, 0, 0, put)
+            state.checksum,
+            index=state.applied_index + 1,
+            term=1,
+            kind=EntryKind.COMMANDS,
+            cluster_time_ms=0,
+            wall_ms=0,
+            payload=put,
         )
         turns.append(turn(machine, [Apply((entry,))]))
     turns += [turn(machine, [], SECOND if meanwhile == "time" else 1) for _ in range(100)]
@@ -82,7 +88,7 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
 def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
     replica = opened()
     replica.state.access = Access(False, {f"n{n}": Permissions(()) for n in range(20_000)}, ())
-    reads = Read(1, 0, ((b"c", 2, pack([("access",)]), WEB),) * 100)
+    reads = Read(1, 0, (ClientRead(b"c", 2, pack([("access",)]), WEB),) * 100)
     assert 0 < len(turn(machine_of(replica), [reads])) < 10
 
 
@@ -112,9 +118,11 @@ def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
     machine = machine_of(replica)
     clients = [b"%d" % number for number in range(50)]
     machine.unsent.names.update(dict.fromkeys(clients, "web") | {b"other": "other"})
-    turn(machine, [Read(1, 0, tuple((each, SECOND, pack([op]), WEB) for each in clients))])
+    turn(
+        machine, [Read(1, 0, tuple(ClientRead(each, SECOND, pack([op]), WEB) for each in clients))]
+    )
 
-    other = Read(2, 0, ((b"other", SECOND, pack([op]), Caller("other")),))
+    other = Read(2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other")),))
     out = [each for batch in ([other], [], []) for each in machine.handle(batch, Instant(1, 1))]
     assert 2 in [getattr(msg, "batch", 0) for _to, msg in out]
 

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 import pytest
+from msgspec.structs import astuple, replace
 
 from dkv.counters import Counters
 from dkv.kv.snapshot_format import running_checksum
@@ -99,7 +100,9 @@ class Receiver:
         self.run()
         _to, ask = self.runner.out.pop()
         assert isinstance(ask, ChunkRequest)
-        copied = self.copying.read_chunk(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
+        copied = self.copying.read_chunk(
+            self.replica.state, ReadChunk("n9", b"config", *astuple(ask)), 1
+        )
         assert copied is not None
         return copied.chunk
 
@@ -181,12 +184,12 @@ def test_a_state_that_changes_during_the_last_chunks_makes_them_start_again(
 
 def damaged(chunk: Chunk) -> Iterator[Chunk]:
     """Chunks that do not fit their checksum, or that were not asked for."""
-    yield chunk._replace(versions=bytes([chunk.versions[0] ^ 1, *chunk.versions[1:]]))
-    yield chunk._replace(versions=chunk.versions[1:])
-    yield chunk._replace(versions=b"")
-    yield chunk._replace(checksum=bytes(8))
-    yield chunk._replace(version_id=chunk.version_id + 1)
-    yield chunk._replace(session_offset=1)
+    yield replace(chunk, versions=bytes([chunk.versions[0] ^ 1, *chunk.versions[1:]]))
+    yield replace(chunk, versions=chunk.versions[1:])
+    yield replace(chunk, versions=b"")
+    yield replace(chunk, checksum=bytes(8))
+    yield replace(chunk, version_id=chunk.version_id + 1)
+    yield replace(chunk, session_offset=1)
 
 
 def test_a_damaged_or_foreign_chunk_changes_nothing(
@@ -226,9 +229,9 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
 ) -> None:
     receiver = Receiver(source, reopen().stores)
     receiver.go_on(3)
-    chunk = receiver.chunk()._replace(has_more=False, **junk)
+    chunk = replace(receiver.chunk(), has_more=False, **junk)
     parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
-    chunk = chunk._replace(checksum=running_checksum(receiver.staging._checksum, *parts))
+    chunk = replace(chunk, checksum=running_checksum(receiver.staging._checksum, *parts))
     assert receiver.staging.receive(chunk) is None
     assert receiver.counters.get("snapshots_damaged") == 1
     assert receiver.staging.store is None
@@ -239,7 +242,7 @@ def test_a_replica_that_has_less_than_the_member_does_not_answer(source: Replica
     asked = ReadChunk("n9", b"", (source.state.revision + 1) * MAX_SUB_REVISIONS, 0, 0, bytes(8))
     assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, asked, 1) is None
     assert (
-        SnapshotSender(CHUNK_BYTES).read_chunk(source.state, asked._replace(version_id=0), 1)
+        SnapshotSender(CHUNK_BYTES).read_chunk(source.state, replace(asked, version_id=0), 1)
         is not None
     )
 

@@ -32,6 +32,7 @@ from dkv.messages.messages import (
     Apply,
     ChunkRead,
     ChunkRequest,
+    ClientRead,
     InstallSnapshot,
     Read,
     ReadChunk,
@@ -86,7 +87,13 @@ class Timed:
             Apply(
                 (
                     create_entry(
-                        state.checksum, (state.applied_index + 1, 1, kind, tick, 0, payload)
+                        state.checksum,
+                        index=state.applied_index + 1,
+                        term=1,
+                        kind=kind,
+                        cluster_time_ms=tick,
+                        wall_ms=0,
+                        payload=payload,
                     ),
                 )
             )
@@ -97,7 +104,15 @@ class Timed:
 
     def read(self, name: str, **fields: Any) -> Any:
         out = self.run(
-            Read(1, 0, ((b"client", NEVER_US, pack([operation(name, **fields)]), NO_CERTIFICATE),))
+            Read(
+                1,
+                0,
+                (
+                    ClientRead(
+                        b"client", NEVER_US, pack([operation(name, **fields)]), NO_CERTIFICATE
+                    ),
+                ),
+            )
         )
         (found,) = [msg for msg in out if isinstance(msg, ReadResponse)]
         return answers_of(found.responses[0])[0].result

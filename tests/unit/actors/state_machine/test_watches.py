@@ -60,7 +60,9 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
         runner.now_us += 50 * MS
         for _ in range(10):
             runner.run()
-        for _to, (number, _places, (answer,), *_rest) in runner.out:
+        for _to, msg in runner.out:
+            number = msg.batch
+            [answer] = msg.responses
             ((events, cursor, *_progress),) = unpack_response(answer)[2]
             ((start, end), after), reached = asked.pop(number), read_cursor(cursor).version_id
             passed = [(row, key) for row, key in history if after < row <= reached]

@@ -4,6 +4,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.ids import ClusterSeed
 from dkv.limits import MAX_ARCHIVED_DIRECTORIES, ClusterLimits
@@ -20,7 +21,7 @@ def fill(directory: Path, disk: int, entries: int = 2) -> None:
     first = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
     hard = HardState(DIRECTORY_FORMAT, "n1", disk, False, first.payload, first.checksum)
     with closing(SqliteLogStore(directory / "log.db")) as log:
-        log.create(hard, [first._replace(index=index + 1) for index in range(entries)])
+        log.create(hard, [replace(first, index=index + 1) for index in range(entries)])
     for name in FILES[1:]:
         (directory / name).write_text(str(disk))
 

@@ -11,6 +11,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
@@ -37,7 +38,13 @@ def make_log(directory: Path) -> Path:
     entries = []
     for index in range(2, 60):
         entry = create_entry(
-            entry.checksum, (index, 1, EntryKind.COMMANDS, index, index, b"x" * index)
+            entry.checksum,
+            index=index,
+            term=1,
+            kind=EntryKind.COMMANDS,
+            cluster_time_ms=index,
+            wall_ms=index,
+            payload=b"x" * index,
         )
         entries.append(entry)
     log_store.replace(0, entries)
@@ -99,8 +106,8 @@ def test_an_entry_with_a_column_of_another_type_is_not_sound(
 ) -> None:
     path = make_log(tmp_path)
     entry = next(SqliteLogStore(path).entries(7, 7))
-    field = {"chk": "checksum"}.get(column, column)
-    assert not is_intact(entry._replace(**{field: value}), entry.checksum)
+    field = {"tick": "cluster_time_ms", "wall": "wall_ms", "chk": "checksum"}.get(column, column)
+    assert not is_intact(replace(entry, **{field: value}), entry.checksum)
 
 
 @pytest.mark.parametrize("value", ["text", b"bytes", 0.5])

@@ -38,7 +38,17 @@ def log_of(*kinds: int) -> list[Entry]:
             EntryKind.INITIAL_CONFIG: pack_members([("n1", 7)]),
             EntryKind.BOOTSTRAPPED: pack_bootstrapped(3),
         }.get(kind, b"payload")
-        entries.append(create_entry(entries[-1].checksum, (index, 1, kind, 5, 6, payload)))
+        entries.append(
+            create_entry(
+                entries[-1].checksum,
+                index=index,
+                term=1,
+                kind=kind,
+                cluster_time_ms=5,
+                wall_ms=6,
+                payload=payload,
+            )
+        )
     return entries
 
 
@@ -101,7 +111,15 @@ def test_entries_come_back_as_they_were(log_store: LogStore) -> None:
 
 
 def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open) -> None:
-    more = create_entry(LOG[-1].checksum, (6, 1, EntryKind.NOOP, 0, 0, b""))
+    more = create_entry(
+        LOG[-1].checksum,
+        index=6,
+        term=1,
+        kind=EntryKind.NOOP,
+        cluster_time_ms=0,
+        wall_ms=0,
+        payload=b"",
+    )
     log_store.replace(0, (more,))
     log_store.set_hard_state(HARD._replace(term=9, voted_for=7))
     assert rows(log_store) == [*LOG, more]
@@ -113,7 +131,15 @@ def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open
 def test_a_truncation_drops_the_entries_that_follow_and_adds_new_ones(
     log_store: LogStore, crash: Open
 ) -> None:
-    other = create_entry(LOG[2].checksum, (4, 2, EntryKind.NOOP, 0, 0, b"other"))
+    other = create_entry(
+        LOG[2].checksum,
+        index=4,
+        term=2,
+        kind=EntryKind.NOOP,
+        cluster_time_ms=0,
+        wall_ms=0,
+        payload=b"other",
+    )
     log_store.replace(4, (other,))
     log_store.commit()
     assert rows(log_store) == [*LOG[:3], other]

@@ -63,30 +63,43 @@ class Log(NamedTuple):
         for number, term in enumerate(self.terms, 2):
             op = ("put", b"k%d" % number, b"%d" % term) if term else ("delete", b"k2")
             payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, (op,)),))
-            row = (
-                number,
-                term or found[-1].term,
-                EntryKind.COMMANDS,
-                number,
-                1_000 + number,
-                payload,
+            found.append(
+                create_entry(
+                    found[-1].checksum,
+                    index=number,
+                    term=term or found[-1].term,
+                    kind=EntryKind.COMMANDS,
+                    cluster_time_ms=number,
+                    wall_ms=1_000 + number,
+                    payload=payload,
+                )
             )
-            found.append(create_entry(found[-1].checksum, row))
         if self.nonce:
-            row = (
-                len(found) + 1,
-                found[-1].term,
-                EntryKind.BOOTSTRAPPED,
-                9,
-                9,
-                pack_bootstrapped(3, self.nonce),
+            found.append(
+                create_entry(
+                    found[-1].checksum,
+                    index=len(found) + 1,
+                    term=found[-1].term,
+                    kind=EntryKind.BOOTSTRAPPED,
+                    cluster_time_ms=9,
+                    wall_ms=9,
+                    payload=pack_bootstrapped(3, self.nonce),
+                )
             )
-            found.append(create_entry(found[-1].checksum, row))
         if self.last:
             request = pack(("admin", 0, 0, 0, 0, self.last, NO_CERTIFICATE[1:]))
             payload = pack_batch("n1", 1, 1, (request,))
-            row = (len(found) + 1, found[-1].term, EntryKind.COMMANDS, 9, 9, payload)
-            found.append(create_entry(found[-1].checksum, row))
+            found.append(
+                create_entry(
+                    found[-1].checksum,
+                    index=len(found) + 1,
+                    term=found[-1].term,
+                    kind=EntryKind.COMMANDS,
+                    cluster_time_ms=9,
+                    wall_ms=9,
+                    payload=payload,
+                )
+            )
         return found
 
 

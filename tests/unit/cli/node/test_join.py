@@ -6,7 +6,7 @@ import pytest
 
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import SECOND
-from dkv.messages.messages import PeerList
+from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from dkv.raft.configuration import initial_configuration
 from dkv_actors.assembly import lacks_own_entry
 from dkv_actors.process.member_addresses import MemberAddresses
@@ -35,8 +35,11 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
     restarted.close()
 
     outdated = PeerList(
-        members=(("n1", "n1:2380", key_of("n1", -1), ""), ("n9", "n9:2380", key_of("n9"), "")),
-        certificates=(("n1", certificate_of("n1", -1)),),
+        members=(
+            MemberAddress("n1", "n1:2380", key_of("n1", -1), ""),
+            MemberAddress("n9", "n9:2380", key_of("n9"), ""),
+        ),
+        certificates=(MemberCertificate("n1", certificate_of("n1", -1)),),
     )
     replayed = initial_configuration(("n1", "n9"))
     disk = world.nodes["n2"].raft.disk_id

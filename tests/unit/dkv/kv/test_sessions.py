@@ -295,7 +295,15 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     assert replica.session() == first + 1
     state = replica.state
     Applier(state).apply(
-        create_entry(state.checksum, (state.applied_index + 1, 2, EntryKind.NOOP, 0, 0, b""))
+        create_entry(
+            state.checksum,
+            index=state.applied_index + 1,
+            term=2,
+            kind=EntryKind.NOOP,
+            cluster_time_ms=0,
+            wall_ms=0,
+            payload=b"",
+        )
     )
     assert replica.session() > first + 2
 

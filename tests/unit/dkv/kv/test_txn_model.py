@@ -55,7 +55,13 @@ class Pair:
         state = self.replica.state
         replica.tick += self.dice.randint(0, 100)
         entry = create_entry(
-            state.checksum, (state.applied_index + 1, 1, kind, replica.tick, 7, payload)
+            state.checksum,
+            index=state.applied_index + 1,
+            term=1,
+            kind=kind,
+            cluster_time_ms=replica.tick,
+            wall_ms=7,
+            payload=payload,
         )
         results = Applier(state).apply(entry)
         self.comparison.follow(entry, replica, results)

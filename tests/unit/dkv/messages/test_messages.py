@@ -8,6 +8,7 @@ import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import astuple, replace
 
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.limits import INT_MAX
@@ -26,6 +27,7 @@ from dkv.messages.messages import (
     AppendEntries,
     Envelope,
     Propose,
+    ReplicatedEntry,
     VoteResponse,
 )
 
@@ -77,13 +79,13 @@ def test_a_field_of_another_type_is_refused(msg: type) -> None:
     @settings(max_examples=25)
     @given(values(msg), st.data())
     def check(sent: Any, data: st.DataObject) -> None:
-        if not sent:
-            return
-        place = data.draw(st.integers(0, len(sent) - 1))
-        fields = list(sent)
+        place = data.draw(st.integers(0, len(astuple(sent)) - 1))
+        fields = list(astuple(sent))
         fields[place] = data.draw(st.sampled_from(wrong))
         with pytest.raises(DecodeError):
-            decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[msg], *fields)])))
+            decode_frame(
+                msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[msg], *fields)]))
+            )
 
     check()
 
@@ -91,14 +93,14 @@ def test_a_field_of_another_type_is_refused(msg: type) -> None:
 @pytest.mark.parametrize("tag", [0, 22, 200, 255])
 def test_an_unknown_tag_is_refused(tag: int) -> None:
     with pytest.raises(DecodeError):
-        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(tag,)])))
+        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(tag,)])))
 
 
 @pytest.mark.parametrize("more", [(), (1,), (1, 2), (1, 2, 3)])
 def test_a_letter_without_a_required_field_is_refused(more: tuple[int, ...]) -> None:
     with pytest.raises(DecodeError):
         decode_frame(
-            msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[VoteResponse], *more)]))
+            msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[VoteResponse], *more)]))
         )
 
 
@@ -107,23 +109,27 @@ def test_fields_that_a_newer_version_adds_are_ignored(msg: type) -> None:
     @settings(max_examples=25)
     @given(values(msg), st.sampled_from([(7,), ("x", None, 0.5), ((1, (b"y",)),)]))
     def check(sent: Any, added: tuple[Any, ...]) -> None:
-        body = [(TAGS[msg], *sent, *added), (TAGS[VoteResponse], *VOTE)]
-        _envelope, received = decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
+        body = [(TAGS[msg], *astuple(sent), *added), (TAGS[VoteResponse], *astuple(VOTE))]
+        _envelope, received = decode_frame(
+            msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body))
+        )
         assert repr(received) == repr([sent, VOTE])
 
     check()
 
 
 @pytest.mark.parametrize(
-    "msg", [x for x in SEALED if x._field_defaults], ids=lambda msg: msg.__name__
+    "msg", [x for x in SEALED if x.__struct_defaults__], ids=lambda msg: msg.__name__
 )
 def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any) -> None:
     @settings(max_examples=25)
     @given(values(msg))
     def check(sent: Any) -> None:
-        older = sent[: -len(msg._field_defaults)]
+        older = astuple(sent)[: -len(msg.__struct_defaults__)]
         body = [(TAGS[msg], *older)]
-        _envelope, received = decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
+        _envelope, received = decode_frame(
+            msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body))
+        )
         assert repr(received) == repr([msg(*older)])
 
     check()
@@ -147,16 +153,16 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any)
 )
 def test_an_envelope_without_a_valid_sender_is_refused(field: str, value: Any) -> None:
     with pytest.raises(DecodeError):
-        decode_frame(encode_frame(ENVELOPE._replace(**{field: value}), [VOTE]))
+        decode_frame(encode_frame(replace(ENVELOPE, **{field: value}), [VOTE]))
 
 
 def frame_of(*letters: bytes) -> bytes:
     """A frame with these packed letters."""
-    start: bytes = msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [None] * len(letters)))
+    start: bytes = msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [None] * len(letters)))
     return start[: -len(letters)] + b"".join(letters)
 
 
-VOTED = msgpack.packb((TAGS[VoteResponse], *VOTE))
+VOTED = msgpack.packb((TAGS[VoteResponse], *astuple(VOTE)))
 VOTED_AND = b"\x94" + VOTED[1:]  # an unknown field follows
 PROPOSE = msgpack.packb((TAGS[Propose], 1, 1, 1, True, None))[:-1]  # the requests follow
 HUGE = b"\xff\xff\xff\xff"
@@ -199,13 +205,13 @@ def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
 
 def test_a_frame_of_another_letter_version_is_refused() -> None:
     with pytest.raises(DecodeError):
-        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION + 1, ENVELOPE, [])))
+        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION + 1, astuple(ENVELOPE), [])))
 
 
 @given(st.data())
 def test_a_garbled_frame_is_refused_or_is_another_frame(data: st.DataObject) -> None:
     """After any cut, insertion or flip: `DecodeError`, or letters with valid fields."""
-    append = AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),), 4, 0, 0)
+    append = AppendEntries(3, 4, 2, bytes(8), (ReplicatedEntry(3, 4, 5, 6, b"payload"),), 4, 0, 0)
     frame = bytearray(encode_frame(ENVELOPE, [append, VOTE]))
     place = data.draw(st.integers(0, len(frame) - 1))
     frame[place : place + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))

@@ -15,9 +15,23 @@ from dkv.raft.configuration import (
 
 DISKS = {"n1": 11, "n2": 12, "n3": 13}
 FORMED = create_entry(
-    NO_CHECKSUM, (2, 1, EntryKind.INITIAL_CONFIG, 0, 0, pack_members(DISKS.items()))
+    NO_CHECKSUM,
+    index=2,
+    term=1,
+    kind=EntryKind.INITIAL_CONFIG,
+    cluster_time_ms=0,
+    wall_ms=0,
+    payload=pack_members(DISKS.items()),
 )
-OPENED = create_entry(FORMED.checksum, (3, 1, EntryKind.BOOTSTRAPPED, 0, 0, b""))
+OPENED = create_entry(
+    FORMED.checksum,
+    index=3,
+    term=1,
+    kind=EntryKind.BOOTSTRAPPED,
+    cluster_time_ms=0,
+    wall_ms=0,
+    payload=b"",
+)
 UNFORMED = initial_configuration(("n3", "n1", "n2"))
 RECORDS = tuple(MemberRecord(name, disk) for name, disk in DISKS.items())
 LEARNER = MemberRecord(
@@ -34,7 +48,13 @@ LEARNER = MemberRecord(
 
 def members(index: int, *records: MemberRecord, removed: tuple[MemberRecord, ...] = ()) -> Entry:
     return create_entry(
-        OPENED.checksum, (index, 1, EntryKind.CONFIG_CHANGE, 0, 0, pack_change(records, removed))
+        OPENED.checksum,
+        index=index,
+        term=1,
+        kind=EntryKind.CONFIG_CHANGE,
+        cluster_time_ms=0,
+        wall_ms=0,
+        payload=pack_change(records, removed),
     )
 
 
@@ -111,6 +131,17 @@ def test_a_committed_configuration_is_settled() -> None:
 def test_other_entries_change_nothing() -> None:
     for kind in (EntryKind.NOOP, EntryKind.COMMANDS, EntryKind.EXPIRE, EntryKind.STATE_HASH):
         assert (
-            apply_entry(create_entry(OPENED.checksum, (4, 1, kind, 0, 0, b"")), opened())
+            apply_entry(
+                create_entry(
+                    OPENED.checksum,
+                    index=4,
+                    term=1,
+                    kind=kind,
+                    cluster_time_ms=0,
+                    wall_ms=0,
+                    payload=b"",
+                ),
+                opened(),
+            )
             == opened()
         )

@@ -3,9 +3,9 @@
 import pytest
 
 from dkv.messages import messages
-from dkv.messages.entries import LogPosition
 from dkv.messages.messages import (
     PEER_MESSAGE_TYPES,
+    BaseAdvanced,
     ChunkRead,
     ClusterMismatched,
     DiskReplaced,
@@ -32,7 +32,7 @@ OF_THIS_NODE = {
     ReadIndex,
     Persisted,
     Fetched,
-    LogPosition,
+    BaseAdvanced,
     DiskSpaceChanged,
     StallChanged,
     Durable,
@@ -48,7 +48,7 @@ ELSEWHERE = {  # other actors or event loops read them
     "FromClient",
     "LeaderChanged",
     "LeaderAlive",
-    "Write",
+    "Persist",
     "Fetch",
     "AdvanceBase",
     "DeclareDataLost",
@@ -76,17 +76,15 @@ def test_every_role_has_a_handler_for_every_letter_that_raft_can_meet(role: type
 def test_every_letter_of_the_catalogue_has_its_reader() -> None:
     """Add a new letter to one of the sets above, after deciding whether Raft can receive it."""
     known = OF_THIS_NODE | OF_OTHERS | READ_BY_THE_ACTOR | READ_BY_THE_FILTER
-    letters = {x for x in vars(messages).values() if hasattr(x, "_fields")}
-    assert {
-        x for x in letters if x.__name__ not in {*ELSEWHERE, "Caller", "Entry", "Envelope"}
-    } == known
+    letters = {*messages.LocalMessage.__subclasses__(), *PEER_MESSAGE_TYPES.values()}
+    assert {x for x in letters if x.__name__ not in ELSEWHERE} == known
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:
     """PreVote names a term that has not begun, and PreVoteResponse names two. A ReadIndex is served
     whatever its term is. Their handlers check terms themselves.
     """
-    stating = {x for x in OF_OTHERS if "term" in getattr(x, "_fields", ())}
+    stating = {x for x in OF_OTHERS if "term" in x.__struct_fields__}
     assert {x.__name__ for x in stating - set(MESSAGES_WITH_TERM)} == {
         "PreVote",
         "PreVoteResponse",

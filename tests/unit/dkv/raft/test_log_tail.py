@@ -22,7 +22,11 @@ def log_of(*terms: int, payload: bytes = b"", base: LogPosition = ORIGIN) -> lis
     entries: list[Entry] = []
     check = base.checksum
     for index, term in enumerate(terms, base.index + 1):
-        entries.append(create_entry(check, (index, term, 4, 0, 0, payload)))
+        entries.append(
+            create_entry(
+                check, index=index, term=term, kind=4, cluster_time_ms=0, wall_ms=0, payload=payload
+            )
+        )
         check = entries[-1].checksum
     return entries
 
@@ -39,7 +43,17 @@ def test_an_entry_that_does_not_follow_the_last_one_fails_an_assertion() -> None
     with pytest.raises(AssertionError):
         tail.append(log_of(1, 1, 1, 1)[3])
     with pytest.raises(AssertionError):
-        tail.append(create_entry(tail.last.checksum, (3, 0, 4, 0, 0, b"")))
+        tail.append(
+            create_entry(
+                tail.last.checksum,
+                index=3,
+                term=0,
+                kind=4,
+                cluster_time_ms=0,
+                wall_ms=0,
+                payload=b"",
+            )
+        )
     assert tail.last == entry_position(log_of(1, 1)[1])
 
 

@@ -1,6 +1,7 @@
 """Rollback detection: acknowledged indexes are remembered per member disk, and never fall."""
 
 from dkv.messages.messages import (
+    DiskAck,
     HeartbeatResponse,
     PreVote,
     PreVoteResponse,
@@ -33,7 +34,7 @@ def test_a_candidate_whose_disk_has_lost_entries_gets_no_vote_and_is_told() -> N
 
 def test_a_node_that_learns_of_lost_entries_does_not_vote() -> None:
     desk = RaftHarness(1)
-    out = desk.take(N2, RequestVote(5, 9, 4, acknowledged=((11, 3),)))
+    out = desk.take(N2, RequestVote(5, 9, 4, acknowledged=(DiskAck(11, 3),)))
     assert sealed(out) == []
     assert "other members know that it held entry 3" in str(out)
 

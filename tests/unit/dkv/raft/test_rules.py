@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import MS
@@ -13,8 +14,10 @@ from dkv.messages.messages import (
     AppendEntries,
     AppendRejected,
     Apply,
+    BaseAdvanced,
     Commit,
     DeclareDataLost,
+    EntryTimes,
     Fetched,
     Heartbeat,
     HeartbeatResponse,
@@ -209,11 +212,11 @@ def test_a_committed_entry_is_never_replaced() -> None:
 
 def test_another_checksum_or_content_in_the_same_term_is_divergence() -> None:
     desk = RaftHarness(1, 1)
-    wrong = desk.append(prev=2, term=1)._replace(prev_checksum=b"another!")
+    wrong = replace(desk.append(prev=2, term=1), prev_checksum=b"another!")
     with pytest.raises(FatalError, match="another check"):
         desk.take(N2, wrong)
     with pytest.raises(FatalError, match="other content"):
-        desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(row_of(1, b"other"),)))
+        desk.take(N2, replace(desk.append(prev=2, term=1), entries=(row_of(1, b"other"),)))
 
 
 def test_a_mismatch_is_answered_with_the_last_index_of_no_newer_term() -> None:
@@ -238,7 +241,7 @@ def test_the_state_machine_gets_committed_and_saved_entries_once() -> None:
     out = desk.take(N2, desk.append(1, prev=3, term=1, commit=4))
     assert [[e.index for e in x.entries] for x in to(Local.MACHINE, out)] == [[2, 3]]
     out = desk.save()
-    assert to(Local.MACHINE, out) == [Apply((log_of(1, 1, 1)[3],), ((0, 0),))]
+    assert to(Local.MACHINE, out) == [Apply((log_of(1, 1, 1)[3],), (EntryTimes(0, 0),))]
     assert to(Local.MACHINE, desk.take(N2, Commit(1, 4))) == []
 
 
@@ -336,7 +339,7 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
     old, *others = desk.raft.config.records
     new = old._replace(disk_id=99, is_voter=False, promote=True)
     change = (1, EntryKind.CONFIG_CHANGE, 0, 0, pack_change((new, *others), (old,)))
-    desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(change,)))
+    desk.take(N2, replace(desk.append(prev=2, term=1), entries=(change,)))
     desk.wait(2_000 * MS)
     for msg in (PreVoteResponse(1, 2, True), VoteResponse(2, True)):
         for peer in (N2, N3):
@@ -515,7 +518,7 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
         desk.take(N1, Propose(batch, 1_000, 0, True, (b"x",)))
     last = desk.raft.tail.last
     desk.raft.now = Instant(desk.raft.now.us + 500 * MS, 0)
-    out = desk.take(N1, last)
+    out = desk.take(N1, BaseAdvanced(last))
     assert InstallSnapshot(desk.raft.term, last.index) in to(N3, out)
 
 
