@@ -1,22 +1,31 @@
-"""The state machine's logic: applies commands and answers reads, identically on every member.
+"""The replicated key-value state machine: applies log entries and executes reads.
 
-    state           holds everything that belongs to a replica's state
-    apply           applies log entries: what each write does
-    answer          the packed answer to a request
-    sessions        remembers answers, so that a retried write is executed once
-    txn             decides what a transaction changes
-    leases          deadlines and keys of leases; records.py stores sessions and leases
-    version         one revision of a key, its packed form and its checksum; version_cache.py
-    store           the interface behind which versions and records are kept
-    key_index       the latest version of each key, in memory
-    keys            keys in order (sorted_set.py), and their counts
-    steps           long work as a generator, and how work is measured
-    compaction      deletes superseded versions; retention.py says when history should end
-    incarnation     what tells a cluster from an earlier one with the same settings
-    revision_gaps   the revisions that a restored cluster skips
-    snapshot_format the state as it is sent to a member that lags too far behind
-    reads/          get, list, history, space, leases, watch, tail
+Applying entries:
+    state            a replica's state and its transitions
+    apply            executes the write operations in a log entry
+    txn              evaluates transactions
+    sessions         deduplicates retried writes
+    leases           lease deadlines and attached keys
+    access           permissions, users and revoked certificates
+    response         the serialized response to a request
 
-Nothing here reads a clock, draws a random number, or depends on the order of a dict that did not
-come from the log: the cluster compares its members' states and stops a member that differs.
+Storage and indexes:
+    version          one revision of a key
+    records          the mutable state, such as sessions and leases, in serialized form
+    store            the storage interface
+    key_index, keys  in-memory indexes, built on `sorted_set`
+    version_cache    caches data derived from a key's latest version
+    retention        decides when to compact the history
+    compaction       deletes compacted versions
+    snapshot_format  the state as it is sent to a lagging member
+
+Other:
+    reads            the read operations
+    steps            splits long work into short steps
+    incarnation      distinguishes a recreated cluster from its predecessor
+    revision_gaps    the revisions that a restored cluster skips
+
+Everything here must be deterministic: no clocks, no random numbers, and no dependence on an
+iteration order that the log does not define. Members compare state hashes, and a member that has
+diverged exits.
 """

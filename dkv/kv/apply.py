@@ -17,9 +17,10 @@ from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation
 from dkv.kv.key_index import ABSENT, latest_id, pack_latest, unpack_latest
 from dkv.kv.leases import LeaseRecord
-from dkv.kv.records import ACCESS_RECORD, GAPS_RECORD, NONCE_RECORD
-from dkv.kv.response import OperationRejectedError, pack_rejection
+from dkv.kv.records import GAPS_RECORD, NONCE_RECORD
+from dkv.kv.response import OperationFailure, OperationRejectedError, pack_rejection, pack_response
 from dkv.kv.revision_gaps import FIXED_JUMP, final_gaps
+from dkv.kv.sessions import CachedResponse
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv.kv.store import SUM_MASK
@@ -157,8 +158,8 @@ class Applier:
                 "a newer version of dkv is needed here",
             )
         state.id_sum &= SUM_MASK
-        state.state_hash = (state.state_hash + state.sessions.answers_hash) & SUM_MASK
-        state.sessions.answers_hash = 0
+        state.state_hash = (state.state_hash + state.sessions.take_response_hash()) & SUM_MASK
+
         state.applied_index = entry.index
         state.term = entry.term
         state.checksum = entry.checksum
@@ -173,7 +174,7 @@ class Applier:
             gaps = final_gaps(state.incarnation.gaps, state.revision, opened.wall_ms)
             state.revision = gaps.ranges[-1].last + 1
             state.incarnation = state.incarnation._replace(gaps=gaps)
-            state.records.changed[GAPS_RECORD] = gaps
+            state.records.put(GAPS_RECORD, gaps)
             state.state_hash += crc32(gaps.pack())
 
     def _keeps_compacted_revision(self, level: int) -> bool:
@@ -209,7 +210,7 @@ class Applier:
         state = self._state
         if nonce:
             state.incarnation = state.incarnation._replace(nonce=nonce)
-            state.records.changed[NONCE_RECORD] = state.incarnation
+            state.records.put(NONCE_RECORD, state.incarnation)
             state.sessions.skip_ids(nonce)
 
     # -- requests --------------------------------------------------------------------------------
@@ -233,10 +234,12 @@ class Applier:
         session = state.sessions.use(session_id, author, state.cluster_time_ms)
         if isinstance(session, Code):
             return pack_rejection(session, state.revision, count=len(ops))
-        answer = session.judge(first, len(ops), lowest, digest)
+        answer = session.deduplicate(first, len(ops), lowest, digest)
         if answer is None:
             answer = yield from self._execute(ops)
-            state.sessions.record(session_id, session, first, (len(ops), digest, answer))
+            state.sessions.record(
+                session_id, session, CachedResponse(first, len(ops), digest, answer)
+            )
             if state.checker.level >= FEATURE_LEVEL_4:
                 state.sessions.limit_memory(author, session_id)
         elif isinstance(answer, Code):
@@ -273,13 +276,12 @@ class Applier:
                     raise OperationRejectedError(Code.DENIED)
                 results.append(handlers[type(op)](op))
             except OperationRejectedError as refused:
-                errors.append(refused.error(place))
+                errors.append(refused.to_failure(place))
                 results.append(None)
             except InvalidRequestError as malformed:
-                errors.append((place, int(malformed.code), 0))
+                errors.append(OperationFailure(place, malformed.code))
                 results.append(None)
-        packed: bytes = self._pack((errors or None, state.revision, results))  # as `pack_response`
-        return packed
+        return pack_response(state.revision, results, errors)
 
     # -- operations: each returns its result, or raises OperationRejectedError --------------------------
     def _put(self, op: ops.Put) -> int:
@@ -397,7 +399,7 @@ class Applier:
             + (own.size // 8 if own else 0)
         )
         if access is not old:
-            state.access = state.records.changed[ACCESS_RECORD] = access
+            state.set_access(access)
             # The hash covers the operation as sent: omitted, nil and default arguments differ.
             state.state_hash += crc32(pack((self._raw_op, stamp)))
         return access is not old
@@ -409,7 +411,7 @@ class Applier:
             raise OperationRejectedError(Code.DENIED)
         state = self._state
         access = state.access.set_token_key(op.name, op.password_id, op.public_key)
-        state.access = state.records.changed[ACCESS_RECORD] = access
+        state.set_access(access)
         state.budget.charge(len(access.principals) + len(access.users) + len(access.revoked))
         state.state_hash += crc32(op.password_id + op.public_key)
 

@@ -1,12 +1,12 @@
-"""What tells a cluster from an earlier one with the same settings.
+"""Distinguishes a cluster from an earlier cluster that had the same configuration.
 
-Clients keep running while a cluster is wiped and started again, or restored twice from one file.
-The new cluster must not take their sessions, cursors and page tokens for its own. So its first
-leader puts a random nonce into OPENED, before any client is served. The cluster's id, its session
-ids and its page tokens all follow from that nonce.
+Clients may keep running while a cluster is wiped and recreated, or restored twice from one backup.
+The new cluster must not accept their old sessions, watch cursors and page tokens. Its first leader
+therefore puts a random nonce into the BOOTSTRAPPED log entry, before any client is served. The
+cluster id, session ids and page tokens all depend on that nonce.
 
-A cluster that opened below feature level 3 has no nonce and never gets one, so what its clients
-hold stays valid through an upgrade.
+A cluster that was bootstrapped below feature level 3 never gets a nonce, so that its clients'
+cursors and tokens stay valid across upgrades.
 """
 
 from typing import NamedTuple
@@ -16,19 +16,24 @@ from dkv.kv.revision_gaps import NO_GAPS, RevisionGaps
 
 
 class Incarnation(NamedTuple):
-    """`founded` is the id that follows from the settings (`ClusterSeed.cluster_id`), by which
-    members know each other. `nonce` is empty if the cluster has none, or is not open yet.
-    `gaps` are the revisions that belong to the clusters which this one was restored to replace."""
+    """The identity of a cluster from its bootstrap until it is wiped or restored.
+
+    Attributes:
+        bootstrap_id: The id derived from the initial configuration (`ClusterSeed.cluster_id`).
+            Members use it to recognize each other.
+        nonce: Random bytes. Empty if the cluster has no nonce or is not bootstrapped yet.
+        gaps: The revisions that restores from a backup have skipped.
+    """
 
     bootstrap_id: bytes
     nonce: bytes = b""
     gaps: RevisionGaps = NO_GAPS
 
     def pack(self) -> bytes:
-        """Return the nonce as a record of the state (`dkv.kv.records`)."""
+        """Serialize the nonce for storage (see `dkv.kv.records`)."""
         return self.nonce
 
     @property
     def cluster(self) -> bytes:
-        """The id that clients see."""
+        """The cluster id that clients see."""
         return self.bootstrap_id[: CLUSTER_ID_BYTES - len(self.nonce)] + self.nonce

@@ -1,124 +1,147 @@
-"""Leases: keys that are deleted together when nobody renews them (Gray and Cheriton, 1989).
+"""Leases, whose keys are deleted unless the holder renews in time (Gray and Cheriton, 1989).
 
-Leases are replicated state. Grants and renewals are entries, deadlines are in cluster time, and
-only a TICK entry lets a lease expire. So a new leader neither starts a TTL again nor ends a lease
-that was renewed.
-
-The newest version of a key says which lease it has. The maps here are rebuilt from that at every
-start.
+Leases are fully replicated. Grants and renewals go through the log, deadlines use the cluster time
+that log entries carry, and a lease expires only when an EXPIRE entry is applied. A leader change
+therefore neither resets a TTL nor loses a renewal.
 """
 
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterator
-from itertools import takewhile
 from types import MappingProxyType
 from typing import NamedTuple
 
-from dkv.kv.records import FIRST_LEASE, Records
+from dkv.kv.records import LEASE_RECORD_BASE, Records
 from dkv.kv.sorted_set import SortedSet
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 
-MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS  # per TICK entry; a lease without keys counts as one
+# Bounds the work of one EXPIRE entry. A lease without keys counts as one key.
+MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS
 _ID_BITS = MAX_LEASE_ID.bit_length()
 
 
 class LeaseRecord(NamedTuple):
-    """`deadline` is cluster time in ms. `owner` is the certificate name that granted the lease."""
+    """The stored state of a lease.
+
+    Attributes:
+        ttl_ms: The time to live after each renewal.
+        deadline: The cluster time at which the lease expires, in milliseconds.
+        owner: The principal that granted the lease.
+    """
 
     ttl_ms: int
     deadline: int
     owner: str
 
     def pack(self) -> bytes:
+        """Serialize the lease for storage."""
         return pack(self)
 
 
 class LeasedKeys:
-    """Which existing key has which lease. Only `attach` changes that."""
+    """A two-way index between live keys and leases, rebuilt from the versions at every start.
+
+    Attributes:
+        lease_by_key: A read-only view of the lease id of every leased key.
+    """
 
     def __init__(self) -> None:
-        self._lease_of: dict[bytes, int] = {}
-        self.lease_by_key = MappingProxyType(self._lease_of)
-        # Always in order: a refused revoke may be repeated a thousand times, and must not sort.
-        self._keys: dict[int, list[bytes]] = {}
+        self._lease_by_key: dict[bytes, int] = {}
+        self.lease_by_key = MappingProxyType(self._lease_by_key)
+        # The lists are kept sorted. Sorting on demand would be too slow for a request that repeats
+        # a failing revoke a thousand times.
+        self._keys_by_lease: dict[int, list[bytes]] = {}
 
     def attach(self, key: bytes, lease: int) -> None:
-        """Give a key this lease instead of the one that it has; 0: none."""
-        before = self._lease_of.pop(key, 0)
-        if before:
-            keys = self._keys[before]
+        """Attach a key to a lease, replacing its current lease. Lease 0 only detaches the key."""
+        old_lease = self._lease_by_key.pop(key, 0)
+        if old_lease:
+            keys = self._keys_by_lease[old_lease]
             del keys[bisect_left(keys, key)]
             if not keys:
-                del self._keys[before]
+                del self._keys_by_lease[old_lease]
         if lease:
-            self._lease_of[key] = lease
-            insort(self._keys.setdefault(lease, []), key)
+            self._lease_by_key[key] = lease
+            insort(self._keys_by_lease.setdefault(lease, []), key)
 
     def count(self, lease: int) -> int:
-        return len(self._keys.get(lease, ()))
+        """Return the number of keys attached to a lease."""
+        return len(self._keys_by_lease.get(lease, ()))
 
     def keys(self, lease: int) -> tuple[bytes, ...]:
-        """Return the keys of a lease in order, which is the same on all replicas."""
-        return tuple(self._keys.get(lease, ()))
+        """Return a lease's keys, sorted so that all replicas delete them in the same order."""
+        return tuple(self._keys_by_lease.get(lease, ()))
 
 
 class Leases:
-    """All leases, by id and by deadline, and how many each owner has."""
+    """All leases, loaded from and saved to the given `Records`.
+
+    Attributes:
+        by_id: A read-only view of the leases.
+        ids: The lease ids in ascending order.
+    """
 
     def __init__(self, records: Records) -> None:
         self._records = records
         self._by_id = {
-            number - FIRST_LEASE: LeaseRecord(*unpack(packed))
-            for number, packed in records.packed()
-            if number > FIRST_LEASE
+            record_id - LEASE_RECORD_BASE: LeaseRecord(*unpack(packed))
+            for record_id, packed in records.packed()
+            if record_id > LEASE_RECORD_BASE
         }
         self.by_id = MappingProxyType(self._by_id)
-        self._counts = Counter([record.owner for record in self._by_id.values()])
+        self._count_by_owner = Counter([record.owner for record in self._by_id.values()])
         self.ids = SortedSet(0)
-        self._deadlines = SortedSet(0)
         self.ids.extend(self.by_id)
-        self._deadlines.extend(sorted(_ordered(*lease) for lease in self.by_id.items()))
+        self._expiry_queue = SortedSet(0)
+        self._expiry_queue.extend(
+            sorted(_expiry_key(lease, record) for lease, record in self.by_id.items())
+        )
 
     def count_owned_by(self, owner: str) -> int:
-        return self._counts[owner]
+        """Return the number of leases that a principal owns."""
+        return self._count_by_owner[owner]
 
     def set(self, lease: int, record: LeaseRecord) -> None:
-        """Grant or renew a lease. A renewal keeps the owner."""
+        """Grant or renew a lease. A renewal must not change the owner."""
         if lease in self.by_id:
-            self._deadlines.remove(_ordered(lease, self.by_id[lease]))
+            self._expiry_queue.remove(_expiry_key(lease, self.by_id[lease]))
         else:
             self.ids.add(lease)
-            self._counts[record.owner] += 1
-        self._by_id[lease] = self._records.changed[FIRST_LEASE + lease] = record
-        self._deadlines.add(_ordered(lease, record))
+            self._count_by_owner[record.owner] += 1
+        self._by_id[lease] = record
+        self._records.put(LEASE_RECORD_BASE + lease, record)
+        self._expiry_queue.add(_expiry_key(lease, record))
 
     def remove(self, lease: int) -> None:
+        """Remove an existing lease. The caller is responsible for deleting its keys."""
         record = self._by_id.pop(lease)
-        self._deadlines.remove(_ordered(lease, record))
-        self._counts[record.owner] -= 1
-        if not self._counts[record.owner]:
-            del self._counts[record.owner]
+        self._expiry_queue.remove(_expiry_key(lease, record))
+        self._count_by_owner[record.owner] -= 1
+        if not self._count_by_owner[record.owner]:
+            del self._count_by_owner[record.owner]
         self.ids.remove(lease)
-        self._records.remove(FIRST_LEASE + lease)
+        self._records.remove(LEASE_RECORD_BASE + lease)
 
     def next_expiry(self) -> int:
-        """Return the earliest deadline, or 0 if there is no lease."""
-        return next(self._deadlines.iter_from(0), 0) >> _ID_BITS
+        """Return the earliest deadline, or 0 if there are no leases."""
+        return next(self._expiry_queue.iter_from(0), 0) >> _ID_BITS
 
-    def expired(self, tick: int, leased: LeasedKeys) -> Iterator[int]:
-        """Yield the leases that expire by a TICK entry at this time, by deadline and id. After
-        MAX_EXPIRED_KEYS_PER_ENTRY keys the rest waits for the next TICK, so that other entries are applied
-        in between."""
-        room = MAX_EXPIRED_KEYS_PER_ENTRY
-        for each in takewhile(lambda each: each >> _ID_BITS <= tick, self._deadlines.iter_from(0)):
-            lease = each & MAX_LEASE_ID
-            room -= leased.count(lease) or 1
-            if room < 0:
+    def expired(self, cluster_time_ms: int, leased_keys: LeasedKeys) -> Iterator[int]:
+        """Yield the leases that an EXPIRE entry at this time removes, by deadline and then id.
+
+        Leases beyond `MAX_EXPIRED_KEYS_PER_ENTRY` are left for the next EXPIRE entry, so that a
+        mass expiry does not block other writes.
+        """
+        key_count = 0
+        for expiry_key in self._expiry_queue.iter_from(0):
+            deadline, lease = divmod(expiry_key, 1 << _ID_BITS)
+            key_count += leased_keys.count(lease) or 1
+            if deadline > cluster_time_ms or key_count > MAX_EXPIRED_KEYS_PER_ENTRY:
                 return
             yield lease
 
 
-def _ordered(lease: int, record: LeaseRecord) -> int:
+def _expiry_key(lease: int, record: LeaseRecord) -> int:
+    """Return an integer that sorts by deadline and then by lease id."""
     return record.deadline << _ID_BITS | lease

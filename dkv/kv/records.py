@@ -1,10 +1,8 @@
-"""Records: the part of the state that changes in place, which is sessions and leases.
-The cluster's nonce and its access rights are records too, so that commits, checksums and snapshots
-cover them.
+"""Change tracking and checksums for the state that is updated in place.
 
-Each record has a number and a packed form. This module knows which ones the next commit must write
-or delete, and the sum of their checksums. Stores and snapshots do not look into a record; they call
-all of them sessions, because their formats are older than leases.
+Unlike key versions, sessions, leases and a few cluster-wide values are mutable. Each is stored as a
+*record*: an integer id and opaque bytes. Commits, checksums and snapshots treat all records alike.
+In state.db and in snapshot messages, records of every kind go by the name `sessions`.
 """
 
 from typing import Protocol
@@ -13,72 +11,94 @@ from zlib import crc32
 from dkv.kv.store import SUM_MASK
 from dkv.limits import MAX_LEASE_ID
 
-NONCE_RECORD = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
-FIRST_LEASE = MAX_LEASE_ID + 1  # a lease's number is this plus its id; sessions have lower ones
-ACCESS_RECORD = (
-    FIRST_LEASE  # the number of grants and revocations (dkv/kv/access.py); no lease has id 0
-)
-GAPS_RECORD = (
-    FIRST_LEASE - 1
-)  # the number of the revision gaps (dkv/kv/revision_gaps.py); above sessions
+# A lease's record id is this base plus the lease id, which is at least 1. A session's record id is
+# the session id, which lies between NONCE_RECORD and GAPS_RECORD.
+LEASE_RECORD_BASE = MAX_LEASE_ID + 1
+
+NONCE_RECORD = 0  # See `dkv.kv.incarnation`.
+GAPS_RECORD = LEASE_RECORD_BASE - 1  # See `dkv.kv.revision_gaps`.
+ACCESS_RECORD = LEASE_RECORD_BASE  # See `dkv.kv.access`.
 
 
 class Packable(Protocol):
-    def pack(self) -> bytes: ...
+    """An object that can be stored as a record."""
+
+    def pack(self) -> bytes:
+        """Serialize the object."""
 
 
-def record_checksum(number: int, packed: bytes) -> int:
-    """Return the CRC-32 of a record. The sum over all records is in `Meta`, to detect missing ones
-    too."""
-    return crc32(packed, number & 0xFFFFFFFF)
+def record_checksum(record_id: int, packed: bytes) -> int:
+    """Return the CRC-32 of a record's id and content."""
+    return crc32(packed, record_id & 0xFFFFFFFF)
 
 
 class Records:
-    """`packed` has the records that were last committed. Add a new or changed one to `changed`."""
+    """All records of a replica.
+
+    Records are serialized lazily, because a session may change thousands of times between commits.
+
+    Args:
+        packed: The committed records by id. This object takes ownership of the dict.
+    """
 
     def __init__(self, packed: dict[int, bytes]) -> None:
-        self.changed: dict[int, Packable] = {}  # since they were last packed
         self._packed = packed
-        self._unwritten: set[int] = set()  # to be written or deleted by the next commit
-        self._sum = sum(record_checksum(*record) for record in packed.items())
+        # The records that have changed since they were last serialized.
+        self._dirty: dict[int, Packable] = {}
+        # The ids of the records that the next commit must write or delete.
+        self._unwritten: set[int] = set()
+        self._checksum_sum = sum(record_checksum(*item) for item in packed.items())
 
-    def remove(self, number: int) -> None:
-        self.changed.pop(number, None)
-        self._subtract(number)
+    def put(self, record_id: int, record: Packable) -> None:
+        """Add or replace a record, or mark a mutable record as modified."""
+        self._dirty[record_id] = record
 
-    def get(self, number: int) -> bytes:
-        """Return the packed form of a record; empty if there is none."""
-        self._pack_changed()
-        return self._packed.get(number, b"")
+    def remove(self, record_id: int) -> None:
+        """Delete a record."""
+        self._dirty.pop(record_id, None)
+        self._invalidate(record_id)
+
+    def get(self, record_id: int) -> bytes:
+        """Return a serialized record, or empty bytes if it does not exist."""
+        self._pack_dirty()
+        return self._packed.get(record_id, b"")
 
     def checksum(self) -> int:
-        """Return the sum of the checksums of all records, as they are now."""
-        self._pack_changed()
-        return self._sum & SUM_MASK
+        """Return the sum of all record checksums, which also reveals a missing record."""
+        self._pack_dirty()
+        return self._checksum_sum & SUM_MASK
 
     def packed(self) -> list[tuple[int, bytes]]:
-        """Return the number and packed form of every record, as they are now."""
-        self._pack_changed()
+        """Return the id and serialized content of every record, sorted by id."""
+        self._pack_dirty()
         return sorted(self._packed.items())
 
     def take_changes(self) -> tuple[list[tuple[int, bytes]], list[int]]:
-        """Return the records that the next commit must write, and the numbers of those that it must
-        delete."""
-        self._pack_changed()
-        numbers = sorted(self._unwritten)
-        packed = self._packed
+        """Collect the changes since the previous call, for `Store.commit`.
+
+        Returns:
+            The (id, content) pairs to write, and the ids to delete.
+        """
+        self._pack_dirty()
+        updates = []
+        deleted_ids = []
+        for record_id in sorted(self._unwritten):
+            if record_id in self._packed:
+                updates.append((record_id, self._packed[record_id]))
+            else:
+                deleted_ids.append(record_id)
         self._unwritten.clear()
-        changed = [(number, packed[number]) for number in numbers if number in packed]
-        return changed, [number for number in numbers if number not in packed]
+        return updates, deleted_ids
 
-    def _pack_changed(self) -> None:
-        for number, record in self.changed.items():
-            self._subtract(number)
-            packed = self._packed[number] = record.pack()
-            self._sum += record_checksum(number, packed)
-        self.changed.clear()
+    def _pack_dirty(self) -> None:
+        for record_id, record in self._dirty.items():
+            self._invalidate(record_id)
+            packed = record.pack()
+            self._packed[record_id] = packed
+            self._checksum_sum += record_checksum(record_id, packed)
+        self._dirty.clear()
 
-    def _subtract(self, number: int) -> None:
-        self._unwritten.add(number)
-        if number in self._packed:
-            self._sum -= record_checksum(number, self._packed.pop(number))
+    def _invalidate(self, record_id: int) -> None:
+        self._unwritten.add(record_id)
+        if record_id in self._packed:
+            self._checksum_sum -= record_checksum(record_id, self._packed.pop(record_id))

@@ -1,35 +1,58 @@
-"""The packed answer of a state machine to a request: sessions remember it, gateways make replies of
-it.
+"""The codec for the state machine's responses.
 
-An answer is the array [errors, revision, results], in the order in which a reply has them, so that
-a gateway can copy the bytes. `errors` is None, or has an `OperationError` for each refused
-operation, whose result is None. `revision` is the store's. The answers to writes are compared
-between replicas, so they have codes and numbers but no sentences.
+A response is the msgpack array `[errors, revision, results]`. Replies in the client protocol have
+these fields in the same order, so the gateway can copy the bytes without decoding them. `errors` is
+nil if every operation succeeded.
+
+Responses to writes are cached in sessions and covered by the state hash. They carry error codes but
+no error messages, whose wording could differ between releases.
 """
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from dkv.errors import Code
-from dkv.packing import pack, unpack_fast
+from msgspec import Raw
+from msgspec.msgpack import encode
 
-NIL = 0xC0  # msgpack's None: the second byte of an answer without errors
-_ONE_ERROR = 0x91  # an array of one
+from dkv.errors import Code
+from dkv.packing import unpack_fast
+
+_MSGPACK_NIL = 0xC0
+_MSGPACK_ARRAY_OF_ONE = 0x91
+
+# Byte offsets in a packed response. The second one is valid only for a short list of errors.
+_ERRORS_OFFSET = 1
+_FIRST_ERROR_INDEX_OFFSET = 3
 
 
 class OperationFailure(NamedTuple):
-    """A refused operation. `place` None: the whole request. `message` may be said only of reads.
-    `key_revision` is the key's after `condition_failed`; after `compacted` it is the first revision
-    that can be watched. `at` is the place in a transaction's branch."""
+    """One element of a response's error list.
 
-    index: int | None
+    Attributes:
+        op_index: The failed operation's index in its request, or None if the whole request failed.
+        code: A `Code` value.
+        key_revision: For `CONDITION_FAILED`, the key's revision. For `COMPACTED`, the first
+            revision that can be watched.
+        message: An explanation. Always empty for writes.
+        txn_index: For a transaction, the failed operation's index in the executed branch.
+    """
+
+    op_index: int | None
     code: int
     key_revision: int = 0
     message: str = ""
     txn_index: int | None = None
 
+    def to_wire(self) -> tuple[object, ...]:
+        """Return the array to serialize, which omits unused optional fields."""
+        if self.txn_index is not None:
+            return self
+        required = (self.op_index, self.code, self.key_revision)
+        return (*required, self.message) if self.message else required
+
 
 class OperationRejectedError(Exception):
-    """An operation is refused, and has changed nothing."""
+    """An operation was rejected and had no effect. The attributes are as in `OperationFailure`."""
 
     def __init__(self, code: Code, key_revision: int = 0) -> None:
         super().__init__(code)
@@ -37,38 +60,84 @@ class OperationRejectedError(Exception):
         self.key_revision = key_revision
         self.txn_index: int | None = None
 
-    def error(self, place: int | None) -> tuple[Any, ...]:
-        """Return the fields of its `OperationError`."""
-        known = place, int(self.code), self.key_revision
-        return known if self.txn_index is None else (*known, "", self.txn_index)
+    def to_failure(self, op_index: int | None) -> OperationFailure:
+        """Describe this error as the failure of the operation at `op_index`."""
+        return OperationFailure(op_index, self.code, self.key_revision, txn_index=self.txn_index)
 
     def pack_response(self, revision: int) -> bytes:
-        """Pack the refusal of a request that has only this operation."""
-        return pack(((self.error(None),), revision, (None,)))
+        """Serialize the response to a request that consists of only the rejected operation."""
+        return pack_response(revision, [None], [self.to_failure(None)])
 
 
 class Response(NamedTuple):
+    """A decoded response.
+
+    Attributes:
+        errors: The failures, in the order of their operations.
+        revision: The store's revision after the request, or the revision that a read observed.
+        results: One result per operation, as in docs/protocol.md. None for a failed operation.
+    """
+
     errors: tuple[OperationFailure, ...]
     revision: int
     results: tuple[Any, ...]
 
 
-def pack_response(revision: int, results: tuple[Any, ...]) -> bytes:
-    """Pack an answer without errors."""
-    return pack((None, revision, results))
+def pack_response(
+    revision: int, results: Sequence[object], errors: Sequence[OperationFailure] = ()
+) -> bytes:
+    """Serialize a response. The arguments are the attributes of `Response`."""
+    wire_errors = [error.to_wire() for error in errors] if errors else None
+    return encode((wire_errors, revision, results))
+
+
+def pack_result(result: object) -> bytes:
+    """Serialize one result, so that it can be cached and passed to `pack_get_response`."""
+    return encode(result)
+
+
+def pack_get_response(
+    revision: int, packed_results: list[bytes], errors: list[OperationFailure]
+) -> bytes:
+    """Serialize the response to a batch of gets, whose results are already serialized."""
+    wire_errors = None
+    if errors:
+        # Unlike other failures, these include their message even if it is empty.
+        wire_errors = [
+            (error.op_index, error.code, error.key_revision, error.message) for error in errors
+        ]
+    return encode((wire_errors, revision, list(map(Raw, packed_results))))
 
 
 def pack_rejection(code: Code, revision: int, message: str = "", count: int = 1) -> bytes:
-    """Pack the refusal of a whole request of `count` operations."""
-    error = (None, int(code), 0, message) if message else (None, int(code), 0)
-    return pack(((error,), revision, (None,) * count))
+    """Serialize a response that rejects a whole request.
+
+    Args:
+        code: The reason for the rejection.
+        revision: The store's current revision.
+        message: An explanation. It must be empty for writes.
+        count: The number of operations in the request.
+
+    Returns:
+        The packed response.
+    """
+    return pack_response(revision, [None] * count, [OperationFailure(None, code, message=message)])
+
+
+def has_errors(packed: bytes) -> bool:
+    """Return whether a packed response reports any failure, without decoding it."""
+    return packed[_ERRORS_OFFSET] != _MSGPACK_NIL
 
 
 def is_rejection(packed: bytes) -> bool:
-    """Whether the whole request was refused: its only error has no place."""
-    return packed[1] == _ONE_ERROR and packed[3] == NIL
+    """Return whether a packed response rejects the whole request, without decoding it."""
+    return (
+        packed[_ERRORS_OFFSET] == _MSGPACK_ARRAY_OF_ONE
+        and packed[_FIRST_ERROR_INDEX_OFFSET] == _MSGPACK_NIL
+    )
 
 
 def unpack_response(packed: bytes) -> Response:
+    """Decode a response that this module has serialized. Arrays become tuples."""
     errors, revision, results = unpack_fast(packed, use_list=False)
     return Response(tuple(OperationFailure(*error) for error in errors or ()), revision, results)

@@ -1,18 +1,19 @@
-"""The revisions that a restored cluster skips, and how far it skips.
+"""The revisions that a cluster skips when it is restored from a backup.
 
-A restore loses the writes after its backup, but clients still hold their revisions: as the position
-of a watch, the snapshot of a paged list, or a fencing token. So the restored cluster never uses
-those numbers again. It jumps to a higher revision, remembers the gap, and answers `compacted` to a
-client that comes with a revision inside it.
+A restore loses the writes made after the backup, but clients may still hold their revisions as a
+watch position, the snapshot of a paginated list, or a fencing token. The restored cluster must not
+reuse those revisions. It jumps to a higher revision, records the gap, and rejects any revision
+inside the gap as compacted.
 
 The jump is decided in two steps:
 
-1. `dkv restore` runs once per member, at different times, so it cannot use a clock. It makes a
-   provisional jump, and puts the gaps into the genesis entry, on which all members must agree.
-2. The OPENED entry carries the first leader's clock to all members before any client is served.
-   From feature level 4 on, applying it replaces the provisional jump: the revision becomes the
-   number of microseconds since 2020. No cluster writes a million revisions per second, so this
-   exceeds every revision of every earlier cluster, including those that the backup never knew.
+1. `dkv restore` runs on each member at a different time, so it cannot use a clock. It makes a
+   provisional jump and records the gaps in the genesis entry, the first log entry, which must be
+   identical on all members.
+2. The BOOTSTRAPPED entry carries the first leader's clock to all members before any client is
+   served. From feature level 4 on, applying it replaces the provisional jump: the revision becomes
+   the number of microseconds since 2020. No cluster writes a million revisions per second, so this
+   exceeds every revision of every earlier cluster, including revisions that are not in the backup.
 """
 
 from collections.abc import Iterable
@@ -22,15 +23,19 @@ from dkv.ids import BACKUP_DIGEST_BYTES, ClusterSeed
 from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv.packing import pack, unpack
 
-# These decide what OPENED does, so changing one needs a new feature level.
-FIXED_JUMP = 10**9  # the whole jump in 0.3 and 0.4; now the smallest one without a usable clock
+# Applying the BOOTSTRAPPED entry depends on these constants, so a change needs a new feature level.
+# dkv 0.4 jumps by exactly FIXED_JUMP. It is also the minimum jump if the clock is unusable.
+FIXED_JUMP = 10**9
 _JUMP_SPREAD = 2**40
-_EPOCH_MS = 1_577_836_800_000  # 2020-01-01 UTC; counted from 1970, revisions would run out in 2041
+# 2020-01-01 UTC. With the Unix epoch, revisions would run out in 2041.
+_EPOCH_MS = 1_577_836_800_000
 _REVISIONS_PER_MS = 1_000
-_CLOCK_REVISION_MAX = MAX_REVISION - 2**48  # in 2082; the rest is left for writes
+# The clock reaches this revision in 2082. Higher revisions are reserved for writes.
+_MAX_CLOCK_REVISION = MAX_REVISION - 2**48
 
 MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _JUMP_SPREAD
-_GAPS_MAX = 64  # bounds the size of the genesis entry
+# Bounds the size of the genesis entry.
+_MAX_GAPS = 64
 
 
 class Gap(NamedTuple):
@@ -46,6 +51,7 @@ class RevisionGaps(NamedTuple):
     ranges: tuple[Gap, ...] = ()
 
     def pack(self) -> bytes:
+        """Serialize the gaps."""
         return pack(self.ranges)
 
     def is_lost(self, revision: int) -> bool:
@@ -61,8 +67,8 @@ class RevisionGaps(NamedTuple):
 
     def count_through(self, revision: int) -> int:
         """Return the number of revisions up to and including this one, not counting gaps."""
-        passed = [gap for gap in self.ranges if gap.first <= revision]
-        return revision - sum([min(gap.last, revision) - gap.first + 1 for gap in passed])
+        earlier_gaps = [gap for gap in self.ranges if gap.first <= revision]
+        return revision - sum([min(gap.last, revision) - gap.first + 1 for gap in earlier_gaps])
 
     def count_back(self, revision: int, steps: int) -> int:
         """Return the revision `steps` before this one, not counting gaps; at least 0.
@@ -76,17 +82,19 @@ class RevisionGaps(NamedTuple):
         return max(result, 0)
 
     def first_watchable(self, start: int) -> int:
-        """Return the lowest revision from `start` on at which a watch may begin.
+        """Return the lowest revision, at or above `start`, at which a watch may begin.
 
-        Both edges of a gap are allowed. A watch from its first revision has seen only the backup,
-        and a client can have the revision after the gap only from this cluster.
+        A watch may begin at the first revision of a gap, because its client has seen only writes
+        that are in the backup. It may also begin once the client has seen the revision after the
+        gap, which only this cluster can have issued.
         """
         return self.next_valid(start) if self.is_lost(start - 1) else start
 
     def is_far_ahead(self, start: int, current: int) -> bool:
-        """Return whether a watch from `start` comes from a cluster that jumped further.
+        """Return whether a watch's start revision comes from a cluster that jumped further.
 
-        That takes a wrong clock or a held feature level. The watch would wait silently for years.
+        This can happen if a clock was wrong, or if the feature level was pinned below 4 during the
+        restore. Such a watch would otherwise wait silently for years.
         """
         return bool(self.ranges) and start > current + MAX_WATCH_AHEAD_REVISIONS
 
@@ -110,9 +118,10 @@ def genesis_gaps(seed: ClusterSeed) -> RevisionGaps:
 
 
 def merge_gaps(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
-    """Sort gaps and join those that overlap.
+    """Sort gaps and merge those that overlap.
 
-    If there are too many, the oldest become one. Refusing a valid revision is safe.
+    If too many gaps remain, the oldest are merged as well. The valid revisions between them are
+    then rejected as compacted, which is safe.
     """
     merged: list[Gap] = []
     for gap in sorted(gaps):
@@ -120,19 +129,25 @@ def merge_gaps(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
             merged[-1] = Gap(merged[-1].first, max(merged[-1].last, gap.last))
         else:
             merged.append(gap)
-    excess = len(merged) - _GAPS_MAX
+    excess = len(merged) - _MAX_GAPS
     if excess > 0:
         merged[: excess + 1] = [Gap(merged[0].first, merged[excess].last)]
     return tuple(merged)
 
 
 def clock_revision(backup_revision: int, wall_ms: int) -> int | None:
-    """Return the revision for a Unix time, or None if a restore cannot jump to it.
+    """Convert a time to the revision that a restored cluster jumps to.
 
-    It cannot if the time is absurd, or earlier than the time of a jump that the backup contains.
+    Args:
+        backup_revision: The last revision in the backup.
+        wall_ms: The current Unix time.
+
+    Returns:
+        The revision, or None if the clock is implausibly far ahead or would not move the revision
+        forward.
     """
     revision = (wall_ms - _EPOCH_MS) * _REVISIONS_PER_MS
-    return revision if backup_revision + 1 < revision <= _CLOCK_REVISION_MAX else None
+    return revision if backup_revision + 1 < revision <= _MAX_CLOCK_REVISION else None
 
 
 def fallback_revision(backup_revision: int, variation: int) -> int:
@@ -147,12 +162,12 @@ def fallback_revision(backup_revision: int, variation: int) -> int:
 
 
 def final_gaps(provisional: RevisionGaps, revision: int, wall_ms: int) -> RevisionGaps:
-    """Return the gaps with which a restored cluster opens. It continues after the last one.
+    """Return the final gaps of a restored cluster, whose revisions continue after the last gap.
 
     Args:
-        provisional: The gaps of the genesis entry; none if `dkv restore` was of 0.3 or 0.4.
+        provisional: The gaps in the genesis entry. Empty if dkv 0.4 performed the restore.
         revision: The revision after the provisional jump.
-        wall_ms: The Unix time in the OPENED entry.
+        wall_ms: The Unix time in the BOOTSTRAPPED entry.
     """
     ranges = provisional.ranges
     backup_revision = ranges[-1].first - 1 if ranges else revision - FIXED_JUMP

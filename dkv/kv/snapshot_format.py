@@ -1,9 +1,10 @@
-"""The format in which a snapshot travels from one state machine to another.
+"""The format of the Raft snapshot that one member streams to another.
 
-A snapshot is logical. First come all versions in the order of their ids, then the state's
-metadata at one entry, and the records at that entry.
+A snapshot is a logical copy, independent of the storage layout. It consists of all key versions in
+id order, followed by the metadata and the records (see `dkv.kv.records`) as of one log entry.
 """
 
+from collections.abc import Sequence
 from hashlib import blake2b
 
 from dkv.kv.state import State
@@ -11,28 +12,53 @@ from dkv.kv.store import Meta
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.packing import pack, unpack
 
-Sessions = tuple[tuple[int, bytes], ...]
-
 
 def pack_meta(state: State, configuration: bytes) -> bytes:
-    """Pack the state's metadata as it is now, without the disk id, which the receiver sets."""
+    """Serialize a state's metadata for a snapshot.
+
+    Args:
+        state: The sender's state.
+        configuration: The serialized cluster membership as of the last applied entry.
+
+    Returns:
+        The metadata without a disk id, which the receiver fills in.
+    """
     meta = state.meta()._replace(
         disk_id=0, snapshot_index=state.applied_index, configuration=configuration
     )
     return pack(meta)
 
 
-def read_meta(packed: bytes, disk: int) -> Meta:
-    """Read what `pack_meta` has packed, and set the disk id. Raises `ValueError` or `TypeError`."""
-    return Meta(*unpack(packed, use_list=False))._replace(disk_id=disk)
+def unpack_meta(packed: bytes, disk_id: int) -> Meta:
+    """Deserialize the output of `pack_meta`, and fill in the id of the receiver's data directory.
+
+    Raises:
+        ValueError: The data is not msgpack.
+        TypeError: The data has the wrong shape.
+    """
+    return Meta(*unpack(packed, use_list=False))._replace(disk_id=disk_id)
 
 
 def running_checksum(
-    before: bytes, version_id: int, versions: bytes, sessions: Sessions, packed_meta: bytes
+    previous_checksum: bytes,
+    version_id: int,
+    packed_versions: bytes,
+    records: Sequence[tuple[int, bytes]],
+    packed_meta: bytes,
 ) -> bytes:
-    """Return the checksum of all chunks up to and including this one. `before` is the checksum of
-    the previous chunk; `versions` are packed."""
-    digest = blake2b(before, digest_size=CHECKSUM_BYTES, person=b"dkv snapshot")
-    digest.update(pack((version_id, packed_meta, sessions)))
-    digest.update(versions)
+    """Extend a snapshot's checksum chain by one chunk.
+
+    Args:
+        previous_checksum: The running checksum of the preceding chunk.
+        version_id: The id after which the chunk's versions start.
+        packed_versions: The chunk's serialized versions, or empty.
+        records: The id and content of each record in the chunk.
+        packed_meta: The chunk's serialized metadata, or empty.
+
+    Returns:
+        A checksum that covers this chunk and all earlier chunks.
+    """
+    digest = blake2b(previous_checksum, digest_size=CHECKSUM_BYTES, person=b"dkv snapshot")
+    digest.update(pack((version_id, packed_meta, records)))
+    digest.update(packed_versions)
     return digest.digest()

@@ -1,11 +1,11 @@
-"""A sorted set in memory, used for the keys (range reads) and for the chunks of a store.
+"""A sorted set of bytes or integers that avoids long garbage collection pauses.
 
-Adding or removing a value takes a few microseconds, wherever it is and however many there are
-(measured with a million: `benchmarks/bars/apply.py`).
+Adding or removing a value takes a few microseconds, even in a set of a million values.
 
-The values are in blocks of up to 64. Blocks are tuples, which the garbage collector looks into once
-and then forgets. It counts objects, though, and a changed block only replaces one. So it would come
-late, and read a million keys in one pause of a tenth of a second. `register_block` calls it in time.
+Values are stored in small tuples called blocks. CPython's garbage collector scans a tuple of atomic
+values once and then stops tracking it. However, collections are triggered by the net number of
+allocations, and replacing a block does not raise that number. Unscanned blocks would pile up until
+one collection paused the node for 100 ms, so `register_block` triggers small collections early.
 """
 
 import gc
@@ -16,86 +16,107 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T", bytes, int)
 
-_BLOCK = 32  # a block has up to twice as many values; each change copies one block
-_COLLECT = 50_000  # values that the collector reads in a few milliseconds
-_unseen = _collections = 0
+# A block is split when it exceeds twice this size. Every change copies one block.
+_BLOCK_SIZE = 32
+# The garbage collector scans this many values in a few milliseconds.
+_VALUES_PER_COLLECTION = 50_000
+_FULL_COLLECTION_INTERVAL = 2_000
+
+_unscanned_values = 0
+_collection_count = 0
 
 
 def register_block(block: tuple[T, ...]) -> tuple[T, ...]:
-    """Return a new tuple of plain values, and let the collector see such tuples a few at a time."""
-    global _unseen, _collections
-    _unseen += len(block)
-    if _unseen > _COLLECT and gc.isenabled():
-        _unseen = 0
-        _collections = _collections + 1
-        gc.collect(0 if _collections % 2_000 else 2)  # this puts off its own runs, also full ones
+    """Count a new tuple toward the next garbage collection, and return the tuple."""
+    global _unscanned_values, _collection_count
+    _unscanned_values += len(block)
+    if _unscanned_values > _VALUES_PER_COLLECTION and gc.isenabled():
+        _unscanned_values = 0
+        _collection_count += 1
+        # Manual collections suppress automatic ones, so run a full collection now and then.
+        gc.collect(generation=0 if _collection_count % _FULL_COLLECTION_INTERVAL else 2)
     return block
 
 
 class SortedSet(Generic[T]):
+    """A set that supports ordered iteration and range counts.
+
+    Args:
+        lowest: A lower bound for all values.
+    """
+
     def __init__(self, lowest: T) -> None:
-        """`lowest` is a lower bound of all values."""
         self._blocks: list[tuple[T, ...]] = [()]
-        self._begins: list[T] = [lowest]  # the lower bound of each block
+        self._lower_bounds: list[T] = [lowest]
+
+    def _find_block(self, value: T) -> int:
+        return bisect_right(self._lower_bounds, value) - 1
 
     def add(self, value: T) -> None:
-        """Add a value that is not in the set."""
-        place = bisect_right(self._begins, value) - 1
-        block = self._blocks[place]
-        at = bisect_left(block, value)
-        block = self._blocks[place] = register_block(block[:at] + (value,) + block[at:])  # noqa: RUF005
-        if len(block) > 2 * _BLOCK:
-            self._blocks[place : place + 1] = block[:_BLOCK], block[_BLOCK:]
-            self._begins.insert(place + 1, block[_BLOCK])
+        """Add a value, which must not be in the set yet."""
+        index = self._find_block(value)
+        block = self._blocks[index]
+        offset = bisect_left(block, value)
+        block = register_block(block[:offset] + (value,) + block[offset:])  # noqa: RUF005
+        self._blocks[index] = block
+        if len(block) > 2 * _BLOCK_SIZE:
+            self._blocks[index : index + 1] = block[:_BLOCK_SIZE], block[_BLOCK_SIZE:]
+            self._lower_bounds.insert(index + 1, block[_BLOCK_SIZE])
 
     def extend(self, values: Iterable[T]) -> None:
-        """Add values in ascending order, all higher than those in the set."""
+        """Add values, which must be sorted and greater than all values in the set."""
         values = iter(values)
-        while block := tuple(islice(values, _BLOCK)):
+        while block := tuple(islice(values, _BLOCK_SIZE)):
             self._blocks.append(register_block(block))
-            self._begins.append(block[0])
+            self._lower_bounds.append(block[0])
 
     def remove(self, value: T) -> T:
-        """Remove a value that is in the set, and return the object that the set had."""
-        place = bisect_right(self._begins, value) - 1
-        block = self._blocks[place]
-        at = bisect_left(block, value)
-        assert block[at] == value, value
-        self._blocks[place] = register_block(block[:at] + block[at + 1 :])
-        if len(block) == 1 and place:
-            del self._blocks[place], self._begins[place]
-        return block[at]
+        """Remove a value, which must be in the set, and return the stored object."""
+        index = self._find_block(value)
+        block = self._blocks[index]
+        offset = bisect_left(block, value)
+        assert block[offset] == value, value
+        self._blocks[index] = register_block(block[:offset] + block[offset + 1 :])
+        if len(block) == 1 and index:
+            del self._blocks[index]
+            del self._lower_bounds[index]
+        return block[offset]
 
     def iter_from(self, value: T) -> Iterator[T]:
-        """Yield the values >= `value`. The set must not be changed meanwhile."""
-        place = bisect_right(self._begins, value) - 1
-        block = self._blocks[place]
+        """Yield the values >= `value` in order. The set must not change during iteration."""
+        first = self._find_block(value)
+        block = self._blocks[first]
         yield from block[bisect_left(block, value) :]
-        for later in range(place + 1, len(self._blocks)):
-            yield from self._blocks[later]
+        for index in range(first + 1, len(self._blocks)):
+            yield from self._blocks[index]
 
     def count(self, start: T, end: T | None) -> int:
-        """Return the number of values from `start` to before `end`, which must not be lower; None
-        is no end. With a million values this takes a millisecond."""
-        first = bisect_right(self._begins, start) - 1
+        """Count the values in a range. A million values take about a millisecond.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound, at least `start`. None means unbounded.
+        """
+        first = self._find_block(start)
         count = -bisect_left(self._blocks[first], start)
         last = len(self._blocks)
         if end is not None:
-            last = bisect_right(self._begins, end) - 1
+            last = self._find_block(end)
             count += bisect_left(self._blocks[last], end)
         return count + sum(map(len, self._blocks[first:last]))
 
     def drop_last(self, count: int) -> bool:
-        """Remove about so many of the highest values. Returns whether many are left."""
-        first = max(len(self._blocks) - count // _BLOCK, 1)
-        del self._blocks[first:], self._begins[first:]
-        return first > 1
+        """Remove roughly the `count` highest values, and return whether several blocks remain."""
+        remaining_blocks = max(len(self._blocks) - count // _BLOCK_SIZE, 1)
+        del self._blocks[remaining_blocks:]
+        del self._lower_bounds[remaining_blocks:]
+        return remaining_blocks > 1
 
     def floor(self, value: T) -> T | None:
         """Return the highest value <= `value`, or None."""
-        for place in range(bisect_right(self._begins, value) - 1, -1, -1):
-            block = self._blocks[place]
-            at = bisect_right(block, value)
-            if at:
-                return block[at - 1]
+        for index in range(self._find_block(value), -1, -1):
+            block = self._blocks[index]
+            offset = bisect_right(block, value)
+            if offset:
+                return block[offset - 1]
         return None

@@ -1,11 +1,11 @@
-"""The interface of a store, which keeps versions and sessions.
+"""The storage interface for key versions, records (see `dkv.kv.records`) and metadata.
 
-There are two implementations: SQLite in a node (`actors/dkv_actors/storage/state_db.py`), and memory in the
-simulator, which forgets what was not committed. One contract test runs against both. Reads see
-everything that was added, committed or not.
+Nodes use an SQLite implementation, `dkv_actors.storage.state_db`. The simulator uses an in-memory
+implementation that loses uncommitted changes in a crash. One contract test runs against both.
 
-A commit goes on while the state machine applies further entries. `settle` tells when it has ended,
-and the store wakes the state machine then, with a `StateCommitted` letter.
+Here, to *commit* means to make changes durable on the local disk; it is unrelated to Raft's commit
+index. A commit runs in the background while the state machine applies further entries, and the
+store sends a `StateCommitted` message when it completes. Reads see all versions, committed or not.
 """
 
 from collections.abc import Iterable
@@ -17,138 +17,193 @@ from dkv.limits import INT_MAX, KIB
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.release import BOOTSTRAP_LEVEL
 
-SLICE_BYTES = 64 * KIB  # of versions that one step of long work reads
-STATE_COMMIT_BYTES = WINDOW_BYTES // 2  # one half is written while the other is applied
+# The amount of data that one step of a long scan reads.
+SLICE_BYTES = 64 * KIB
+# Half of the apply window is written to disk while the other half is being applied.
+STATE_COMMIT_BYTES = WINDOW_BYTES // 2
 SUM_MASK = 2**64 - 1
 
 
 class Meta(NamedTuple):
-    """The metadata of a state. It is committed together with the versions, so that a restart finds
-    everything as of one entry.
+    """A state's metadata, committed atomically with its versions and records.
 
-    `row_sum` is the sum of the ids of all versions in the store, `record_sum` that of the
-    checksums of all sessions. A start compares both with what it finds. Versions never change and
-    each chunk has a checksum, so the sum of the ids only has to show whether any is missing.
+    The field order is part of the storage format. The sums and the hash are modulo 2^64, and depend
+    neither on the timing of commits nor on the storage layout.
 
-    `state_hash` is what replicas compare: the sum of the hashes of every version and answer ever
-    added; nothing is subtracted. None of the three depends on when commits were made, or on how
-    versions are grouped into chunks.
+    Attributes:
+        disk_id: The random id of the data directory.
+        applied_index: The index of the last applied log entry.
+        term: The term of that entry.
+        checksum: The checksum of that entry.
+        revision: The current revision.
+        compacted_revision: The oldest revision that can still be read.
+        id_sum: The sum of all stored version ids, verified at startup. It only has to reveal
+            missing versions, because versions are immutable and the store checksums their content.
+        state_hash: The sum of the hashes of all changes and responses so far, including compacted
+            versions. Replicas compare it to detect divergence.
+        last_session_id: The most recently issued session id.
+        diverged: Whether the state differs from the majority's and must not be used.
+        record_sum: The sum of all record checksums, verified at startup.
+        purged_id: The version id up to which compacted versions have been physically deleted.
+        cluster_time_ms: The cluster time of the last applied entry.
+        snapshot_index: The log index of the snapshot that this state was installed from, or 0.
+        configuration: The serialized cluster membership as of `snapshot_index`.
+        feature_level: The cluster's feature level (see `dkv.release`) as of `applied_index`.
     """
 
     disk_id: int
-    applied_index: int = 0  # the last applied entry: its index, term and checksum
+    applied_index: int = 0
     term: int = 0
     checksum: bytes = bytes(8)
     revision: int = 0
-    compacted_revision: int = 0  # the first revision that can still be read
+    compacted_revision: int = 0
     id_sum: int = 0
     state_hash: int = 0
-    last_session_id: int = 0  # the highest session id used so far
-    diverged: bool = False  # the state differs from the majority's, and must not be used
+    last_session_id: int = 0
+    diverged: bool = False
     record_sum: int = 0
-    purged_id: int = 0  # the id through which compaction has deleted superseded versions
-    cluster_time_ms: int = 0  # cluster time of the applied entry, ms
-    snapshot_index: int = 0  # the entry of the snapshot that this state was installed from; 0: none
-    configuration: bytes = b""  # the members at that entry, packed
-    feature_level: int = BOOTSTRAP_LEVEL  # the cluster's feature level at the applied entry
+    purged_id: int = 0
+    cluster_time_ms: int = 0
+    snapshot_index: int = 0
+    configuration: bytes = b""
+    feature_level: int = BOOTSTRAP_LEVEL
 
 
 class Store(Protocol):
+    """Durable storage for one replica's state."""
+
     @property
     def errors(self) -> type[Exception]:
-        """The exception that the methods raise if the disk fails."""
+        """The exception type that the methods raise if the disk fails."""
 
     def fault(self, error: Exception) -> FatalError:
-        """Return the `Fault` with which the node ends after such an exception."""
+        """Convert an exception of type `errors` into the error with which the node exits."""
 
     def meta(self) -> Meta:
-        """Return the metadata of the last commit, also while it goes on."""
+        """Return the metadata of the most recent commit, even if that commit is in flight."""
 
     def records(self) -> Iterable[tuple[int, bytes]]:
-        """Return the id and packed state of every session, as last committed. Waits for a commit
-        that goes on."""
+        """Wait for any commit in flight, and return the id and content of every record."""
 
     # -- versions --------------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
-        """Return the next versions after id `after`, without their values, or an empty list if
-        there are no more. This is the first pass after the store was opened, and what it finds is
-        what the store must hold from then on. If anything was committed before, nothing else may
-        be read or written until this pass has come to the end."""
+        """Read the next batch of versions during the initial pass over a newly opened store.
+
+        The pass establishes which versions the store must contain from then on. Unless the store is
+        empty, no versions may be read or written in any other way until the pass is complete.
+
+        Args:
+            after: The id of the last version loaded so far, or -1.
+
+        Returns:
+            Versions in id order, or an empty list when the pass is complete.
+        """
 
     def add(self, version: Version) -> None:
-        """Add a version. Ids must come in ascending order. Durable after the next commit."""
+        """Add a version whose id exceeds all others. It is durable after the next commit."""
 
     def version(self, version_id: int) -> Version:
-        """Return the version with this id. Raises `Fault` if it is missing or damaged."""
+        """Return the version with this id.
+
+        Raises:
+            FatalError: The version is missing or corrupt.
+        """
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
-        """Return the next versions after id `after` and up to id `through`, about `size` bytes of
-        them, or an empty list if there are no more.
+        """Read consecutive versions.
 
-        Both may be any ids, independent of how versions are grouped into chunks, so that
-        another replica can continue a pass. Raises `Fault` if a version is missing or damaged."""
+        The bounds can be any ids, regardless of the storage layout, so that one replica can
+        continue a scan that another replica started.
+
+        Args:
+            after: The exclusive lower bound of the version ids.
+            size: The approximate number of bytes to read.
+            through: The inclusive upper bound of the version ids.
+
+        Returns:
+            Versions in id order, or an empty list if the range contains none.
+
+        Raises:
+            FatalError: A version is missing or corrupt.
+        """
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete the first of these versions, as many as are in one chunk. `ids` are in ascending
-        order, at least one. While the commit that goes on has the first one, this deletes nothing.
+        """Delete the first few of the given versions: as many as are stored together on disk.
 
-        Returns how many of `ids` are done, including those that did not exist, and the sum of the
-        ids of the deleted ones. Durable after the next commit."""
+        Nothing is deleted while the first version belongs to a commit in flight. Deletions are
+        durable after the next commit.
+
+        Args:
+            ids: One or more version ids in ascending order.
+
+        Returns:
+            The number of ids processed, including ids that did not exist, and the sum of the ids
+            that were actually deleted.
+        """
 
     @property
     def needs_merge(self) -> bool:
         """Whether `merge` has work left."""
 
     def merge(self) -> None:
-        """Move versions closer together where deletions or small commits have left gaps, in one
-        short step. No read can notice it. The space is free after the next commit."""
+        """Do one short step of defragmentation after deletions or small commits.
+
+        Reads are unaffected. The space becomes free with the next commit.
+        """
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
-        self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
+        self, meta: Meta, changed: Iterable[tuple[int, bytes]], deleted: Iterable[int]
     ) -> None:
-        """Begin to make everything added durable, with `meta` and the sessions that changed or
-        ended. Waits for the commit before, if that goes on."""
+        """Start making all changes durable, after waiting for any commit in flight.
+
+        Args:
+            meta: The new metadata.
+            changed: The id and content of each record to write.
+            deleted: The ids of the records to delete.
+        """
 
     def poll_commit(self, *, wait: bool = False) -> bool:
-        """Return whether no commit goes on, so that everything given to `commit` is durable. With
-        `wait`, wait until then. Raises what a commit, or later work on the file, has raised."""
+        """Check for the completion of the commit in flight, and re-raise any background I/O error.
+
+        Args:
+            wait: Whether to block until the commit completes.
+
+        Returns:
+            Whether everything passed to `commit` is durable.
+        """
 
     def mark_diverged(self, meta: Meta) -> None:
-        """Discard what was not given to `commit`, and record for good that this replica's state is
-        wrong. Durable on return."""
+        """Discard uncommitted changes, and synchronously store metadata with `diverged` set."""
 
     # -- the file --------------------------------------------------------------------------------
     def sizes(self) -> dict[str, int]:
-        """Return the bytes on disk, and how many of them are in use (`live_bytes`) and free
-        (`free_bytes`), for `status`."""
+        """Return the total (`state_bytes`), used (`live_bytes`) and free (`free_bytes`) space."""
 
     def close(self) -> None:
-        """Close the store. What was not given to `commit` is dropped: the log can replay it."""
+        """Close the store and discard uncommitted changes, which the Raft log can replay."""
 
 
 class Stores(Protocol):
-    """The stores of a data directory: that of the state, and at most one beside it, into which a
-    snapshot is being received."""
+    """A data directory's active store, and at most one staging store for an incoming snapshot."""
 
     def state_store(self, disk: int) -> Store:
-        """Open the state's store: the one with the highest applied entry, unfinished snapshots
-        excepted. Older ones are deleted."""
+        """Open the complete store with the highest applied index, and delete older stores."""
 
     def staged(self) -> Store | None:
-        """Return the store of an unfinished snapshot, also if an earlier run of the node received
-        it."""
+        """Return the staging store, which may date from before a restart, or None."""
 
     def stage(self, number: int) -> Store:
-        """Create an empty store for a snapshot, and delete an unfinished one. `number` must be
-        higher each time."""
+        """Replace any staging store with an empty one. `number` must increase with every call."""
 
     def adopt(self) -> None:
-        """Make the snapshot's store, whose last commit has set `installed`, that of the state. The
-        old store is closed and deleted."""
+        """Make the staging store active, and close and delete the old store.
+
+        The staging store's last commit must have set `Meta.snapshot_index`.
+        """
 
     def discard(self) -> None:
-        """Delete the store of an unfinished snapshot."""
+        """Delete the staging store."""
 
     def has_space_for(self, size: int) -> bool:
-        """Whether a snapshot of `size` bytes would leave enough free disk space."""
+        """Return whether enough disk space would remain after writing `size` bytes."""

@@ -1,36 +1,43 @@
-"""A cache of packed `get` results, so that a key that is read often is read from disk once. A
-second one holds the beginnings of values for transactions. Reads use the first, entries the second.
+"""A cache of bytes derived from the latest version of a key, such as a serialized get result.
 
-Each result is stored with a number that names its version: its id, or its value in the key index.
-The caller says which the key has now, and another does not count. So a write needs no invalidation.
-When the cache is full it is emptied.
+Each entry is tagged with a number that identifies the version. A lookup passes the tag of the key's
+current version, so outdated entries never match and writes do not need to invalidate anything.
 """
+
+from msgspec import Struct
 
 from dkv.limits import KIB, MIB
 
-MAX_CACHED_ITEM_BYTES = 16 * KIB  # a larger result of a get is not cached
-MAX_CACHE_BYTES = 16 * MIB  # of the cache of get results
-_OVERHEAD_BYTES = 200  # of the dict entry, tuple and bytes object for one key
+MAX_CACHED_ITEM_BYTES = 16 * KIB
+MAX_CACHE_BYTES = 16 * MIB
+_ENTRY_OVERHEAD_BYTES = 200
+
+
+class _Entry(Struct, frozen=True, gc=False):
+    version_tag: int
+    data: bytes
 
 
 class VersionCache:
+    """A size-limited cache with one entry per key. It is cleared whenever it becomes full."""
+
     def __init__(self) -> None:
-        self._known: dict[bytes, tuple[int, bytes]] = {}
-        self._bytes = 0
+        self._entries: dict[bytes, _Entry] = {}
+        self._size_bytes = 0
 
-    def get(self, key: bytes, version_id: int) -> bytes | None:
-        """Return the packed result for this key, if it was made from version `version_id`."""
-        found = self._known.get(key)
-        return found[1] if found is not None and found[0] == version_id else None
+    def get(self, key: bytes, version_tag: int) -> bytes | None:
+        """Return the data cached for this version of the key, or None."""
+        entry = self._entries.get(key)
+        return entry.data if entry is not None and entry.version_tag == version_tag else None
 
-    def put(self, key: bytes, version_id: int, packed: bytes) -> None:
-        """Remember the packed result of this key's version `version_id`, unless it is too large."""
-        if len(packed) > MAX_CACHED_ITEM_BYTES:
+    def put(self, key: bytes, version_tag: int, data: bytes) -> None:
+        """Cache data for this version of the key, unless the data is too large."""
+        if len(data) > MAX_CACHED_ITEM_BYTES:
             return
-        before = self._known.get(key)
-        size = len(key) + len(packed) + _OVERHEAD_BYTES
-        self._bytes += len(packed) - len(before[1]) if before else size
-        if self._bytes > MAX_CACHE_BYTES:
-            self._known.clear()
-            self._bytes = size
-        self._known[key] = (version_id, packed)
+        old_entry = self._entries.get(key)
+        entry_bytes = len(key) + len(data) + _ENTRY_OVERHEAD_BYTES
+        self._size_bytes += entry_bytes if old_entry is None else len(data) - len(old_entry.data)
+        if self._size_bytes > MAX_CACHE_BYTES:
+            self._entries.clear()
+            self._size_bytes = entry_bytes
+        self._entries[key] = _Entry(version_tag, data)

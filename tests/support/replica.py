@@ -39,7 +39,7 @@ class Answer(NamedTuple):
 def answers_of(packed: bytes) -> list[Answer]:
     """Return the answer to each operation of a request."""
     errors, revision, results = unpack_response(packed)
-    refused = {error.index: error for error in errors}
+    refused = {error.op_index: error for error in errors}
     answers = []
     for place, result in enumerate(results):
         error = refused.get(place) or refused.get(None)

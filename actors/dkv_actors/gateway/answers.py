@@ -5,7 +5,7 @@ from typing import Any
 from dkv.counters import Counters
 from dkv.errors import Applied as Known
 from dkv.errors import Code
-from dkv.kv.response import NIL, OperationFailure, unpack_response
+from dkv.kv.response import OperationFailure, has_errors, unpack_response
 from dkv.limits import MAX_DETAILED_ERRORS, MS
 from dkv.messages.entries import Caller
 from dkv.protocol.errors import InvalidRequestError
@@ -91,7 +91,7 @@ class Answers:
         """Like `answer`, for a request that was never opened."""
         turn = self._turn
         reply_to = pending.reply_to
-        if packed[1] != NIL:
+        if has_errors(packed):
             reply = self._with_errors(pending, packed)
         else:
             self.stats.answered(pending, turn)
@@ -120,7 +120,7 @@ class Answers:
             count = len(pending.names)
             more = _details(first)
             return self._refusal(reply_to, count, code, first.message, applied, revision, **more)
-        codes = {error.index: Code(error.code) for error in errors}
+        codes = {error.op_index: Code(error.code) for error in errors}
         self.stats.answered(pending, self._turn, Code.OK, codes)
         ops = pending.writes()  # the errors of gets have their sentences
         found = [self._error_at(pending, error, ops) for error in errors[:MAX_DETAILED_ERRORS]]

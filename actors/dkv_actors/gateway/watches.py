@@ -11,7 +11,7 @@ poll that is denied is confirmed and tried again, and only the second denial is 
 from collections.abc import Callable
 
 from dkv.errors import Code
-from dkv.kv.response import NIL, pack_response, unpack_response
+from dkv.kv.response import has_errors, pack_response, unpack_response
 from dkv.limits import (
     KIB,
     MAX_WATCHES,
@@ -100,7 +100,7 @@ class ClientWatches:
         if msg.batch in self.polls:
             pending = self._remove(msg.batch)
             answer = msg.responses[0]
-            is_denied = answer[1] != NIL and unpack_response(answer)[0][0].code == Code.DENIED
+            is_denied = has_errors(answer) and unpack_response(answer)[0][0].code == Code.DENIED
             if self._unsent.is_full(pending.client):
                 self._answers.refuse(pending, Code.BUSY, UNREAD)
             elif is_denied and not pending.was_denied:

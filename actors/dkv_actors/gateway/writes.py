@@ -18,7 +18,7 @@ queue, before the other writes of their user. The answer of a transaction with r
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.response import NIL, is_rejection
+from dkv.kv.response import has_errors, is_rejection
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
@@ -225,7 +225,7 @@ class ClientWrites:
                     self._answer(same, answer)
 
     def _answer(self, pending: PendingRequest, answer: bytes) -> None:
-        if pending.traits.reads and answer[1] == NIL:
+        if pending.traits.reads and not has_errors(answer):
             self._pending_requests.close(pending)
             read = pending.as_read(answer)
             self._pending_requests.open(read)

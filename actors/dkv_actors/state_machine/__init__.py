@@ -1,0 +1,14 @@
+"""The state machine actor, which schedules the work that `dkv.kv` implements.
+
+state_machine      the actor: routes messages to the components below
+entry_queue        applies committed log entries
+read_queue         queues and serves reads
+watches            holds watch requests until they have events
+job_runner         runs long work in short steps
+commit_scheduler   decides when to commit state.db
+compactor          requests compactions and paces the deletion of old versions
+quota              checks the storage quota
+snapshot_sender    streams the state to a lagging member
+snapshot_receiver  receives and installs such a snapshot
+state_check        verifies state.db and builds the key indexes at startup
+"""

@@ -1,4 +1,4 @@
-"""Sets the pace at which superseded versions are deleted, and asks for the next compaction."""
+"""Requests automatic compactions, and paces the deletion of compacted versions."""
 
 from dkv.counters import Counters
 from dkv.kv.compaction import compact, is_compaction_due
@@ -13,7 +13,7 @@ from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 
 
 class Compactor:
-    """One step changes up to `drops` places of the store."""
+    """Runs `dkv.kv.compaction` as a background job, with up to `drops` store updates per step."""
 
     def __init__(
         self,
@@ -28,45 +28,54 @@ class Compactor:
         self._counters = counters
         self._retention = HistoryRetention(policy)
         self._drops = drops
-        self._paused_us = 0  # until then, a backup or snapshot is being read
+        self._paused_until_us = 0
 
-    def due_request(self, is_full: bool) -> tuple[bytes, ...]:
-        """Return the request that compacts history as far as the policy asks, if it does."""
+    def compaction_requests(self, is_full: bool) -> tuple[bytes, ...]:
+        """Return the requests for the leader to propose: one `compact` if it is due, or none.
+
+        Args:
+            is_full: Whether the storage quota is reached.
+        """
         state = self._runner.state
         gaps = state.incarnation.gaps
         if gaps.ranges and not state.is_bootstrapped:
-            return ()  # the revision of a restored cluster is provisional until OPENED
+            # A restored cluster's revision is provisional until the bootstrap completes.
+            return ()
         self._retention.observe(state.revision, state.cluster_time_ms)
-        end = self._retention.compaction_target(
+        target = self._retention.compaction_target(
             state.revision, state.compacted_revision, is_full, gaps
         )
-        if end is None:
+        if target is None:
             return ()
-        return (pack_request("", 0, 0, 0, (operation("compact", revision=end),)),)
+        return (pack_request("", 0, 0, 0, (operation("compact", revision=target),)),)
 
     def pause(self) -> None:
-        """Delete nothing for a while. Otherwise a backup or snapshot could contain versions that
-        are gone when it ends, and its sums would not match."""
-        self._paused_us = self._runner.now_us + TRANSFER_TIMEOUT_US
+        """Suspend deletions for a while, because a backup or snapshot is being read.
+
+        Deleting versions during the transfer would make its final checksums mismatch.
+        """
+        self._paused_until_us = self._runner.now_us + TRANSFER_TIMEOUT_US
 
     def start_if_due(self) -> None:
+        """Start the background job if it has work to do and is not running."""
         if is_compaction_due(self._runner.state) and "compaction" not in self._runner:
-            self._runner.start("compaction", self._delete)
+            self._runner.start("compaction", self._purge)
 
-    def _delete(self, state: State) -> Job:
-        """Steps are rare while entries are being applied, because their answers wait for each."""
+    def _purge(self, state: State) -> Job:
+        """Run the compaction, slowing down during writes because every step adds latency."""
         runner = self._runner
         steps = compact(state, self._drops)
-        applied = state.applied_index
+        last_applied_index = state.applied_index
         while True:
-            while runner.now_us < self._paused_us or not self._commits.has_room:
-                yield max(self._paused_us, runner.now_us + TURN_WORK_US)
-            gone = next(steps, None)
-            if gone is None:
+            while runner.now_us < self._paused_until_us or not self._commits.has_capacity:
+                yield max(self._paused_until_us, runner.now_us + TURN_WORK_US)
+            deleted_count = next(steps, None)
+            if deleted_count is None:
                 return
-            self._counters.add("versions_deleted", gone)
-            changes = max(gone, self._drops)  # merges count too
+            self._counters.add("versions_deleted", deleted_count)
+            # A step that deletes nothing may still have rewritten data to defragment the store.
+            changes = max(deleted_count, self._drops)
             self._commits.add(changes * COMMAND_BYTES // 4, runner.now_us)
-            is_idle = state.applied_index == applied
-            applied = state.applied_index
+            is_idle = state.applied_index == last_applied_index
+            last_applied_index = state.applied_index
             yield runner.now_us + (STEP_US if is_idle else TURN_WORK_US)

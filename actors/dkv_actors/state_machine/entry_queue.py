@@ -52,7 +52,9 @@ class EntryQueue:
         counts = self._counters.counts
         end_us = state.budget.spent_us + TURN_WORK_US
         deadline = NEVER_US
-        while waiting and state.budget.spent_us < end_us and commits.has_room and state.is_loaded:
+        while (
+            waiting and state.budget.spent_us < end_us and commits.has_capacity and state.is_loaded
+        ):
             taken_us, entry, times = waiting[0]
             if entry.index <= state.applied_index:
                 waiting.popleft()  # a snapshot contained it
@@ -90,6 +92,6 @@ class EntryQueue:
                 self.expiry = ExpiryReports()  # the leader waits for a report after each TICK
             if state_hash := state.hash_to_compare():
                 out.append((Local.CONSENSUS, StateHashed(*state_hash)))
-            is_urgent = waiting or entry.kind != _COMMANDS or not commits.has_room
+            is_urgent = waiting or entry.kind != _COMMANDS or not commits.has_capacity
             deadline = min(deadline, 0 if is_urgent else now_us + 2 * TURN_WORK_US)
         return deadline

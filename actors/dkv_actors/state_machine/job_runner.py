@@ -1,68 +1,91 @@
-"""Runs the state machine's long work in steps, so that no turn lasts long.
+"""A cooperative scheduler for the state machine's long-running work.
 
-A job is a generator that yields after each step (`dkv/kv/steps.py`). It adds the work of a step
-to `State.budget.spent_us`.
+A job is a generator that yields after each short step and charges the cost of the step to
+`State.budget` (see `dkv.kv.steps`).
 
-Users take turns, and the jobs of a user share its turns. So a user that reads on a thousand
-connections delays watches, compaction and other users no more than with one.
+Scheduling is round-robin on two levels: between users, and between the jobs of one user. A user who
+reads on a thousand connections therefore delays watches, compaction and other users no more than a
+user with one connection does.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
+from typing import NamedTuple
 
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps
 from dkv.limits import NEVER_US
 from dkv.messages.address import Outbox
 
-# It yields None to go on as soon as possible, or the time in us until which it sleeps.
+# A job yields None to continue as soon as possible, or a time in microseconds to sleep until.
 Job = Iterator[int | None]
+JobFactory = Callable[[State], Job]
+
+_JOB_SWITCH_US = 5 * OPERATION_US
+
+
+class _SleepingJob(NamedTuple):
+    wake_us: int
+    job: Job
 
 
 class JobRunner:
-    """A state and its jobs. A job finds the time of the present turn in `now_us`, and appends its
-    letters to `out`. `deadline` is when `run` has work; it may be early."""
+    """Runs named jobs, and holds the context that they share.
+
+    Attributes:
+        state: The replica's current state.
+        now_us: The time of the actor's current turn.
+        out: The outbox of the current turn.
+        deadline: When to call `run` next, in microseconds. It may be earlier than necessary.
+    """
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.now_us = 0
         self.out: Outbox = []
         self.deadline = NEVER_US
-        self._begins: dict[Hashable, Callable[[State], Job]] = {}
-        self._owners: dict[Hashable, Hashable] = {}  # by job: its user, or else its own name
-        self._ready: OrderedDict[Hashable, OrderedDict[Hashable, Job]] = OrderedDict()  # by owner
-        self._asleep: dict[Hashable, tuple[int, Job]] = {}  # with the time at which each wakes
+        # These dicts are keyed by job name. A job's owner is its user, or else the job itself.
+        self._factories: dict[Hashable, JobFactory] = {}
+        self._owners: dict[Hashable, Hashable] = {}
+        self._sleeping: dict[Hashable, _SleepingJob] = {}
+        # The runnable jobs by owner and then by name, in round-robin order.
+        self._ready: OrderedDict[Hashable, OrderedDict[Hashable, Job]] = OrderedDict()
 
     def __contains__(self, name: Hashable) -> bool:
-        return name in self._begins
+        return name in self._factories
 
     def __len__(self) -> int:
-        return len(self._begins)
+        return len(self._factories)
 
-    def start(self, name: Hashable, begin: Callable[[State], Job], user: str = "") -> None:
-        """Start the job `begin(state)`, in place of any that has this name. A job without a `user`
-        has turns of its own."""
-        self._start(name, begin, ("user", user) if user else name)
+    def start(self, name: Hashable, factory: JobFactory, user: str = "") -> None:
+        """Start a job, replacing any job of the same name.
 
-    def _start(self, name: Hashable, begin: Callable[[State], Job], owner: Hashable) -> None:
+        Args:
+            name: Identifies the job.
+            factory: Creates the generator. It is called again if a snapshot replaces the state.
+            user: The user whose time slices the job shares. By default it gets its own.
+        """
+        self._start(name, factory, ("user", user) if user else name)
+
+    def _start(self, name: Hashable, factory: JobFactory, owner: Hashable) -> None:
         self.cancel(name)
-        self._begins[name] = begin
+        self._factories[name] = factory
         self._owners[name] = owner
-        self._add_ready(name, begin(self.state))
+        self._add_ready(name, factory(self.state))
         self.deadline = 0
 
     def cancel(self, name: Hashable) -> None:
-        """Drop the job with this name, if there is one."""
-        if self._begins.pop(name, None) is not None:
-            if self._asleep.pop(name, None) is None:
+        """Cancel the job with this name, if there is one."""
+        if self._factories.pop(name, None) is not None:
+            if self._sleeping.pop(name, None) is None:
                 self._remove_ready(name)
             del self._owners[name]
 
-    def replace(self, state: State) -> None:
-        """Go on with the state of a snapshot. Every job begins again, so none sees two states."""
+    def replace_state(self, state: State) -> None:
+        """Switch to a snapshot's state. All jobs restart, so that no job sees two states."""
         self.state = state
-        for name, begin in list(self._begins.items()):
-            self._start(name, begin, self._owners[name])
+        for name, factory in list(self._factories.items()):
+            self._start(name, factory, self._owners[name])
 
     def _add_ready(self, name: Hashable, job: Job) -> None:
         self._ready.setdefault(self._owners[name], OrderedDict())[name] = job
@@ -73,36 +96,45 @@ class JobRunner:
         if not self._ready[owner]:
             del self._ready[owner]
 
-    def counted(self, steps: Steps[None]) -> Job:
-        """Return a job of steps that do not count their work."""
+    def charge_steps(self, steps: Steps[None]) -> Job:
+        """Wrap a generator that does not charge the work budget, charging `STEP_US` per step."""
         for _ in steps:
             self.state.budget.charge(STEP_US)
             yield None
 
     def run(self) -> None:
-        """Give each owner one step in turn, until all jobs have ended or sleep, or the turn's work
-        is done. A job may start and cancel jobs, also itself."""
-        ready = self._ready
-        asleep = self._asleep
+        """Run jobs until none is runnable or the turn's budget is spent.
+
+        A running job may start and cancel jobs, including itself.
+        """
+        for name, sleeper in list(self._sleeping.items()):
+            if sleeper.wake_us <= self.now_us:
+                del self._sleeping[name]
+                self._add_ready(name, sleeper.job)
         work_us = 0
-        for name in [name for name, (wake_us, _job) in asleep.items() if wake_us <= self.now_us]:
-            self._add_ready(name, asleep.pop(name)[1])
-        while ready and work_us < TURN_WORK_US:
-            owner, jobs = next(iter(ready.items()))
-            name, job = next(iter(jobs.items()))
-            ready.move_to_end(owner)
-            jobs.move_to_end(name)
-            state = self.state
-            began_us = state.budget.spent_us
-            until_us = next(job, NEVER_US)
-            work_us += (
-                state.budget.spent_us - began_us + 5 * OPERATION_US
-            )  # with the cost of a switch
-            if until_us is None or jobs.get(name) is not job:
-                continue
-            if until_us == NEVER_US:
-                self.cancel(name)
-            else:
-                self._remove_ready(name)
-                asleep[name] = until_us, job
-        self.deadline = 0 if ready else min([us for us, _job in asleep.values()], default=NEVER_US)
+        while self._ready and work_us < TURN_WORK_US:
+            # Keep a reference to the budget, because the step may replace the state.
+            budget = self.state.budget
+            start_us = budget.spent_us
+            self._run_next_step()
+            work_us += budget.spent_us - start_us + _JOB_SWITCH_US
+        if self._ready:
+            self.deadline = 0
+        else:
+            wake_times = [sleeper.wake_us for sleeper in self._sleeping.values()]
+            self.deadline = min(wake_times, default=NEVER_US)
+
+    def _run_next_step(self) -> None:
+        owner, jobs = next(iter(self._ready.items()))
+        name, job = next(iter(jobs.items()))
+        self._ready.move_to_end(owner)
+        jobs.move_to_end(name)
+        wake_us = next(job, NEVER_US)
+        was_cancelled = jobs.get(name) is not job
+        if wake_us is None or was_cancelled:
+            return
+        if wake_us == NEVER_US:
+            self.cancel(name)
+        else:
+            self._remove_ready(name)
+            self._sleeping[name] = _SleepingJob(wake_us, job)

@@ -19,7 +19,7 @@ from dkv.kv.leases import Leases
 from dkv.kv.records import GAPS_RECORD, Records
 from dkv.kv.revision_gaps import unpack_gaps
 from dkv.kv.sessions import Sessions
-from dkv.kv.snapshot_format import read_meta, running_checksum
+from dkv.kv.snapshot_format import running_checksum, unpack_meta
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
 from dkv.kv.store import Meta, Store, Stores
@@ -78,7 +78,7 @@ class SnapshotReceiver:
         if self.store is None:
             return
         try:
-            yield from self._runner.counted(load_keys(self.store, self.keys, _ANY_FLOOR))
+            yield from self._runner.charge_steps(load_keys(self.store, self.keys, _ANY_FLOOR))
         except (VersionChainError, FatalError, self.store.errors):
             self._discard_damaged()
 
@@ -149,7 +149,7 @@ class SnapshotReceiver:
         self.sessions.extend(chunk.sessions)
         if not chunk.meta:
             return None
-        meta = read_meta(chunk.meta, self._disk)
+        meta = unpack_meta(chunk.meta, self._disk)
         self._copy = meta.applied_index
         return None if chunk.has_more else self._whole(meta)
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
+from dkv.kv.snapshot_format import pack_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.version import Version, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, take_within_size
@@ -75,7 +75,7 @@ def _chunk(
     asked: ReadChunk,
     place: int,
     versions: tuple[Version, ...],
-    sessions: Sessions,
+    sessions: tuple[tuple[int, bytes], ...],
     packed_meta: bytes,
     *,
     more: bool,

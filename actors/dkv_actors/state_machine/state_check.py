@@ -1,10 +1,12 @@
-"""The check of state.db after a restart: is every version there, and as it was written?
+"""Verifies state.db at startup, and builds the in-memory key indexes in the same pass.
 
-It reads all versions once, which also fills the key index; then it sorts the keys. Every chunk has
-its own checksum, but a damaged SQLite page can also hide rows, or be an older copy of the page. So
-two more things must hold before this replica reads or applies anything: the sum of their ids must
-equal the one that was committed with them, and each version must name the one before it of the same
-key, unless compaction has deleted that. Afterwards the store itself knows what it must contain.
+Every row has a checksum, but a corrupt or stale SQLite page can also hide whole rows. Two more
+conditions must therefore hold before the replica serves reads or applies entries:
+
+- The version ids add up to the sum that was committed with them.
+- Each version links to the previous version of its key, unless that version was compacted.
+
+After this pass, the store knows which rows must exist and detects missing rows by itself.
 """
 
 from dkv.errors import ExitCode, FatalError
@@ -15,28 +17,36 @@ from dkv.kv.version import last_compacted_id
 
 
 def check_store(store: Store, keys: Keys) -> Steps[None]:
-    """Check `store`, and fill `keys`, which must be empty. Raises `Fault` on damage."""
+    """Verify a store and index its keys, in short steps.
+
+    Args:
+        store: A newly opened store.
+        keys: The empty indexes to fill.
+
+    Raises:
+        FatalError: The store is corrupt.
+    """
     meta = store.meta()
     try:
         yield from load_keys(store, keys, last_compacted_id(meta.compacted_revision))
-    except VersionChainError as unfollowed:
-        raise _damaged(str(unfollowed)) from unfollowed
+    except VersionChainError as error:
+        raise _corruption_error(str(error)) from error
     if keys.id_sum != meta.id_sum:
-        raise _damaged(
+        raise _corruption_error(
             "its versions are not those that were committed, so some are missing or come from an "
             "earlier moment"
         )
     yield from keys.sort()
 
 
-def load_keys(store: Store, keys: Keys, floor: int) -> Steps[None]:
-    """Let `keys` follow all versions of a store that was just opened."""
-    while links := store.load(keys.last_loaded_id or -1):
-        keys.load(links, floor)
+def load_keys(store: Store, keys: Keys, compacted_id: int) -> Steps[None]:
+    """Pass all versions of a newly opened store to `Keys.load`, one batch per step."""
+    while versions := store.load(keys.last_loaded_id or -1):
+        keys.load(versions, compacted_id)
         yield
 
 
-def _damaged(message: str) -> FatalError:
+def _corruption_error(message: str) -> FatalError:
     return FatalError(
         ExitCode.STORAGE_FAULT,
         f"state.db is damaged: {message}. Keep the data directory for inspection",

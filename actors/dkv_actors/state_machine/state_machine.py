@@ -137,7 +137,7 @@ class StateMachine:
 
     def _spread_access(self, state: State) -> None:
         if self._access is not None and state.access is not self._access:
-            self._commits.hurry()  # after a crash, `state.db` decides until the log is replayed
+            self._commits.expedite()  # after a crash, `state.db` decides until the log is replayed
             self.deadline = 0
         self._access = state.access
         self._is_current = state.applied_index >= self._catch_up_index
@@ -159,16 +159,16 @@ class StateMachine:
         if now_us >= self._commits.deadline:
             self._commits.begin(state)
             self._receiver.discard_if_overtaken()
-        may_apply = self._entries.waiting and self._commits.has_room and state.is_loaded
+        may_apply = self._entries.waiting and self._commits.has_capacity and state.is_loaded
         self.deadline = min(self.deadline, 0 if may_apply else self._commits.deadline)
 
     def _settle(self, state: State, out: Outbox, *, wait: bool = False) -> None:
         """Report the commit that goes on, if it has ended. With `wait`, wait for that."""
-        index = self._commits.settle(state, wait=wait)
+        index = self._commits.poll(state, wait=wait)
         if index is not None:
             self._quota.measure(state, out)
             is_full = self._quota.is_reached
-            durable = Durable(index, is_full, self._compactor.due_request(is_full))
+            durable = Durable(index, is_full, self._compactor.compaction_requests(is_full))
             out.append((Local.CONSENSUS, durable))
 
     def _stop(self, state: State, out: Outbox) -> Outbox:
@@ -182,7 +182,7 @@ class StateMachine:
 
     def _check(self, state: State) -> Job:
         if not state.is_loaded:
-            yield from self._runner.counted(check_store(state.store, state.keys))
+            yield from self._runner.charge_steps(check_store(state.store, state.keys))
             state.is_loaded = True
             self.deadline = 0
             self._quota.measure(state, self._runner.out)
@@ -221,7 +221,7 @@ class StateMachine:
     def _install(self, meta: Meta, old: State) -> Job:
         """Replace the state by the snapshot. Uncommitted changes of the old state are dropped."""
         runner = self._runner
-        yield from runner.counted(self._receiver.keys.sort())
+        yield from runner.charge_steps(self._receiver.keys.sort())
         if meta.applied_index <= old.applied_index:
             self._receiver.discard()
             return
@@ -232,9 +232,9 @@ class StateMachine:
         self._watches.replace_state(state)
         self.deadline = 0
         runner.cancel(RECEIVING)
-        runner.replace(state)
+        runner.replace_state(state)
         self._spread_access(state)
-        runner.start("freeing", lambda _state: runner.counted(old.keys.free()))
+        runner.start("freeing", lambda _state: runner.charge_steps(old.keys.free()))
         installed = Installed(
             meta.applied_index, meta.term, meta.checksum, meta.cluster_time_ms, meta.configuration
         )

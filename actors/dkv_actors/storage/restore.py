@@ -201,7 +201,7 @@ def write_state(
     for lease, ttl_ms, owner in contents.origin.leases:
         leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
     if contents.origin.access:
-        records.changed[ACCESS_RECORD] = unpack_access(contents.origin.access)
+        records.put(ACCESS_RECORD, unpack_access(contents.origin.access))
     meta = _meta(blank.disk_id, seed, contents)._replace(record_sum=records.checksum())
     store.commit(meta, *records.take_changes())
     store.poll_commit(wait=True)

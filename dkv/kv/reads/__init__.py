@@ -1,13 +1,14 @@
-"""Answers reads from a replica's state. No read changes anything that an entry depends on.
+"""The read operations. A read never changes anything that applying a log entry depends on.
 
-dispatch        which function answers which operation; `hash`
-get             gets of the present state
-backup          a backup in parts, as of the moment at which it began
-list_keys       `list`, as of any revision
-history         the versions of one key
-txn             the reads of a transaction; a get as of an older revision
-list_leases     `leases`
-space           how many bytes the keys take, by prefix
-poll            one poll of a watch; watch_matching.py finds the watched ranges of a key
-tail            the entries that were applied last
+dispatch     routes each read to its implementation
+get          gets at the current revision
+list_keys    paginated range reads at any revision
+txn          reads inside transactions, and gets at a past revision
+history      the versions of one key
+list_leases  leases and their keys
+watch_poll   one long-poll request of a watch
+range_index  matches changed keys to watched ranges
+backup       a consistent backup, in parts
+space        storage usage by key prefix
+tail         summaries of recently applied log entries
 """

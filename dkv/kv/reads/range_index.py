@@ -1,7 +1,8 @@
-"""Finds the watched ranges that contain changed keys.
+"""An index that finds the watched key ranges affected by a set of changed keys.
 
-A key costs one look-up for the ranges of single keys, and one per length of the prefixes. Each
-other range costs one search among all keys. The last two are limited, because writes pay for them.
+Each changed key costs one lookup for all single-key watches, plus one lookup per distinct prefix
+length. Every other range costs a binary search over the changed keys. Writes bear this cost, so the
+numbers of prefix lengths and of other ranges are limited.
 """
 
 from bisect import bisect_left
@@ -9,55 +10,65 @@ from bisect import bisect_left
 from dkv.limits import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
 from dkv.protocol.ranges import end_of_prefix
 
-KeyRange = tuple[bytes, bytes]  # from the first key to before the second; b"": without an end
-ALL_KEYS: KeyRange = b"", b""  # there is always room for it
+# A half-open interval [start, end). An empty end means unbounded.
+KeyRange = tuple[bytes, bytes]
+ALL_KEYS: KeyRange = (b"", b"")
 
 
 class RangeIndex:
-    def __init__(self) -> None:
-        self._keys: dict[bytes, KeyRange] = {}
-        self._prefixes: dict[int, dict[bytes, KeyRange]] = {}  # by length
-        self._others: dict[KeyRange, None] = {}
+    """A set of key ranges that can be searched by key."""
 
-    def add(self, keys: KeyRange) -> bool:
-        """Add a range that is not there yet. Returns False if there is no room for its kind."""
-        start, end = keys
-        has_length = (
-            len(start) in self._prefixes or len(self._prefixes) < MAX_WATCHED_PREFIX_LENGTHS
-        )
+    def __init__(self) -> None:
+        self._single_keys: dict[bytes, KeyRange] = {}
+        self._prefixes_by_length: dict[int, dict[bytes, KeyRange]] = {}
+        # A dict serves as a set with a deterministic order.
+        self._other_ranges: dict[KeyRange, None] = {}
+
+    def add(self, key_range: KeyRange) -> bool:
+        """Add a range that is not in the index yet.
+
+        Returns:
+            False if the index cannot take more ranges of this kind. `ALL_KEYS` always fits.
+        """
+        start, end = key_range
+        by_length = self._prefixes_by_length
+        can_add_prefix = len(start) in by_length or len(by_length) < MAX_WATCHED_PREFIX_LENGTHS
         if end == start + b"\0":
-            self._keys[start] = keys
-        elif has_length and end == end_of_prefix(start):
-            self._prefixes.setdefault(len(start), {})[start] = keys
-        elif len(self._others) < MAX_WATCHED_RANGES or keys == ALL_KEYS:
-            self._others[keys] = None
+            self._single_keys[start] = key_range
+        elif can_add_prefix and end == end_of_prefix(start):
+            by_length.setdefault(len(start), {})[start] = key_range
+        elif len(self._other_ranges) < MAX_WATCHED_RANGES or key_range == ALL_KEYS:
+            self._other_ranges[key_range] = None
         else:
             return False
         return True
 
-    def remove(self, keys: KeyRange) -> None:
-        start, end = keys
-        if keys in self._others:
-            del self._others[keys]
+    def remove(self, key_range: KeyRange) -> None:
+        """Remove a range that is in the index."""
+        start, end = key_range
+        if key_range in self._other_ranges:
+            del self._other_ranges[key_range]
         elif end == start + b"\0":
-            del self._keys[start]
+            del self._single_keys[start]
         else:
-            del self._prefixes[len(start)][start]
-            if not self._prefixes[len(start)]:
-                del self._prefixes[len(start)]
+            prefixes = self._prefixes_by_length[len(start)]
+            del prefixes[start]
+            if not prefixes:
+                del self._prefixes_by_length[len(start)]
 
     def containing(self, keys: list[bytes]) -> list[KeyRange]:
-        """Return the ranges that contain any of these sorted keys. Some may be repeated."""
-        found = [self._keys[key] for key in keys if key in self._keys]
-        for length, prefixes in self._prefixes.items():
-            found += [prefixes[start] for key in keys if (start := key[:length]) in prefixes]
-        if self._others:
-            found += [other for other in self._others if contains_any(other, keys)]
-        return found
+        """Return the ranges that contain any of the sorted keys, possibly with duplicates."""
+        matches = [self._single_keys[key] for key in keys if key in self._single_keys]
+        for length, prefixes in self._prefixes_by_length.items():
+            matches += [prefixes[prefix] for key in keys if (prefix := key[:length]) in prefixes]
+        for key_range in self._other_ranges:
+            if contains_any(key_range, keys):
+                matches.append(key_range)
+        return matches
 
 
 def contains_any(key_range: KeyRange, keys: list[bytes]) -> bool:
-    """Whether one of these sorted keys is in the range."""
+    """Return whether the range contains any of the sorted keys."""
     start, end = key_range
-    place = bisect_left(keys, start)
-    return place < len(keys) and (not end or keys[place] < end)
+    index = bisect_left(keys, start)
+    return index < len(keys) and (not end or keys[index] < end)

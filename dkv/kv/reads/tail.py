@@ -180,7 +180,7 @@ def _outcomes(raw_ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, st
     """The revision and code of each command of a request. A change has its own revision, the others
     that of the whole answer."""
     errors, revision, results = unpack_response(answer)
-    codes = {error.index: Code(error.code).name.lower() for error in errors}
+    codes = {error.op_index: Code(error.code).name.lower() for error in errors}
     for place, (op, result) in enumerate(zip(raw_ops, results, strict=False)):
         code = codes.get(place) or codes.get(None, "ok")
         match result:

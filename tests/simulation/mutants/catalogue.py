@@ -196,7 +196,7 @@ CATALOGUE = (
         "The state machine reports a commit as durable while it goes on: the log deletes entries "
         "that state.db then lacks after a crash.",
         to.KEPT_SHORT,
-        (Edit(CommitScheduler, "settle", "not state.store.poll_commit(wait=wait)", "False"),),
+        (Edit(CommitScheduler, "poll", "not state.store.poll_commit(wait=wait)", "False"),),
     ),
     Mutant(
         "applying_over_a_rollback",
@@ -513,7 +513,7 @@ CATALOGUE = (
             Edit(
                 sessions.Session,
                 "pack",
-                "tuple((first, *self._answers[first]) for first in self._firsts)",
+                "[astuple(self._responses[sequence]) for sequence in self._sequences]",
                 "()",
             ),
         ),
@@ -539,9 +539,9 @@ CATALOGUE = (
         (
             Edit(
                 sessions.Session,
-                "keep",
-                "    self._answers[first]",
-                "    self._answers.clear()\n    self._firsts.clear()\n    self._answers[first]",
+                "add",
+                "    self._responses[",
+                "    self._responses.clear()\n    self._sequences.clear()\n    self._responses[",
             ),
         ),
     ),
@@ -577,7 +577,10 @@ CATALOGUE = (
         to.RETRIES,
         (
             Edit(
-                sessions.Session, "judge", "if before + self._answers[before][0] > first:", "if 0:"
+                sessions.Session,
+                "deduplicate",
+                "if neighbor.first_sequence + neighbor.count > first_sequence:",
+                "if 0:",
             ),
         ),
     ),
@@ -585,7 +588,11 @@ CATALOGUE = (
         "other_writes_taken_for_a_retry",
         "Other writes with the same sequences get the answer of those that were executed.",
         to.RETRIES,
-        (Edit(sessions.Session, "judge", " and is_same_digest(known[1], digest)", ""),),
+        (
+            Edit(
+                sessions.Session, "deduplicate", " and is_same_digest(response.digest, digest)", ""
+            ),
+        ),
     ),
     Mutant(
         "answer_given_to_other_writes",
@@ -623,7 +630,7 @@ CATALOGUE = (
         "answers_in_another_order",
         "The answers to a message are not in the order of its operations.",
         to.RETRIES,
-        (Edit(Applier, "_execute", "state.revision, results)", "state.revision, results[::-1])"),),
+        (Edit(Applier, "_execute", "state.revision, results,", "state.revision, results[::-1],"),),
     ),
     Mutant(
         "expired_session_executes",
@@ -634,8 +641,8 @@ CATALOGUE = (
                 sessions.Sessions,
                 "use",
                 "        return Code.SESSION_LOST\n",
-                "        session = self._sessions[session_id] = Session(owner, tick)\n"
-                "        self._of_owner.setdefault(owner, set()).add(session_id)\n",
+                "        session = self._sessions[session_id] = Session(owner, cluster_time_ms)\n"
+                "        self._ids_by_owner.setdefault(owner, set()).add(session_id)\n",
             ),
         ),
     ),

@@ -8,6 +8,7 @@ import pytest
 
 from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.ids import ClusterSeed
+from dkv.kv.version import Version
 from dkv.limits import SECOND
 from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.storage.restore import create_log, write_state
@@ -32,7 +33,7 @@ def save(
     begun = {k: of[k] for k in ("cluster", "index", "revision", "compacted")}
     begun["serializable"] = serializable
     while versions:
-        parts.append(versions)
+        parts.append([Version(*fields) for fields in versions])
         between()
         versions, after, _of = world.call(node(len(parts)), "snapshot", **begun, after=after).result
     save_backup(file, origin_of(of, 1), parts)

@@ -74,7 +74,7 @@ class Solo:
         for _to, msg in out:
             if isinstance(msg, Durable) and msg.compaction:
                 self.enter(EntryKind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
-        if self._machine._commits.under_way:
+        if self._machine._commits.in_flight_index:
             self._turn(StateCommitted())
         elif self._machine.deadline == 0:
             self._turn()

@@ -147,7 +147,7 @@ def test_the_recorder_notices_losses_if_commits_do_not_sync(place: Path) -> None
 def test_a_commit_is_reported_although_the_store_has_noticed_its_end_first(place: Path) -> None:
     life = Life(place, 1, 1, "full")
     life.begin()
-    while (index := life.machine._commits.under_way) is None:
+    while (index := life.machine._commits.in_flight_index) is None:
         life.turn()
     life.table.poll_commit(
         wait=True

@@ -282,7 +282,7 @@ class Life:
     def machine_turn(self, *letters: Any) -> None:
         self._await_commit()
         self._machine_turn(*letters)
-        if self._is_steady and self.machine._commits.under_way is not None:
+        if self._is_steady and self.machine._commits.in_flight_index is not None:
             self._await_commit()
             self._machine_turn(StateCommitted())
 

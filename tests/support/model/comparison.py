@@ -57,7 +57,7 @@ class Comparison:
     def _execute(self, request: Request, answer: bytes, entry: Entry) -> None:
         errors, _revision, results = unpack_response(answer)
         refusals = {
-            error.index: (Code(error.code).name.lower(), error.txn_index) for error in errors
+            error.op_index: (Code(error.code).name.lower(), error.txn_index) for error in errors
         }
         for place, op in enumerate(request.ops):
             if op[0] in _OF_SESSIONS:

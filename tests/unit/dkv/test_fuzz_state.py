@@ -12,6 +12,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.reads.txn import FILL
 from dkv.kv.response import unpack_response
+from dkv.kv.sessions import CachedResponse
 from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, SEQUENCE_WINDOW, ClusterLimits
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import (
@@ -170,6 +171,6 @@ def test_the_largest_session_fits_into_a_chunk_of_a_snapshot() -> None:
     session = replica.state.sessions.use(number, "anna", 0)
     assert not isinstance(session, Code)
     for first in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):
-        session.keep(first, (1, compute_digest(b""), answer))
+        session.add(CachedResponse(first, 1, compute_digest(b""), answer))
     versions = CHUNK_BYTES + replica.limits.value_bytes_max
     assert versions + len(session.pack()) < max_peer_frame_bytes(replica.limits)

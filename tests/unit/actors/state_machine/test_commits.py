@@ -132,7 +132,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     assert running.end_commit() == [2]
     assert running.state.applied_index == 6
     reported = []
-    while running.state.applied_index < 10 or running.machine._commits.under_way:
+    while running.state.applied_index < 10 or running.machine._commits.in_flight_index:
         reported += running.end_commit()
     assert reported == [4, 6, 8, 10]
 

@@ -41,7 +41,7 @@ def test_a_job_sleeps_and_begins_again_with_the_state_of_a_snapshot() -> None:
     runner = JobRunner(first)
     runner.start("sleeper", sleeping)
     runner.run()
-    runner.replace(second)
+    runner.replace_state(second)
     runner.run()
     assert (seen, runner.deadline) == ([first, second], 500)
     runner.now_us = 500

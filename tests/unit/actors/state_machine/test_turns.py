@@ -73,8 +73,8 @@ class Timed:
         """Run turns until nothing is left to do. Returns all letters."""
         out = self.turn(*letters)
         commits = self.machine._commits
-        while commits.under_way or self.machine.deadline != NEVER_US:
-            if self.machine.deadline and (commits.under_way or not commits.has_room):
+        while commits.in_flight_index or self.machine.deadline != NEVER_US:
+            if self.machine.deadline and (commits.in_flight_index or not commits.has_capacity):
                 self._committed.wait(0.01)
             self._committed.clear()
             self.now_us = max(self.now_us, self.machine.deadline % NEVER_US)

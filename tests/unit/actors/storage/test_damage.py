@@ -18,7 +18,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import run_to_completion
 from dkv.kv.store import Meta
-from dkv.kv.version import id_at
+from dkv.kv.version import Version, id_at
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry, EntryKind, create_entry, genesis, is_intact
 from dkv_actors.state_machine.state_check import check_store
@@ -58,7 +58,7 @@ def make_state(directory: Path) -> Path:
         before = id_at(n - 9, 0) if n > 9 else 0
         key = b"k%d" % (n % 9)
         value = b"v" * n if n % 5 else None
-        table.add((id_at(n, 0), key, value, n, 1, 0, "a", n, n, before))
+        table.add(Version(id_at(n, 0), key, value, n, 1, 0, "a", n, n, before))
     row_sum = sum(id_at(n, 0) for n in range(1, 80))
     table.commit(Meta(7, applied_index=59, revision=79, id_sum=row_sum), [(1, b"session")], [])
     table.close()

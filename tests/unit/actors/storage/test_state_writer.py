@@ -9,6 +9,7 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta
+from dkv.kv.version import Version
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
@@ -16,8 +17,10 @@ from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 META = Meta(7, 1, revision=1)
 
 
-def version(revision: int, value: bytes = b"v") -> tuple[object, ...]:
-    return (revision * 4096, b"k", value, 1, revision, 0, "anna", 5, 6, (revision - 1) * 4096)
+def version(revision: int, value: bytes = b"v") -> Version:
+    return Version(
+        revision * 4096, b"k", value, 1, revision, 0, "anna", 5, 6, (revision - 1) * 4096
+    )
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ import io
 from collections.abc import Callable
 
 import pytest
+from msgspec import defstruct
 from msgspec.structs import replace
 
 from dkv.backup.file_format import (
@@ -196,15 +197,15 @@ def forged(change: Callable[[list[Version]], list[Version]], head: dict[str, obj
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda v: [v[1], v.id, *v[2:]], "out of order"),
+        (lambda v: [v[1], v[0], *v[2:]], "out of order"),
         (lambda v: v[1:], "does not follow"),
         (
             lambda v: [*v[:3], replace(v[3], previous_id=4096), *v[4:]],
             "does not follow",
         ),
-        (lambda v: [each[:5] for each in v], "cannot be those of a store"),
-        (lambda v: [*v, (2**50, *["x"] * 9)], "cannot be those of a store"),
-        (lambda v: [*v, (2**50, [], *range(8))], "cannot be those of a store"),
+        (lambda v: [defstruct("OnlyId", ["id"])(each.id) for each in v], "cannot be read"),
+        (lambda v: [*v, Version(2**50, *["x"] * 9)], "cannot be those of a store"),
+        (lambda v: [*v, Version(2**50, [], *range(8))], "cannot be those of a store"),
     ],
 )
 def test_impossible_versions_are_refused_although_their_checksums_fit(

@@ -47,7 +47,7 @@ def saved(made: Replica) -> bytes:
     parts = []
     versions, after, _of = made.read("snapshot").result
     while versions:
-        parts.append(versions)
+        parts.append([Version(*fields) for fields in versions])
         versions, after, _of = made.read(
             "snapshot", revision=made.state.revision, after=after
         ).result

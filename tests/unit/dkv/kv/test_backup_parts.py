@@ -11,7 +11,7 @@ from dkv.errors import Code
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
-from dkv.kv.version import id_at, version_bytes
+from dkv.kv.version import Version, id_at, version_bytes
 from dkv.limits import INT_MAX, KIB, ClusterLimits
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import Replica
@@ -67,7 +67,8 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
         parts += 1
     assert parts > 5
     assert after == 0
-    assert found[:5_000] == list(map(tuple, expected[:5_000]))
+    found = [Version(*fields) for fields in found]
+    assert found[:5_000] == expected[:5_000]
     assert found[-1].id // 4096 == of["revision"]
     assert mine.state.revision > of["revision"]
     save_backup(io.BytesIO(), origin_of(first, 0), [found])  # it compares the sums
@@ -83,7 +84,7 @@ def test_a_part_is_small_and_writes_nothing(tmp_path: Path) -> None:
     revision = of["revision"]
     sizes = []
     while versions:
-        sizes.append(sum(map(version_bytes, versions)))
+        sizes.append(sum(version_bytes(Version(*fields)) for fields in versions))
         versions, after, _of = replica.read("snapshot", revision=revision, after=after).result
     assert max(sizes) < 300 * KIB
     assert len(sizes) > 8
@@ -160,7 +161,7 @@ def test_a_file_made_of_parts_is_accepted() -> None:
     fill(replica, 0, 2_000)
     versions, after, of = replica.read("snapshot").result
     while versions:
-        parts.append(versions)
+        parts.append([Version(*fields) for fields in versions])
         versions, after, _of = replica.read("snapshot", **begun(of), after=after).result
     found = save_backup(io.BytesIO(), origin_of(of, 5), parts)
     assert found.keys == replica.read("list", count_only=True).result[1]

@@ -5,7 +5,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.records import Records
-from dkv.kv.sessions import Sessions
+from dkv.kv.sessions import CachedResponse, Sessions
 from dkv.limits import (
     MAX_SESSION_BYTES_PER_PRINCIPAL,
     SEQUENCE_WINDOW,
@@ -262,7 +262,7 @@ def test_answers_below_lowest_are_forgotten(lowest: int) -> None:
     put(replica, number, lowest, b"1", lowest=lowest)
     session = replica.state.sessions._sessions[number]
     kept = {s for s in (1, 2, 3, 5, 8, 9, lowest) if s >= lowest}
-    assert set(session._answers) == set(session._firsts) == kept
+    assert set(session._responses) == set(session._sequences) == kept
 
 
 def test_no_write_of_a_forgotten_request_is_executed_again() -> None:
@@ -359,5 +359,5 @@ def _remember(sessions: Sessions, number: int, sequence: int, size: int) -> None
     """Record an answer of `size` bytes for anna, who has received all earlier ones."""
     session = sessions.use(number, "anna", 0)
     assert not isinstance(session, Code)
-    session.settle(sequence)
-    sessions.record(number, session, sequence, (1, b"", bytes(size)))
+    session.acknowledge(sequence)
+    sessions.record(number, session, CachedResponse(sequence, 1, b"", bytes(size)))
