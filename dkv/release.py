@@ -7,17 +7,17 @@ only be used from the new level on. That includes a node's own files, because th
 still downgrade. Appending fields to a message does not require a new level.
 
 Level 1:
-    The level of every log before OPENED, the entry that completes the cluster's bootstrap.
+    The level of every log before BOOTSTRAPPED, the entry that completes the cluster's bootstrap.
 Level 2 (no longer supported on its own):
     Transactions, leases, watches and history.
 Level 3 (0.4.0):
-    * OPENED contains a nonce, and session ids skip ahead at a leader's first entry.
+    * BOOTSTRAPPED contains a nonce, and session ids skip ahead at a leader's first entry.
     * Leases are limited per principal, and only its owner may use a lease.
     * Permission grants, certificate revocations and user accounts. Requests record their caller.
     * The operations `withdraw` and `begin`.
 Level 4 (0.5.0; may change until that release):
     * Keys for signing auth tokens. A request with a superseded password is denied.
-    * A restored cluster derives its revision from the time in OPENED. Transactions and compaction
+    * A restored cluster derives its revision from its bootstrap time. Transactions and compaction
       take the skipped revisions into account.
     * Reserved revocation slots, `access_unrevoke`, and priority for the sessions of admins.
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.

@@ -1,0 +1,1 @@
+"""The files of a node's data directory, including all SQL. `data_dir` has an overview."""

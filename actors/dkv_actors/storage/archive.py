@@ -1,10 +1,11 @@
-"""Sets aside the files of a disk that the cluster does not count, so that its node can join again.
+"""Archives the files of an evicted node, so that it can join again with an empty data directory.
 
-    former/              a cluster has disowned a disk here, so this directory never founds one
-    former/moving-DISK/  the files of that disk must go here; the next start does or finishes that
-    former/1/ former/2/  earlier data directories, whole; the highest number is the latest
+    former/              exists after the first eviction; the node then never bootstraps a cluster
+    former/moving-ID/    marks the files with this disk id for archiving at the next start
+    former/1/ former/2/  archived data directories; the highest number is the newest
 
-Each step may be interrupted and repeated. The caller holds the directory's lock.
+The disk id is the random id that log.db gets when it is created. Each step can be interrupted and
+repeated. Callers must hold the data directory's lock.
 """
 
 import shutil
@@ -19,64 +20,89 @@ from dkv_actors.storage.log_db import SqliteLogStore
 
 
 def was_evicted(directory: Path) -> bool:
-    """Whether a cluster has ever disowned a disk in this data directory."""
+    """Return whether a cluster has ever evicted the node in this data directory."""
     return (directory / "former").is_dir()
 
 
-def mark_evicted(directory: Path, disk: int) -> None:
-    """Note durably that the files of this disk must be set aside. They may still be open. Raises
-    `Fault` if the folder cannot be written."""
+def mark_evicted(directory: Path, disk_id: int) -> None:
+    """Durably mark the files with this disk id for archiving. They may still be open.
+
+    Raises:
+        FatalError: The directory cannot be written.
+    """
     try:
-        (directory / "former" / f"moving-{disk}").mkdir(parents=True, exist_ok=True)
+        (directory / "former" / f"moving-{disk_id}").mkdir(parents=True, exist_ok=True)
         sync_directory(directory / "former")
         sync_directory(directory)
     except OSError as error:
-        raise _unwritable(directory, error) from error
+        raise _unwritable_error(directory, error) from error
 
 
 def archive_evicted(directory: Path) -> Path | None:
-    """Move the files of a disowned disk away, before any is opened. Returns where they are now;
-    None if there were none, or if they never held an entry of a cluster. Raises `Fault`."""
-    kept = None
+    """Archive the files that `mark_evicted` has marked. Call this before opening any of them.
+
+    Returns:
+        The archive directory. None if no files were marked, or if they were deleted because they
+        contained no replicated entries.
+
+    Raises:
+        FatalError: The files cannot be read or moved.
+    """
+    archive_path = None
     try:
-        for moving in directory.glob("former/moving-*"):
-            disk = _examine(directory)[0]  # somebody may have put another disk's files here since
-            if moving.name == f"moving-{disk}" or (not disk and any(moving.iterdir())):
+        for staging_dir in directory.glob("former/moving-*"):
+            # An operator may have replaced the files since they were marked.
+            disk_id = _read_disk_id(directory)
+            if staging_dir.name == f"moving-{disk_id}" or (
+                not disk_id and any(staging_dir.iterdir())
+            ):
                 for path in list_node_files(directory):
                     if path.name != "reserve":
-                        path.rename(moving / path.name)
-                sync_directory(moving)
+                        path.rename(staging_dir / path.name)
+                sync_directory(staging_dir)
                 sync_directory(directory)
-            if _examine(moving)[1]:
-                kept = _keep(moving)
+            if _has_replicated_entries(staging_dir):
+                archive_path = _rotate_archives(staging_dir)
             else:
-                (moving / "log.db").unlink(missing_ok=True)  # first: a part of it would be damage
-                shutil.rmtree(moving)
-            sync_directory(moving.parent)
+                # Delete log.db first: without its WAL, it would look corrupt after a crash.
+                (staging_dir / "log.db").unlink(missing_ok=True)
+                shutil.rmtree(staging_dir)
+            sync_directory(staging_dir.parent)
     except OSError as error:
-        raise _unwritable(directory, error) from error
-    return kept
+        raise _unwritable_error(directory, error) from error
+    return archive_path
 
 
-def _examine(directory: Path) -> tuple[int, bool]:
-    """The disk id of the log in a folder (0: none), and whether it has more than a new log."""
+def _read_disk_id(directory: Path) -> int:
+    """Return the disk id from the directory's log, or 0 if there is none."""
     if not (directory / "log.db").exists():
-        return 0, False
+        return 0
     with closing(SqliteLogStore(directory / "log.db")) as log:
-        hard = log.hard_state()
-        if hard is None:
-            return 0, False
-        return hard.disk_id, hard.base.index > 0 or bool(list(log.entries(2, 2)))
+        hard_state = log.hard_state()
+        return hard_state.disk_id if hard_state else 0
 
 
-def _keep(moving: Path) -> Path:
-    """Give the folder the next number, and delete the oldest ones beyond the limit."""
-    numbers = sorted(int(path.name) for path in moving.parent.iterdir() if path.name.isdecimal())
+def _has_replicated_entries(directory: Path) -> bool:
+    """Return whether the log ever grew beyond entry 1, which every node creates by itself."""
+    if not (directory / "log.db").exists():
+        return False
+    with closing(SqliteLogStore(directory / "log.db")) as log:
+        hard_state = log.hard_state()
+        return hard_state is not None and (
+            hard_state.base.index > 0 or bool(list(log.entries(2, 2)))
+        )
+
+
+def _rotate_archives(staging_dir: Path) -> Path:
+    """Rename the directory to the next archive number, and delete archives above the limit."""
+    numbers = sorted(
+        int(path.name) for path in staging_dir.parent.iterdir() if path.name.isdecimal()
+    )
     for number in numbers[::-1][MAX_ARCHIVED_DIRECTORIES - 1 :]:
-        shutil.rmtree(moving.with_name(str(number)))
-    return moving.rename(moving.with_name(str(max(numbers, default=0) + 1)))
+        shutil.rmtree(staging_dir.with_name(str(number)))
+    return staging_dir.rename(staging_dir.with_name(str(max(numbers, default=0) + 1)))
 
 
-def _unwritable(directory: Path, error: OSError) -> FatalError:
+def _unwritable_error(directory: Path, error: OSError) -> FatalError:
     message = f"the old files in {directory} cannot be set aside: {error.strerror}. Check its disk"
     return FatalError(ExitCode.DISK_UNWRITABLE, message)

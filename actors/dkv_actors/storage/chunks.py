@@ -1,9 +1,9 @@
-"""How versions are divided into chunks, the rows of state.db.
+"""Groups key versions into chunks, which are the rows of state.db.
 
-A chunk may have a page of the file to itself, and a read of one version unpacks its whole chunk. So
-a chunk should have about a page of versions. One that has much less is *thin*, and the store merges
-it with its neighbours. Only beside a large version does a thin chunk stay. Thus the pages in use
-have less than twice the size of the versions (`version_bytes`, plus the names of their authors).
+A chunk can occupy a whole SQLite page, and reading one version decodes its whole chunk. So a chunk
+should hold about one page of versions. The store merges an underfull chunk with its neighbours,
+unless they hold large versions. As a result, the pages in use take less than twice the size of the
+versions (`version_bytes`, plus the names of their authors).
 """
 
 from collections.abc import Iterable
@@ -11,48 +11,57 @@ from zlib import crc32
 
 from dkv.kv.version import Version, pack_versions, version_bytes
 
-UNDERFULL_BYTES = 3_000  # a smaller chunk is thin
-_FULL_BYTES = 4_000  # a row of this size fits into a page
-_AIM_BYTES = 3_850  # the same on average, if the sizes of the rows differ a little
-_LARGE_BYTES = 8_192  # a larger version has a chunk of its own
+UNDERFULL_BYTES = 3_000
+_FULL_BYTES = 4_000  # A row of this size fits into a page.
+_TARGET_BYTES = 3_850  # An average row size that leaves a margin for variation.
+_LARGE_BYTES = 8_192  # A larger version gets its own chunk.
 
 
-def chunk_checksum(first: int, body: bytes) -> int:
-    """The CRC-32 of a chunk: of its id (no version of it has a lower row) and its content."""
-    return crc32(body, crc32(b"%d:" % first))
+def chunk_checksum(chunk_id: int, body: bytes) -> int:
+    """Return the CRC-32 of a chunk's id and encoded content."""
+    return crc32(body, crc32(b"%d:" % chunk_id))
 
 
 def chunk_bytes(versions: list[Version]) -> int:
+    """Return the estimated size of a chunk with these versions."""
     return sum(map(version_bytes, versions))
 
 
 def is_large(versions: list[Version]) -> bool:
-    """Whether this chunk is that of a large version."""
+    """Return whether this chunk holds a version that is too large to share a chunk."""
     return version_bytes(versions[0]) > _LARGE_BYTES
 
 
 def split_into_chunks(
     versions: Iterable[Version], full_bytes: int = _FULL_BYTES
 ) -> list[list[Version]]:
-    """Divide consecutive versions into chunks. A chunk rather exceeds a page than stays thin:
-    SQLite fills the pages of a long row completely."""
-    groups: list[list[Version]] = []
-    thin_bytes = max(UNDERFULL_BYTES, full_bytes * UNDERFULL_BYTES // _FULL_BYTES)
-    held = full_bytes  # by the last group
+    """Split consecutive versions into chunks of about `full_bytes`.
+
+    An oversized chunk is preferred to an underfull one, because SQLite fills overflow pages fully.
+    """
+    chunks: list[list[Version]] = []
+    min_bytes = max(UNDERFULL_BYTES, full_bytes * UNDERFULL_BYTES // _FULL_BYTES)
+    current_bytes = (
+        full_bytes  # Pretend that a chunk is full, so that the first version starts a new one.
+    )
     for version in versions:
         size = version_bytes(version)
-        if size > _LARGE_BYTES or (held >= thin_bytes and held + size > full_bytes):
-            groups.append([])
-            held = 0
-        groups[-1].append(version)
-        held += size
-    if held < thin_bytes and len(groups) > 1 and not is_large(groups[-2]):
-        groups[-2:] = [groups[-2] + groups[-1]]
-    return groups
+        if size > _LARGE_BYTES or (
+            current_bytes >= min_bytes and current_bytes + size > full_bytes
+        ):
+            chunks.append([])
+            current_bytes = 0
+        chunks[-1].append(version)
+        current_bytes += size
+    if current_bytes < min_bytes and len(chunks) > 1 and not is_large(chunks[-2]):
+        chunks[-2:] = [chunks[-2] + chunks[-1]]
+    return chunks
 
 
 def rebalance_chunks(versions: list[Version]) -> list[list[Version]]:
-    """Divide what is left of some chunks anew. Small versions take less space than `version_bytes`
-    says, so this measures how many of them fill a page."""
-    full_bytes = _AIM_BYTES * chunk_bytes(versions) // len(pack_versions(versions))
+    """Redistribute the versions of adjacent chunks into well-filled chunks.
+
+    `version_bytes` overestimates small versions, so the target is scaled by their encoded size.
+    """
+    full_bytes = _TARGET_BYTES * chunk_bytes(versions) // len(pack_versions(versions))
     return split_into_chunks(versions, min(max(full_bytes, UNDERFULL_BYTES), _LARGE_BYTES))

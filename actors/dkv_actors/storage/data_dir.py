@@ -1,11 +1,16 @@
-"""A node's data directory: creates and locks it, and opens its files.
+"""Creates and locks a node's data directory, and opens its files.
 
-The lock keeps a second process out. These files may be there:
+The directory may contain:
 
-    lock  watermark  log.db  state.db  reserve  local_settings.db
-    state.N.db    a snapshot that is being received; once it is installed, it is the state
-    *.damaged     a damaged file that the node did not need, and renamed
-    former/       the files of earlier memberships (former.py)
+    lock               keeps other processes out
+    log.db             the Raft log, term and vote (`log_db`)
+    watermark          detects a truncated or outdated log.db (`watermark`)
+    state.db           the key-value state (`state_db`)
+    state.N.db         a snapshot that is being received; once installed, it replaces state.db
+    reserve            space that is released when the disk fills up (`disk_space`)
+    local_settings.db  cached member addresses (`local_settings`)
+    *.damaged          corrupt files that the node did not need
+    former/            the files of earlier memberships (`archive`)
 """
 
 import fcntl
@@ -14,6 +19,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.files import sync_directory
@@ -23,83 +29,128 @@ from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.watermark import FileWatermarkStore
 
-# Without the lock file: it does not show that there is data, and exists before this is checked.
-_WRITTEN = ("watermark", "log.db*", "state*.db*", "reserve", "local_settings.db*", "crash-*.py")
+# The lock file is not listed: it contains no data, and is created before these files are looked for.
+_NODE_FILE_PATTERNS = (
+    "watermark",
+    "log.db*",
+    "state*.db*",
+    "reserve",
+    "local_settings.db*",
+    "crash-*.py",
+)
 
 
 def list_node_files(directory: Path) -> list[Path]:
-    """The files in a folder that a node may have written. Other files do not matter: a new volume
-    may contain `lost+found` or `.snapshot`."""
-    return sorted({path for pattern in _WRITTEN for path in directory.glob(pattern)})
+    """Return the files that a node may have written, ignoring others such as `lost+found`."""
+    return sorted({path for pattern in _NODE_FILE_PATTERNS for path in directory.glob(pattern)})
 
 
 def check_no_node_files(directory: Path) -> None:
-    """Raise `Misconfigured` if a folder may contain a node's data."""
-    found = list_node_files(directory)
-    if found:
-        names = ", ".join(path.name for path in found[:4])
+    """Raise `Misconfigured` if the directory may contain a node's data."""
+    paths = list_node_files(directory)
+    if paths:
+        names = ", ".join(path.name for path in paths[:4])
         raise Misconfigured(
             f"{directory} is a node's data directory already (it holds {names}), and a backup is "
             "never restored over existing data. Give a new directory, or move these files away"
         )
 
 
+class StateFiles(NamedTuple):
+    """The state databases that were found in a data directory.
+
+    Attributes:
+        current: The newest complete state.
+        others: Older states and partially received snapshots.
+        corrupt: The error for each file that could not be opened.
+    """
+
+    current: SqliteStateStore
+    others: list[SqliteStateStore]
+    corrupt: dict[Path, FatalError]
+
+
 def open_state(
     directory: Path,
-    disk: int,
+    disk_id: int,
     guard: FileGuard | None = None,
     wake: Callable[[], None] = lambda: None,
-) -> tuple[SqliteStateStore, list[SqliteStateStore], dict[Path, FatalError]]:
-    """Open all state files of a folder. Returns the state; the other intact files (an older state,
-    or a snapshot that is not installed); and the damaged ones.
+) -> StateFiles:
+    """Open all state databases in a directory, creating state.db if there is no state yet.
 
-    Raises `Fault` if no file is intact. Otherwise a damaged file is no loss, because the start
-    checks compare the state with the log."""
+    Skipping a corrupt file is safe, because `start_checks` verifies the chosen state against the log.
+
+    Args:
+        directory: The data directory.
+        disk_id: The directory's id, which is stored in a new state.db.
+        guard: Passed to `SqliteStateStore`.
+        wake: Passed to `SqliteStateStore`.
+
+    Returns:
+        The databases. The caller must close them.
+
+    Raises:
+        FatalError: A file is corrupt and no complete state remains, or the disk has failed.
+    """
     stores = []
-    damaged = dict[Path, FatalError]()
+    corrupt: dict[Path, FatalError] = {}
     for path in sorted([*directory.glob("state.db"), *directory.glob("state.*.db")]):
         try:
-            stores.append(SqliteStateStore(path, disk, guard, wake))
-        except FatalError as fault:
-            if fault.exit_code is not ExitCode.STORAGE_FAULT:
+            stores.append(SqliteStateStore(path, disk_id, guard, wake))
+        except FatalError as error:
+            if error.exit_code is not ExitCode.STORAGE_FAULT:
                 raise
-            damaged[path] = fault
-    whole = [t for t in stores if t.meta().snapshot_index or t.path.name == "state.db"]
-    if not whole and damaged:
-        raise next(iter(damaged.values()))
-    if not whole:
-        whole = [SqliteStateStore(directory / "state.db", disk, guard, wake)]
-    state = max(whole, key=lambda store: store.meta().applied_index)
-    return state, [store for store in stores if store is not state], damaged
+            corrupt[path] = error
+    complete_states = [
+        store for store in stores if store.meta().snapshot_index or store.path.name == "state.db"
+    ]
+    if not complete_states and corrupt:
+        raise next(iter(corrupt.values()))
+    if not complete_states:
+        complete_states = [SqliteStateStore(directory / "state.db", disk_id, guard, wake)]
+    state = max(complete_states, key=lambda store: store.meta().applied_index)
+    return StateFiles(state, [store for store in stores if store is not state], corrupt)
 
 
 class DataDirectory:
-    """A data directory that this process has locked, until `close` or its end."""
+    """A data directory that this process has locked. Implements `dkv.kv.store.Stores`.
+
+    Args:
+        directory: The path, which is created if necessary.
+        warn: Called with a message when a corrupt file has been renamed.
+        wake: Called from a background thread when a commit of the state has completed.
+
+    Attributes:
+        path: The directory's path.
+        guard: Detects when another process deletes or replaces the open files.
+        log: The log store, once `log_store` has opened it.
+
+    Raises:
+        FatalError: The directory cannot be written or is in use.
+    """
 
     def __init__(
         self,
         directory: Path,
-        warn: Callable[[str], None] = lambda _words: None,
+        warn: Callable[[str], None] = lambda _message: None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
-        """Raises `Fault` if the folder cannot be written or is in use. `warn` gets a sentence when
-        a damaged file was renamed. `wake` is called, from any thread, when a commit of the state
-        has ended."""
         self.path = directory
         self._warn = warn
         self._wake = wake
         self.guard = FileGuard(directory)
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
-        self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
+        # Deleting a large file would block the event loop for too long.
+        self._deleter = ThreadPoolExecutor(1, "deleting")
         self._deletions: list[Future[None]] = []
         self._deleting_since_us = 0
-        self.log: SqliteLogStore | None = None  # once it is open
+        self.log: SqliteLogStore | None = None
         try:
             if not directory.exists():
                 directory.mkdir(mode=0o700, parents=True)
                 sync_directory(directory.parent)
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._lock_it()
+            self._acquire_lock()
             os.ftruncate(self._lock, 0)
             os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
             self.guard.add(directory / "lock")
@@ -110,7 +161,7 @@ class DataDirectory:
                 "its file system",
             ) from error
 
-    def _lock_it(self) -> None:
+    def _acquire_lock(self) -> None:
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -122,6 +173,11 @@ class DataDirectory:
             ) from error
 
     def log_store(self) -> SqliteLogStore:
+        """Open or create log.db.
+
+        Raises:
+            FatalError: The file cannot be opened, or is empty although a state exists.
+        """
         log_store = SqliteLogStore(self.path / "log.db", self.guard)
         if log_store.is_new and any(self.path.glob("state*.db")):
             raise FatalError(
@@ -135,67 +191,81 @@ class DataDirectory:
         return log_store
 
     def disk_id(self) -> int:
-        """The disk id in the open log; 0 if it has none. No actor may be running."""
-        hard = self.log.hard_state() if self.log else None
-        return hard.disk_id if hard else 0
+        """Return the directory's id from the open log, or 0. The actors must not be running."""
+        hard_state = self.log.hard_state() if self.log else None
+        return hard_state.disk_id if hard_state else 0
 
     def watermark_store(self) -> FileWatermarkStore:
+        """Open or create the watermark file."""
         watermark_store = FileWatermarkStore(self.path / "watermark")
         self.guard.add(self.path / "watermark")
         return watermark_store
 
     def disk_space(self, warn: Callable[[str], None]) -> FileDiskSpace:
-        return FileDiskSpace(self.path, self._unsettled, self._prepared, warn)
+        """Return a free-space monitor. `warn` is called if the reserve file cannot be created."""
+        return FileDiskSpace(self.path, self._pending_bytes, self._preallocated_bytes, warn)
 
-    def _unsettled(self) -> int:
+    def _pending_bytes(self) -> int:
         return sum(store.pending_bytes for store in self._stores)
 
-    def _prepared(self) -> int:
+    def _preallocated_bytes(self) -> int:
         return self.log.preallocated_bytes if self.log else 0
 
     def has_space_for(self, size: int) -> bool:
-        return has_free_space(self.path, size + self._unsettled())
+        """Return whether `size` more bytes would leave enough free disk space."""
+        return has_free_space(self.path, size + self._pending_bytes())
 
     # -- the state, and a snapshot that is being received ------------------------------------------
-    def state_store(self, disk: int) -> SqliteStateStore:
-        """Open the newest intact state, and delete older ones. (A file is never renamed to
-        state.db, because its WAL would keep the old name.)"""
-        self._disk = disk
-        self._state, others, damaged = open_state(self.path, disk, self.guard, self._wake)
-        for path, fault in damaged.items():
-            self._set_aside(path, fault)
-        unfinished = [t for t in others if not t.meta().applied_index and t.path.name != "state.db"]
-        self._staged = unfinished.pop() if unfinished else None
-        self._stores += [t for t in (self._state, self._staged) if t is not None]
+    def state_store(self, disk_id: int) -> SqliteStateStore:
+        """Open the newest intact state and delete older ones.
+
+        An installed snapshot is never renamed to state.db, because its WAL would keep the old name.
+        """
+        self._disk_id = disk_id
+        self._state, others, corrupt = open_state(self.path, disk_id, self.guard, self._wake)
+        for path, error in corrupt.items():
+            self._quarantine(path, error)
+        partial_snapshots = [
+            store
+            for store in others
+            if not store.meta().applied_index and store.path.name != "state.db"
+        ]
+        self._staged = partial_snapshots.pop() if partial_snapshots else None
+        self._stores += [store for store in (self._state, self._staged) if store is not None]
         for store in others:
             if store is not self._staged:
                 self._delete(store)
         self._await_deletions()
         return self._state
 
-    def _set_aside(self, path: Path, fault: FatalError) -> None:
-        aside = path.with_name(f"{path.name}.damaged")
-        os.replace(path, aside)
+    def _quarantine(self, path: Path, error: FatalError) -> None:
+        new_path = path.with_name(f"{path.name}.damaged")
+        os.replace(path, new_path)
         path.with_name(f"{path.name}-wal").unlink(missing_ok=True)
-        self._warn(f"{path} is not needed. It was damaged, and is called {aside.name} now: {fault}")
+        self._warn(
+            f"{path} is not needed. It was damaged, and is called {new_path.name} now: {error}"
+        )
 
     @property
     def state(self) -> SqliteStateStore:
-        """The state that is in use now. Another one after a snapshot was installed."""
+        """The current state store, which changes when a snapshot is installed."""
         return self._state
 
     def staged(self) -> SqliteStateStore | None:
+        """Return the store of a partially received snapshot, if there is one."""
         return self._staged
 
     def stage(self, number: int) -> SqliteStateStore:
+        """Create state.NUMBER.db for an incoming snapshot, discarding any unfinished snapshot."""
         self.discard()
-        self._await_deletions()  # one may be of this name
+        self._await_deletions()  # A pending deletion may be for a file with the same name.
         path = self.path / f"state.{number}.db"
-        self._staged = SqliteStateStore(path, self._disk, self.guard, self._wake)
+        self._staged = SqliteStateStore(path, self._disk_id, self.guard, self._wake)
         self._stores.append(self._staged)
         return self._staged
 
     def adopt(self) -> None:
+        """Make the staged snapshot the current state, and delete the old state."""
         assert self._staged is not None, "nothing was installed"
         old = self._state
         self._state = self._staged
@@ -203,6 +273,7 @@ class DataDirectory:
         self._delete(old)
 
     def discard(self) -> None:
+        """Delete the staged snapshot, if there is one."""
         if self._staged is not None:
             self._delete(self._staged)
             self._staged = None
@@ -223,16 +294,19 @@ class DataDirectory:
             self._deleting_since_us = 0
 
     def snapshot_busy_since_us(self) -> int:
-        """Return when the current step of writing a snapshot, or of deleting the file that it
-        replaced, began (monotonic); 0 if there is none. Any thread may call this."""
+        """Return the monotonic start time of the current snapshot I/O step, or 0. Thread-safe.
+
+        This covers both writing a snapshot and deleting the file that it replaced.
+        """
         staged = self._staged
         return self._deleting_since_us or (staged.busy_since_us if staged else 0)
 
     def _await_deletions(self) -> None:
-        """Raises what one of them has raised. A file that is left is deleted at the next start."""
+        """Wait for pending deletions and raise their errors. The next start removes leftovers."""
         while self._deletions:
             self._deletions.pop().result()
 
     def close(self) -> None:
+        """Release the lock. The stores are closed by their users."""
         self._deleter.shutdown()
         os.close(self._lock)

@@ -1,18 +1,15 @@
-"""Watches the free disk space, so that the node refuses writes before the disk is full.
+"""Monitors free disk space, so that the node rejects writes before the disk is full.
 
-On a full disk a failed SQLite statement rolls back a whole transaction, and then not even a delete
-works. So writes that need space are refused while there is still room for no-ops, ticks, deletes
-and the work under way. If another program fills the disk, the node deletes its reserve file, so
-that it can finish what it has accepted.
+On a full disk, a failing SQLite statement rolls back its whole transaction, and even deletes fail.
+So the node reacts in two stages:
 
-Pages in SQLite's WALs count as used twice, because a checkpoint copies them into the files. Space
-that log.db's WAL has in advance counts as free for levels 0 and 1, because entries can use it.
+* LOW: free space is below the low-water mark. Writes that add data are rejected, which leaves space
+  for deletes, Raft's own entries and the writes in flight.
+* CRITICAL: free space is below a quarter of the mark, usually because of another program. No
+  entries are accepted, and a reserve file of that size is deleted so that accepted work can finish.
 
-The reserve file has a quarter of the low-water mark.
-
-    free >= mark       0 enough
-    free <  mark       1 low: writes that need space are refused
-    free <  reserve    2 critical: no entries are accepted; the reserve file is deleted
+Pages in a WAL count twice, because a checkpoint will copy them into the database. The unused part
+of log.db's preallocated WAL counts as free for LOW, but not for CRITICAL.
 """
 
 import os
@@ -27,39 +24,46 @@ LOW = 1
 CRITICAL = 2
 
 
-def low_water_mark(disk: os.statvfs_result) -> int:
-    """The low-water mark: if fewer bytes are free, writes that need space are refused."""
-    return min(MAX_LOW_WATER_BYTES, disk.f_blocks * disk.f_frsize // LOW_WATER_DIVISOR)
+def low_water_mark(stats: os.statvfs_result) -> int:
+    """Return the number of free bytes below which writes that add data are rejected."""
+    return min(MAX_LOW_WATER_BYTES, stats.f_blocks * stats.f_frsize // LOW_WATER_DIVISOR)
 
 
 def has_free_space(directory: Path, size: int) -> bool:
-    """Whether the free space stays above the mark after `size` more bytes."""
+    """Return whether free space would stay above the low-water mark after writing `size` bytes."""
     try:
-        disk = os.statvfs(directory)
-    except OSError:  # the folder is gone: the next write reports that
+        stats = os.statvfs(directory)
+    except OSError:  # The directory is gone, which the next write will report.
         return False
-    return disk.f_bavail * disk.f_frsize >= low_water_mark(disk) + size
+    return stats.f_bavail * stats.f_frsize >= low_water_mark(stats) + size
 
 
 class FileDiskSpace:
-    """The free space of a data directory's file system."""
+    """Measures a data directory's free space and manages its reserve file.
+
+    Args:
+        directory: The data directory.
+        pending_bytes: Returns how much the files may still grow without any new entry.
+        preallocated_bytes: Returns how much allocated space is available for new entries.
+        warn: Called at most once, if the reserve file cannot be created.
+
+    Attributes:
+        mark: The low-water mark in bytes.
+    """
 
     def __init__(
         self,
         directory: Path,
-        unsettled: Callable[[], int] = lambda: 0,
-        prepared: Callable[[], int] = lambda: 0,
+        pending_bytes: Callable[[], int] = lambda: 0,
+        preallocated_bytes: Callable[[], int] = lambda: 0,
         warn: Callable[[str], None] | None = None,
     ) -> None:
-        """`unsettled` returns by how many bytes the files will grow without any new command,
-        `prepared` how many bytes the files have in advance for new entries. `warn` is told, once,
-        if the reserve file cannot be made."""
         self._warn = warn
         self._directory = directory
-        self._unsettled = unsettled
-        self._prepared = prepared
-        self._reserve = directory / "reserve"
-        self._reserved = self._reserve.exists()
+        self._pending_bytes = pending_bytes
+        self._preallocated_bytes = preallocated_bytes
+        self._reserve_path = directory / "reserve"
+        self._has_reserve = self._reserve_path.exists()
         self.mark = low_water_mark(os.statvfs(directory))
         self.measure()
 
@@ -68,51 +72,48 @@ class FileDiskSpace:
         return max(self.mark // 4, 1)
 
     def measure(self) -> int:
-        """The space level: 0, 1 or 2 (see above). It costs only one
-        system call as long as there is enough space."""
+        """Return the disk pressure. While there is enough space, this costs one system call."""
         try:
-            disk = os.statvfs(self._directory)
-        except OSError:  # as above
+            stats = os.statvfs(self._directory)
+        except OSError:  # The directory is gone.
             return CRITICAL
-        free = disk.f_bavail * disk.f_frsize - self._unsettled()
+        free = stats.f_bavail * stats.f_frsize - self._pending_bytes()
         if free < self._reserve_bytes:
-            self._release()
+            self._release_reserve()
             return CRITICAL
-        if not self._reserved and free > 3 * self._reserve_bytes:
-            self._allocate()
-        return LOW if free + self._prepared() < self.mark else ENOUGH
+        if not self._has_reserve and free > 3 * self._reserve_bytes:
+            self._allocate_reserve()
+        return LOW if free + self._preallocated_bytes() < self.mark else ENOUGH
 
     def limit_preallocation(self, size: int) -> int:
-        """How many of `size` bytes may be written in advance. On a small disk these are fewer, and
-        none if the free space would fall below the mark."""
+        """Return how many of `size` bytes may be preallocated: fewer on a small or full disk."""
         size = min(size, self._reserve_bytes)
-        return size if has_free_space(self._directory, size + self._unsettled()) else 0
+        return size if has_free_space(self._directory, size + self._pending_bytes()) else 0
 
-    def _release(self) -> None:
-        if self._reserved:
-            self._reserved = False
-            self._remove()
+    def _release_reserve(self) -> None:
+        if self._has_reserve:
+            self._has_reserve = False
+            self._delete_reserve_file()
 
-    def _allocate(self) -> None:
-        """Create the reserve file. If that fails, the node works without it, and tries again at the
-        next check."""
+    def _allocate_reserve(self) -> None:
+        """Try to create the reserve file. After a failure, the next measurement tries again."""
         try:
-            handle = os.open(self._reserve, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fd = os.open(self._reserve_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                os.posix_fallocate(handle, 0, self._reserve_bytes)
+                os.posix_fallocate(fd, 0, self._reserve_bytes)
             finally:
-                os.close(handle)
-            self._reserved = True
+                os.close(fd)
+            self._has_reserve = True
         except OSError as error:
-            self._remove()
+            self._delete_reserve_file()
             warn = self._warn
             self._warn = None
             if warn is not None:
                 warn(
-                    f"{self._reserve} cannot be made ({error.strerror}), so this node may end if "
+                    f"{self._reserve_path} cannot be made ({error.strerror}), so this node may end if "
                     "another program fills its disk; give it a disk of its own"
                 )
 
-    def _remove(self) -> None:
+    def _delete_reserve_file(self) -> None:
         with suppress(OSError):
-            self._reserve.unlink(missing_ok=True)
+            self._reserve_path.unlink(missing_ok=True)

@@ -1,10 +1,10 @@
-"""Notices when another process deletes, renames or replaces a file that the node uses.
+"""Detects when another process deletes, renames or replaces a file that the node has open.
 
-A process can go on writing to a deleted file, and everything in it is gone when the process ends.
-So the stores call `check` before they report anything as durable.
+Writes to a deleted file succeed, but are lost when the process exits. So the stores call
+`FileGuard.check` before they report anything as durable.
 
-This costs one system call as long as no file in the folder was created, deleted or renamed, because
-each such change updates the folder's own ctime. Threads may share a guard.
+A check normally costs one system call, because creating, deleting or renaming a file updates the
+ctime of its directory.
 """
 
 import os
@@ -13,37 +13,37 @@ from pathlib import Path
 
 from dkv.errors import ExitCode, FatalError
 
-# After a change, each check compares all names for this long, because a second change may have the
-# same ctime: its resolution is milliseconds at best, and two seconds at worst.
+# After the directory changes, every check compares all files for this long, because a second change
+# may get the same ctime. Its resolution ranges from milliseconds to two seconds.
 _COMPARE_S = 3.0
 
 
 class FileGuard:
-    """The files of one folder that must stay where they are."""
+    """Guards a set of files in one directory. Threads may share a guard."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = str(directory)  # a Path would cost two calls in each check
-        self._files: dict[str, tuple[int, int]] = {}
-        self._changed_ns = 0  # the folder's ctime when its names were last compared
+        self._directory = str(directory)  # os.stat is faster with a str than with a Path.
+        self._files: dict[str, tuple[int, int]] = {}  # Device and inode number by path.
+        self._ctime_ns = 0  # The directory's ctime at the last check.
         self._compare_until = 0.0
 
     def add(self, path: Path) -> None:
-        """From now on, `path` must lead to the file that is there now."""
+        """Require `path` to keep referring to the file that it refers to now."""
         self._files[str(path)] = _identity(str(path))
 
     def remove(self, path: Path) -> None:
-        """Forget this file. Call this before the node deletes it itself."""
+        """Stop guarding a file. Call this before deleting the file on purpose."""
         self._files.pop(str(path), None)
 
     def check(self) -> None:
-        """Raise `Fault` if a name is gone or leads to another file."""
+        """Raise `FatalError` if a guarded path is missing or refers to a different file."""
         try:
-            changed_ns = os.stat(self._directory).st_ctime_ns
+            ctime_ns = os.stat(self._directory).st_ctime_ns
         except OSError as error:
-            raise _moved(self._directory) from error
-        if changed_ns != self._changed_ns:
+            raise _files_changed_error(self._directory) from error
+        if ctime_ns != self._ctime_ns:
             self._compare_until = time.monotonic() + _COMPARE_S
-            self._changed_ns = changed_ns
+            self._ctime_ns = ctime_ns
         if self._compare_until:
             if time.monotonic() > self._compare_until:
                 self._compare_until = 0.0
@@ -52,19 +52,20 @@ class FileGuard:
     def _compare(self) -> None:
         for path, identity in list(self._files.items()):
             try:
-                is_there = _identity(path) == identity
+                is_unchanged = _identity(path) == identity
             except OSError:
-                is_there = False
-            if not is_there and self._files.get(path) == identity:  # another thread may delete it
-                raise _moved(path)
+                is_unchanged = False
+            # Another thread may have stopped guarding the file and deleted it in the meantime.
+            if not is_unchanged and self._files.get(path) == identity:
+                raise _files_changed_error(path)
 
 
 def _identity(path: str) -> tuple[int, int]:
-    found = os.stat(path)
-    return found.st_dev, found.st_ino
+    stat = os.stat(path)
+    return stat.st_dev, stat.st_ino
 
 
-def _moved(path: str) -> FatalError:
+def _files_changed_error(path: str) -> FatalError:
     return FatalError(
         ExitCode.FILES_CHANGED,
         f"{path} was deleted, renamed or replaced while the node ran, so the node stopped before "

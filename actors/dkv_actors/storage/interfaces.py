@@ -1,7 +1,7 @@
-"""The interfaces between the log actor and its files: log store, watermark, disk space.
+"""The storage interfaces of the log actor.
 
-A node implements them with SQLite and a small file. The simulator implements them in memory, and
-loses what was not synced. One contract test runs against both.
+A real node implements them with SQLite and a small file. The simulator implements them in memory,
+and drops unsynced data in a crash. The same contract tests run against both.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,23 +15,41 @@ from dkv.raft import configuration
 from dkv.raft.configuration import Configuration, initial_configuration, read_records
 from dkv.release import BOOTSTRAP_LEVEL
 
-DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
-MAX_DIRECTORY_FORMAT = 3  # the same layout; dkv 0.4 writes it when it restores grants
+DIRECTORY_FORMAT = 2  # The format version of log.db.
+MAX_DIRECTORY_FORMAT = 3  # Same layout as format 2. dkv 0.4 writes it when it restores grants.
 
 
 class HardState(NamedTuple):
-    """What a data directory is (name, disk id, cluster) and has promised (term, vote). One row of
-    log.db.
+    """Raft's persistent state and the identity of the data directory, stored as a row of log.db.
 
-    `base` is the last entry that was deleted from the log's start. The configuration as of there is
-    kept here too.
+    The order of the fields is part of the file format. The last seven fields store the cluster's
+    `Configuration` as of `base`.
+
+    Attributes:
+        format: The format version of log.db.
+        name: The node's name.
+        disk_id: The random id of this data directory.
+        joining: Whether the directory was created to join a cluster rather than to bootstrap one.
+        genesis: The payload of entry 1: the cluster's seed and limits.
+        genesis_checksum: The checksum of entry 1.
+        term: The current term.
+        voted_for: The disk id of the candidate that got this node's vote in that term, or 0.
+        base: The last entry that was trimmed from the start of the log.
+        base_cluster_time_ms: The cluster time of that entry.
+        formed_index: The index of the entry with the initial configuration, or 0.
+        formed_checksum: The checksum of that entry.
+        members: The encoded member records.
+        opened_index: The index of the entry that completed the bootstrap, or 0.
+        config_index: The index of the latest configuration entry.
+        removed: The encoded records of removed members.
+        feature_level: The cluster's feature level.
     """
 
     format: int
     name: str
     disk_id: int
     joining: bool
-    genesis: bytes  # payload of the first entry: the cluster's seed and cluster-wide limits
+    genesis: bytes
     genesis_checksum: bytes
     term: int = 0
     voted_for: int = 0
@@ -46,7 +64,7 @@ class HardState(NamedTuple):
     feature_level: int = BOOTSTRAP_LEVEL
 
     def configuration(self) -> Configuration:
-        """The configuration as of `base`; one without members if no entry had defined one."""
+        """Return the configuration as of `base`. It is empty if no entry had defined one by then."""
         if not self.formed_index:
             return initial_configuration(())
         records, removed = [
@@ -65,6 +83,7 @@ class HardState(NamedTuple):
         )
 
     def with_configuration(self, config: Configuration) -> "HardState":
+        """Return a copy that stores this configuration."""
         return self._replace(
             formed_index=config.formed_index,
             formed_checksum=config.formed_checksum,
@@ -76,68 +95,98 @@ class HardState(NamedTuple):
         )
 
     def encode(self) -> bytes:
-        """As bytes, for log.db."""
+        """Serialize the hard state for log.db."""
         return pack(self)
 
 
-def rebase_hard_state(hard: HardState, base: LogPosition, tick: int, packed: bytes) -> HardState:
-    """The hard state of a log that begins after `base`. `packed` is the configuration as of there.
-    The term becomes at least the base's, without a vote if it rises."""
-    if hard.term < base.term:
-        hard = hard._replace(term=base.term, voted_for=0)
-    return hard.with_configuration(configuration.unpack_configuration(packed))._replace(
-        base=base, base_cluster_time_ms=tick
-    )
+def rebase_hard_state(
+    hard_state: HardState, base: LogPosition, cluster_time_ms: int, packed_config: bytes
+) -> HardState:
+    """Return the hard state for a log that restarts after a snapshot.
+
+    Args:
+        hard_state: The current hard state. If its term is below the snapshot's, the term is raised
+            and the vote is cleared.
+        base: The last entry that the snapshot includes.
+        cluster_time_ms: The cluster time of that entry.
+        packed_config: The encoded configuration as of that entry.
+    """
+    if hard_state.term < base.term:
+        hard_state = hard_state._replace(term=base.term, voted_for=0)
+    return hard_state.with_configuration(
+        configuration.unpack_configuration(packed_config)
+    )._replace(base=base, base_cluster_time_ms=cluster_time_ms)
 
 
 class LogStore(Protocol):
-    """Stores entries and hard state. Nothing is durable before `commit` returns, so nothing may be
-    acknowledged before."""
+    """Stores log entries and the hard state.
+
+    No change is durable, or may be acknowledged, until `commit` returns.
+    """
 
     @property
     def errors(self) -> type[Exception]:
-        """The exception that methods raise when the disk fails; `fault` turns it into a `Fault`."""
+        """The exception type that the methods raise when the disk fails."""
 
     def hard_state(self) -> HardState | None:
-        """The directory's hard state; None if its creation was never finished."""
+        """Return the hard state, or None if `create` has never completed."""
 
-    def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
-        """Store hard state and first entry in the first transaction. Durable on return."""
+    def create(self, hard_state: HardState, entries: Iterable[Entry]) -> None:
+        """Initialize an empty store in one transaction, which is durable on return."""
 
     def entries(self, first: int, last: int) -> Iterator[Entry]:
-        """The entries from `first` to `last` as found, in order. The caller verifies them."""
+        """Yield the entries from `first` to `last` inclusive. The caller must verify them."""
 
-    def replace(self, cut_from: int, entries: Iterable[Entry]) -> None:
-        """Delete the entries from `cut_from` on (0: none), then add these."""
+    def replace(self, truncate_from: int, entries: Iterable[Entry]) -> None:
+        """Delete the entries from `truncate_from` on (none if 0), then append `entries`."""
 
-    def set_hard_state(self, hard: HardState) -> None: ...
+    def set_hard_state(self, hard_state: HardState) -> None:
+        """Replace the hard state."""
 
     def trim(self, through: int) -> None:
-        """Delete the entries up to this index. (The caller must `keep` the new base in the same
-        transaction.)"""
+        """Delete the entries up to and including this index.
+
+        The caller must store the new base with `set_hard_state` in the same transaction.
+        """
 
     def commit(self) -> int:
-        """Make everything durable, with one transaction and one sync. Returns how many microseconds
-        that took; 0 if there was nothing to write."""
+        """Make all changes durable with one transaction and one sync.
 
-    def fault(self, error: Exception) -> FatalError: ...
+        Returns:
+            The duration in microseconds, or 0 if there was nothing to write.
+        """
+
+    def fault(self, error: Exception) -> FatalError:
+        """Convert an exception of type `errors` into the error with which the node exits."""
 
     def sizes(self) -> dict[str, int]:
-        """For `status`: bytes on disk, and the time that syncs took, if known."""
+        """Return the file size and sync statistics for the `status` response."""
 
     def maybe_checkpoint(self, *, idle: bool) -> None:
-        """Run a checkpoint if that is due. Call this only between transactions."""
+        """Checkpoint the WAL if due, which is sooner when idle. Call this between transactions."""
 
     def shrink(self) -> bool:
-        """Give some free space back to the file system, if there is much. Returns whether it did.
-        Call this only between transactions."""
+        """Release some unused space if there is a lot. Call this between transactions.
 
-    def close(self) -> None: ...
+        Returns:
+            Whether any space was released.
+        """
+
+    def close(self) -> None:
+        """Commit pending changes and close the store."""
 
 
 class Watermark(NamedTuple):
-    """What the log must at least contain: the last entry that is known to be committed and saved,
-    the last term and vote, and what the members' disks have acknowledged."""
+    """A lower bound on the log's content, stored separately in order to detect data loss.
+
+    Attributes:
+        index: The index of the last entry that is known to be both committed and persisted.
+        term: That entry's term.
+        checksum: That entry's checksum.
+        current_term: A copy of `HardState.term`.
+        voted_for: A copy of `HardState.voted_for`.
+        acknowledged: The index that each member is known to have acknowledged, by disk id.
+    """
 
     index: int
     term: int
@@ -146,17 +195,27 @@ class Watermark(NamedTuple):
     voted_for: int
     acknowledged: tuple[DiskAck, ...] = ()
 
+    @property
+    def position(self) -> LogPosition:
+        """The position of the entry that the log must contain."""
+        return LogPosition(self.index, self.term, self.checksum)
+
 
 class WatermarkStore(Protocol):
+    """Stores the latest `Watermark`."""
+
     def read(self) -> Watermark | None:
-        """The newest intact watermark; None if there is none."""
+        """Return the newest intact watermark, or None if there is none."""
 
     def write(self, watermark: Watermark) -> None:
-        """Store a watermark. Durable on return; the one before stays intact until then."""
+        """Store a watermark durably. A crash during the write leaves the previous one intact."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Close the store."""
 
 
 class DiskSpace(Protocol):
+    """Monitors the free space of the data directory's file system."""
+
     def measure(self) -> int:
-        """0 enough, 1 low, 2 critical; see `dkv_actors.storage.disk_space`."""
+        """Return the current disk pressure (see `dkv_actors.storage.disk_space`)."""

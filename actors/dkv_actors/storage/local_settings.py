@@ -1,16 +1,14 @@
-"""Stores a few settings of this node that it can do without, such as the members' last addresses.
+"""local_settings.db: stores non-essential settings, such as the members' last known addresses.
 
-The file (`local_settings.db`) never holds log, vote or state. It is read once; after that,
-everything is in memory. So if the file is damaged or deleted later, nothing is lost: the next write
-creates a new one.
+The file never contains Raft or key-value state. It is read into memory once, so nothing is lost if
+it is later corrupted or deleted: the next write recreates it.
 
-It uses sqlitedict, but not its defaults, which are unsafe (measured):
+The file is accessed through sqlitedict, which needs these workarounds:
 
-* synchronous=OFF loses and corrupts data at a power cut. So it is set to FULL, and read back.
-* Values are pickles, and a manipulated file could run code. So values are msgpack with a checksum.
-* On a full disk its thread dies inside commit(), and the caller waits for ever. So every call has a
-  time limit.
-* An error is raised only by the call after the one that failed. So one more call is made.
+* Its default, synchronous=OFF, corrupts data in a power failure. FULL is set and verified.
+* It pickles values, so a tampered file could execute code. Values are msgpack with a checksum.
+* On a full disk its worker thread dies in commit() and the caller hangs. Every call has a timeout.
+* It raises an error only in the call after the failing one. An extra call follows each write.
 """
 
 import os
@@ -32,74 +30,86 @@ T = TypeVar("T")
 _TIMEOUT_S = 5.0
 _CHECKSUM_BYTES = 4
 # Files that SQLite may leave behind, and would apply to a new file of the same name.
-_BESIDE = ("-journal", "-wal", "-shm")
+_SIDECAR_SUFFIXES = ("-journal", "-wal", "-shm")
 
-sqlitedict.logger.setLevel("CRITICAL")  # its errors are raised as well
+sqlitedict.logger.setLevel("CRITICAL")  # The errors that it logs are also raised.
 
 
 class LocalSettings:
-    """The settings in the file `path`, whose folder must exist. Only one instance per file. `warn`
-    gets a sentence when a damaged file was renamed. Any other failure raises `Fault`."""
+    """A persistent dictionary of settings. Only one instance may use a file at a time.
+
+    Args:
+        path: The file. Its directory must exist.
+        warn: Called with a message when a corrupt file has been renamed and replaced.
+
+    Raises:
+        FatalError: The file can be neither read nor replaced.
+    """
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
         self._path = path
         self._warn = warn
         self._values: dict[str, Any] = {}
-        why = _limited(path, lambda: find_corruption(path))
-        if why:  # do not let sqlitedict open it: some errors end its thread silently
-            self._replace_file(why)
+        reason = _run_with_timeout(path, lambda: find_corruption(path))
+        if reason:  # sqlitedict must not open the file: some errors silently kill its thread.
+            self._replace_file(reason)
             return
         self._file = _open(path)
         try:
-            self._values = _limited(path, lambda: dict(self._file.items()))
-        except FatalError as fault:
-            self._replace_file(str(fault))
+            self._values = _run_with_timeout(path, lambda: dict(self._file.items()))
+        except FatalError as error:
+            self._replace_file(str(error))
 
     def get(self, name: str) -> Any:
-        """The value of a setting, or None."""
+        """Return the value of a setting, or None."""
         return self._values.get(name)
 
     def write(self, values: dict[str, Any]) -> None:
-        """Store these settings. Durable on return."""
+        """Store these settings durably. Raises `FatalError` if the disk fails."""
         self._values |= values
         try:
             _write(self._path, self._file, values)
-        except FatalError as fault:
-            self._replace_file(str(fault))
+        except FatalError as error:
+            self._replace_file(str(error))
 
-    def _replace_file(self, why: str) -> None:
-        """Write all settings into a new file, which replaces one that is damaged or was deleted
-        while in use. If the disk itself fails, this raises `Fault` too, and the old file stays."""
-        beside = self._path.with_name(f"{self._path.name}.new")
-        _limited(beside, lambda: beside.unlink(missing_ok=True))
-        file = _open(beside)
-        _write(beside, file, self._values)
-        _limited(beside, file.close)
-        _limited(self._path, lambda: self._put_in_place(beside, why))
+    def _replace_file(self, reason: str) -> None:
+        """Replace a corrupt or deleted file with a new file that contains all settings.
+
+        If the disk itself fails, this raises `FatalError` and leaves the old file in place.
+        """
+        new_path = self._path.with_name(f"{self._path.name}.new")
+        _run_with_timeout(new_path, lambda: new_path.unlink(missing_ok=True))
+        file = _open(new_path)
+        _write(new_path, file, self._values)
+        _run_with_timeout(new_path, file.close)
+        _run_with_timeout(self._path, lambda: self._install_file(new_path, reason))
         self._file = _open(self._path)
 
-    def _put_in_place(self, new: Path, why: str) -> None:
-        aside = self._path.with_name(f"{self._path.name}.damaged")
+    def _install_file(self, new_path: Path, reason: str) -> None:
+        quarantine_path = self._path.with_name(f"{self._path.name}.damaged")
         if self._path.exists():
-            os.replace(self._path, aside)
-            self._warn(f"{self._path} was damaged, and is called {aside.name} now ({why})")
-        for suffix in _BESIDE:
+            os.replace(self._path, quarantine_path)
+            self._warn(
+                f"{self._path} was damaged, and is called {quarantine_path.name} now ({reason})"
+            )
+        for suffix in _SIDECAR_SUFFIXES:
             self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
-        os.replace(new, self._path)
+        os.replace(new_path, self._path)
 
     def close(self) -> None:
-        """Close the file. Failures are ignored: everything was durable when `write` returned.
-        (After a full disk this may hang, and the node must not end as failed for it; found by chaos
-        tests.)"""
+        """Close the file, ignoring failures because every write is already durable.
+
+        Closing can time out after the disk was full, and that must not fail the node's shutdown.
+        """
         with suppress(FatalError):
-            _limited(self._path, self._file.close)
+            _run_with_timeout(self._path, self._file.close)
 
 
 # -- sqlitedict ------------------------------------------------------------------------------------
 def _open(path: Path) -> SqliteDict:
-    """Open the file so that no other process can."""
+    """Open the file with an exclusive lock."""
 
-    def do() -> SqliteDict:
+    def operation() -> SqliteDict:
         file = SqliteDict(
             str(path),
             tablename="notes",
@@ -116,34 +126,36 @@ def _open(path: Path) -> SqliteDict:
         file.conn.check_raise_error()
         return file
 
-    return _limited(path, do)
+    return _run_with_timeout(path, operation)
 
 
 def _write(path: Path, file: SqliteDict, values: dict[str, Any]) -> None:
-    def do() -> None:
+    def operation() -> None:
         assert file.conn.is_alive(), "its thread has ended"
         for name, value in values.items():
             file[name] = value
         file.conn.select_one("SELECT 1")
-        file.conn.check_raise_error()  # before the commit, which would end the thread if it fails
+        file.conn.check_raise_error()  # Check first, because a failing commit kills the thread.
         file.commit()
 
-    _limited(path, do)
+    _run_with_timeout(path, operation)
 
 
-def _limited(path: Path, do: Callable[[], T]) -> T:
-    """Run `do` in a thread of its own, and raise `Fault` if it fails or takes more than 5 s. The
-    thread may then hang for ever."""
-    outcome: list[T] = []
+def _run_with_timeout(path: Path, operation: Callable[[], T]) -> T:
+    """Run `operation` on a new thread, and raise `FatalError` if it fails or times out.
+
+    After a timeout, the thread is abandoned.
+    """
+    results: list[T] = []
     errors: list[BaseException] = []
 
-    def work() -> None:
+    def run() -> None:
         try:
-            outcome.append(do())
+            results.append(operation())
         except BaseException as error:
             errors.append(error)
 
-    thread = threading.Thread(target=work, name="local_settings", daemon=True)
+    thread = threading.Thread(target=run, name="local_settings", daemon=True)
     thread.start()
     thread.join(_TIMEOUT_S)
     if thread.is_alive():
@@ -151,7 +163,7 @@ def _limited(path: Path, do: Callable[[], T]) -> T:
         raise FatalError(ExitCode.DISK_UNWRITABLE, message)
     if errors:
         raise storage_error(path, errors[0]) from errors[0]
-    return outcome[0]
+    return results[0]
 
 
 # -- values in the file ----------------------------------------------------------------------------
@@ -162,8 +174,8 @@ def _encode(value: Any) -> bytes:
     return crc32(packed).to_bytes(_CHECKSUM_BYTES) + packed
 
 
-def _decode(kept: bytes) -> Any:
-    packed = kept[_CHECKSUM_BYTES:]
-    if crc32(packed).to_bytes(_CHECKSUM_BYTES) != kept[:_CHECKSUM_BYTES]:
+def _decode(data: bytes) -> Any:
+    packed = data[_CHECKSUM_BYTES:]
+    if crc32(packed).to_bytes(_CHECKSUM_BYTES) != data[:_CHECKSUM_BYTES]:
         raise ValueError("a value is damaged")
     return unpack(packed)

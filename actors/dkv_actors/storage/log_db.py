@@ -1,7 +1,7 @@
-"""log.db: stores Raft entries and the hard state (term, vote, disk id) in SQLite.
+"""log.db: stores the Raft log and the hard state (term, vote and identity) in SQLite.
 
-There is one row per entry, which holds a batch of commands, and one transaction per turn of the log
-actor. Rows are returned as found; the caller verifies the checksum chain.
+Each entry is one row, and each batch that the log actor handles is one transaction. Entries are
+returned unverified; the caller checks their checksum chain.
 """
 
 import sqlite3
@@ -20,8 +20,9 @@ from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, MAX_DIRECTORY_FORMAT
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error
 
 _CACHE_KIB = 8 * 1024
-CHECKPOINT_PAGES = 4_000  # dirty ones in the WAL; acknowledgements then wait 30 to 40 ms
+CHECKPOINT_PAGES = 4_000  # Checkpointing this many pages delays acknowledgements by 30 to 40 ms.
 
+# `tick` is the entry's cluster time, `wall` its Unix time, and `chk` a checksum.
 _SCHEMA = """
 CREATE TABLE entries (
     idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, kind INTEGER NOT NULL,
@@ -31,168 +32,200 @@ CREATE TABLE hard (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, c
 """
 
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
-_ROWS = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
-# The WAL's size from the start. A small entry writes about one page, and counts as four dirty ones.
+_SELECT_WHERE = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
+# The WAL's preallocated size. A small entry counts as four dirty pages but writes only about one.
 WAL_BYTES = CHECKPOINT_PAGES // 3 * PAGE_BYTES
 
 
 class SqliteLogStore:
-    """A `LogStore` (see actors/dkv_actors/storage/interfaces.py) in an SQLite file."""
+    """A `LogStore` backed by an SQLite file.
+
+    Args:
+        path: The file, which is created if necessary.
+        guard: The guard shared by the directory's files, if there is one.
+
+    Attributes:
+        is_new: Whether the file had no tables when it was opened.
+        syncs: The durations of commits.
+
+    Raises:
+        FatalError: The file cannot be opened.
+    """
 
     errors = sqlite3.Error
 
     def __init__(self, path: Path, guard: FileGuard | None = None) -> None:
         self._db = Database(path, _CACHE_KIB, guard)
         self.is_new = self._db.was_empty
-        self._added: list[Entry] = []  # entries that SQLite does not have yet
-        self._dirty_pages = self._db.wal_pages()  # at most; `prepare` makes it exact
-        self._prepared_pages = 0
+        self._buffered_entries: list[Entry] = []  # Not yet inserted into SQLite.
+        self._dirty_pages = self._db.wal_pages()  # An upper bound until the first checkpoint.
+        self._preallocated_pages = 0
         self.syncs = Histogram()
-        self._last_sync_us = self._synced_ns = 0  # duration and end of the last sync
+        self._last_sync_us = 0  # The duration of the last sync.
+        self._last_sync_end_ns = 0
 
     # -- creation --------------------------------------------------------------------------------
     def hard_state(self) -> HardState | None:
+        """Return the hard state, or None if the log has not been created.
+
+        Raises:
+            FatalError: The hard state is corrupt or has an unsupported format.
+        """
         if self._db.is_empty():
             return None
-        row = self._db.execute("SELECT state, chk FROM hard").fetchone()
-        if row is None or not isinstance(row[0], bytes) or _hard_checksum(row[0]) != row[1]:
+        packed, checksum = self._db.execute("SELECT state, chk FROM hard").fetchone() or (
+            None,
+            None,
+        )
+        if not isinstance(packed, bytes) or _hard_state_checksum(packed) != checksum:
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self._db.path}: the hard state (term and vote) is damaged or missing, so this "
                 "node must not vote. Keep the directory for inspection",
             )
-        return self._unpack_hard(row[0])
+        return self._decode_hard_state(packed)
 
-    def _unpack_hard(self, packed: bytes) -> HardState:
-        found, *fields = unpack(packed, use_list=False)
-        if found < DIRECTORY_FORMAT:
+    def _decode_hard_state(self, packed: bytes) -> HardState:
+        format_version, *fields = unpack(packed, use_list=False)
+        if format_version < DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.WRONG_DIRECTORY,
                 f"{self._db.path.parent} is too old for this version of dkv: run `dkvctl snapshot "
                 "save` with the version that made it, and `dkv restore` with dkv 0.4",
             )
-        if found > MAX_DIRECTORY_FORMAT:
+        if format_version > MAX_DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
-                f"{self._db.path.parent} has format {found}, but this version of dkv reads up to "
+                f"{self._db.path.parent} has format {format_version}, but this version of dkv reads up to "
                 f"{MAX_DIRECTORY_FORMAT}: install the version that made it",
             )
-        hard = HardState(found, *fields)
-        return hard._replace(base=LogPosition(*hard.base))
+        hard_state = HardState(format_version, *fields)
+        return hard_state._replace(base=LogPosition(*hard_state.base))
 
-    def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
+    def create(self, hard_state: HardState, entries: Iterable[Entry]) -> None:
+        """Create the tables and store their initial content in one durable transaction."""
         self._begin()
         for statement in _SCHEMA.split(";\n"):
             self._db.execute(statement)
-        self.set_hard_state(hard)
+        self.set_hard_state(hard_state)
         self.replace(0, entries)
         self.commit()
 
     def preallocate_wal(self, wal_bytes: int) -> None:
-        """Empty the WAL, and let it have this size before entries come. A sync takes longer if it
-        makes the file grow."""
+        """Checkpoint the WAL and extend it to this size, because syncing a growing file is slower."""
         try:
             self._db.checkpoint()
             self._db.grow_wal(wal_bytes)
         except (sqlite3.Error, OSError) as error:
             raise storage_error(self._db.path, error) from error
         self._dirty_pages = 0
-        self._prepared_pages = wal_bytes // PAGE_BYTES
+        self._preallocated_pages = wal_bytes // PAGE_BYTES
 
     # -- entries ---------------------------------------------------------------------------------
     def entries(self, first: int, last: int) -> Iterator[Entry]:
-        if self._added:
-            self._begin()  # so that the query sees them
-        cursor = self._db.execute(f"{_ROWS} idx BETWEEN ? AND ? ORDER BY idx", (first, last))
+        """Yield the entries from `first` to `last` inclusive, even before they are synced."""
+        if self._buffered_entries:
+            self._begin()  # Insert the buffered entries, so that the query sees them.
+        cursor = self._db.execute(
+            f"{_SELECT_WHERE} idx BETWEEN ? AND ? ORDER BY idx", (first, last)
+        )
         try:
             for row in cursor:
                 yield Entry(*row)
         finally:
             cursor.close()
 
-    def replace(self, cut_from: int, entries: Iterable[Entry]) -> None:
-        if cut_from:
+    def replace(self, truncate_from: int, entries: Iterable[Entry]) -> None:
+        """Delete the entries from `truncate_from` on (none if 0), then append `entries`."""
+        if truncate_from:
             self._begin()
-            self._db.execute("DELETE FROM entries WHERE idx >= ?", (cut_from,))
+            self._db.execute("DELETE FROM entries WHERE idx >= ?", (truncate_from,))
         for entry in entries:
-            self._added.append(entry)
+            self._buffered_entries.append(entry)
             self._dirty_pages += 2 + len(entry.payload) // PAGE_BYTES
 
     def trim(self, through: int) -> None:
+        """Delete the entries up to and including this index."""
         self._begin()
         self._db.execute("DELETE FROM entries WHERE idx <= ?", (through,))
         self._dirty_pages += 16
 
-    def set_hard_state(self, hard: HardState) -> None:
+    def set_hard_state(self, hard_state: HardState) -> None:
+        """Replace the hard state in the current transaction."""
         self._begin()
-        packed = hard.encode()
+        packed = hard_state.encode()
         self._db.execute(
-            "INSERT OR REPLACE INTO hard VALUES (1, ?, ?)", (packed, _hard_checksum(packed))
+            "INSERT OR REPLACE INTO hard VALUES (1, ?, ?)", (packed, _hard_state_checksum(packed))
         )
 
     # -- transactions ----------------------------------------------------------------------------
     def _begin(self) -> None:
-        """Open a transaction if there is none, and pass all added entries to SQLite."""
+        """Open a transaction if necessary, and insert the buffered entries."""
         if not self._db.connection.in_transaction:
             self._db.execute("BEGIN IMMEDIATE")
-        for entry in self._added:
+        for entry in self._buffered_entries:
             self._db.execute(_INSERT, astuple(entry))
-        self._added.clear()
+        self._buffered_entries.clear()
 
     def commit(self) -> int:
-        """See `LogStore`. A single entry, the most frequent case, is written by one statement that
-        is its own transaction, because each statement releases the interpreter's lock and must wait
-        for it again."""
-        if not self._added and not self._db.connection.in_transaction:
-            self._db.check_paths()  # entries that were saved earlier may be acknowledged now
+        """Make all changes durable. Return the duration in microseconds, or 0 without changes."""
+        if not self._buffered_entries and not self._db.connection.in_transaction:
+            self._db.check_paths()  # The caller may still acknowledge earlier entries.
             return 0
         self._db.check_lengths()
-        began_ns = time.monotonic_ns()
-        if len(self._added) == 1 and not self._db.connection.in_transaction:
-            self._db.execute(_INSERT, astuple(self._added.pop()))
+        start_ns = time.monotonic_ns()
+        if len(self._buffered_entries) == 1 and not self._db.connection.in_transaction:
+            # Use autocommit for this common case: each statement has to reacquire the GIL.
+            self._db.execute(_INSERT, astuple(self._buffered_entries.pop()))
         else:
             self._begin()
             self._db.execute("COMMIT")
-        self._synced_ns = time.monotonic_ns()
-        self._last_sync_us = (self._synced_ns - began_ns) // 1_000
+        self._last_sync_end_ns = time.monotonic_ns()
+        self._last_sync_us = (self._last_sync_end_ns - start_ns) // 1_000
         self.syncs.add(self._last_sync_us)
         self._dirty_pages += 2
         self._db.check_paths()
         return self._last_sync_us
 
     def maybe_checkpoint(self, *, idle: bool) -> None:
+        """Checkpoint the WAL if it is large. The threshold is lower when the node is idle."""
         if self._dirty_pages > (CHECKPOINT_PAGES // 4 if idle else CHECKPOINT_PAGES):
             self._db.checkpoint()
             self._dirty_pages = 0
 
     def shrink(self) -> bool:
-        """See `LogStore`. Moved pages go through the WAL, so it is emptied first: then the step
-        needs no further space. The WAL also returns to its prepared size."""
+        """Vacuum some free pages if there are many, and return whether any were released.
+
+        Vacuuming writes to the WAL, so the WAL is checkpointed first to avoid needing more disk
+        space. The WAL is also truncated to its preallocated size.
+        """
         if self._db.free_pages() <= 2 * VACUUM_PAGES:
             return False
         self._db.check_lengths()
         self._db.checkpoint()
-        self._db.vacuum(VACUUM_PAGES, wal_bytes_max=self._prepared_pages * PAGE_BYTES)
-        self._db.checkpoint()  # only now does the file become shorter
+        self._db.vacuum(VACUUM_PAGES, max_wal_bytes=self._preallocated_pages * PAGE_BYTES)
+        self._db.checkpoint()  # The file only shrinks at a checkpoint.
         self._dirty_pages = 0
         return True
 
     @property
     def pending_bytes(self) -> int:
-        """By how many bytes the file may grow when its WAL is copied into it."""
+        """How much the file may grow at the next checkpoint."""
         return self._dirty_pages * PAGE_BYTES
 
     @property
     def preallocated_bytes(self) -> int:
-        """How much of the prepared WAL is left for entries."""
-        return max(self._prepared_pages - self._dirty_pages, 0) * PAGE_BYTES
+        """How much of the preallocated WAL is still unused."""
+        return max(self._preallocated_pages - self._dirty_pages, 0) * PAGE_BYTES
 
     def fault(self, error: Exception) -> FatalError:
+        """Convert an SQLite error into the error with which the node exits."""
         assert isinstance(error, sqlite3.Error)
         return storage_error(self._db.path, error)
 
     def sizes(self) -> dict[str, int]:
-        ago_ns = time.monotonic_ns() - self._synced_ns if self._synced_ns else 0
+        """Return the file size and sync statistics for the `status` response."""
+        ago_ns = time.monotonic_ns() - self._last_sync_end_ns if self._last_sync_end_ns else 0
         return {
             "log_bytes": self._db.bytes_on_disk(),
             "syncs": self.syncs.total,
@@ -202,9 +235,10 @@ class SqliteLogStore:
         }
 
     def close(self) -> None:
+        """Commit pending changes and close the file."""
         self.commit()
         self._db.close()
 
 
-def _hard_checksum(packed: bytes) -> bytes:
+def _hard_state_checksum(packed: bytes) -> bytes:
     return compute_checksum(b"hard", 0, 0, 0, 0, 0, packed)

@@ -1,12 +1,12 @@
-"""Saves the data of a cluster that has lost its majority for good (`dkv recover`).
+"""Salvages the data of a cluster that has permanently lost its quorum (`dkv recover`).
 
-It applies the whole log of each remaining data directory to its state, finds the directory that has
-the most, and writes its state as a backup. It changes the files, so it must work on copies.
+Each surviving data directory's whole log is applied to its state, and the most up-to-date state is
+saved as a backup. This modifies the files, so it must be done on copies.
 
-A running node must not do this, because the last entries of a log may never have been committed.
-But acknowledged entries are in the logs of a majority. So among the remaining logs, the one with
-the highest (last term, last index) has every acknowledged entry that any of them has (§5.4.1). What
-only the lost disks had is gone, and nobody can say how much that is.
+A running node must never do this, because the last entries of a log may be uncommitted. But among
+the surviving logs, the one with the highest (last term, last index) contains every committed entry
+that any of them contains (Raft paper §5.4.1). Entries that were only on the lost disks are gone,
+and there is no way to know how many there were.
 """
 
 from collections.abc import Iterator, Sequence
@@ -36,11 +36,20 @@ from dkv_actors.storage.watermark import FileWatermarkStore
 
 
 class Survivor(NamedTuple):
-    """The content of an intact directory. `committed` is the last entry that it knows to be
-    committed; `applied` is the last one that its state had. `revision` and `keys` are those after
-    the whole log was applied. `checksums` has checksums by index, from the base on; `revisions` has
-    revisions by index, from `applied` on. `cluster` is the cluster's id; empty if the log ends
-    before it is known."""
+    """A summary of an intact data directory.
+
+    Attributes:
+        hard_state: The directory's hard state.
+        cluster: The cluster id. Empty if the log ends before the bootstrap completed.
+        last: The position of the last log entry.
+        watermark: The committed index that the watermark file records.
+        committed: The last index that the node knew to be committed.
+        applied: The state's applied index before the replay.
+        revision: The revision after replaying the whole log.
+        keys: The number of keys after the replay.
+        checksums: Entry checksums by index, starting at the log's base.
+        revisions: The revision after each entry, by index, starting at `applied`.
+    """
 
     hard_state: HardState
     cluster: bytes
@@ -64,17 +73,22 @@ class Survivor(NamedTuple):
 
         A later leader may have used the same revisions for other writes, which clients have seen.
         """
-        # The first one is not always the lowest: OPENED may lower a provisional revision.
+        # The first revision is not always the lowest: completing the bootstrap of a restored
+        # cluster may lower its provisional revision.
         recent = [revision for index, revision in self.revisions.items() if index >= self.committed]
         confirmed = min(recent, default=self.revision)
         return Gap(confirmed + 1, self.revision) if confirmed < self.revision else None
 
 
 class Loss(NamedTuple):
-    """What is lost if another directory is chosen than the one that has the most.
+    """What is lost by recovering from a directory that is not the most up to date.
 
-    `shared` is the last entry that both have. `entries` and `revisions` count what only the better
-    one has after that; `strange` counts the entries that only the chosen one has."""
+    Attributes:
+        common_index: The last entry that both directories contain.
+        entries: The number of later entries in the most up-to-date directory.
+        revisions: The number of revisions in those entries.
+        divergent_entries: The number of entries that only the chosen directory contains.
+    """
 
     common_index: int
     entries: int
@@ -84,52 +98,62 @@ class Loss(NamedTuple):
 
 @contextmanager
 def replay_directory(directory: Path) -> Iterator[tuple[Survivor, State]]:
-    """Check a copy of a data directory as a start does, and apply the rest of its log. Raises
-    `Fault` if its files do not fit together."""
+    """Run the startup checks on a copy of a data directory, and apply the rest of its log.
+
+    Yields:
+        A summary of the directory, and its state, which is open until the context exits.
+
+    Raises:
+        FatalError: The files are corrupt or inconsistent.
+    """
     try:
-        with ExitStack() as opened:
-            yield _bring_forward(directory, opened)
+        with ExitStack() as exit_stack:
+            yield _replay(directory, exit_stack)
     except SqliteLogStore.errors as error:
         raise storage_error(directory, error) from error
 
 
-def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]:
+def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     log_store = SqliteLogStore(directory / "log.db")
     watermark_store = FileWatermarkStore(directory / "watermark")
-    opened.callback(log_store.close)
-    opened.callback(watermark_store.close)
-    hard = log_store.hard_state()
-    if hard is None:
+    exit_stack.callback(log_store.close)
+    exit_stack.callback(watermark_store.close)
+    hard_state = log_store.hard_state()
+    if hard_state is None:
         message = "this directory has no data, because its creation was never finished"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
-    store, others, _damaged = open_state(directory, hard.disk_id)
-    for each in (store, *others):
-        opened.callback(each.close, orderly=False)
+    store, others, _corrupt = open_state(directory, hard_state.disk_id)
+    for state_store in (store, *others):
+        exit_stack.callback(state_store.close, orderly=False)
     applied = store.meta().applied_index
-    found = start_checks.verify(log_store, watermark_store, store.meta())
-    state = State(store, found.limits, found.seed.cluster_id(), gaps=genesis_gaps(found.seed))
+    recovered = start_checks.verify(log_store, watermark_store, store.meta())
+    state = State(
+        store, recovered.limits, recovered.seed.cluster_id(), gaps=genesis_gaps(recovered.seed)
+    )
     if not state.is_loaded:
         run_to_completion(check_store(store, state.keys))
-    base = found.hard_state.base
+    base = recovered.hard_state.base
     checksums = {base.index: base.checksum}
-    checksums |= {e.index: e.checksum for e in log_store.entries(base.index + 1, found.last.index)}
-    revisions = _apply(state, log_store, found.last.index)
+    for entry in log_store.entries(base.index + 1, recovered.last.index):
+        checksums[entry.index] = entry.checksum
+    revisions = _apply_log(state, log_store, recovered.last.index)
     survivor = Survivor(
-        found.hard_state,
-        state.incarnation.cluster if state.is_bootstrapped else b"",
-        found.last,
-        found.watermark.index,
-        found.start.commit_index,
-        applied,
-        state.revision,
-        sum(is_live(latest) for _key, latest in state.key_index.items()),
-        checksums,
-        revisions,
+        hard_state=recovered.hard_state,
+        cluster=state.incarnation.cluster if state.is_bootstrapped else b"",
+        last=recovered.last,
+        watermark=recovered.watermark.index,
+        committed=recovered.start.commit_index,
+        applied=applied,
+        revision=state.revision,
+        keys=sum(is_live(latest) for _key, latest in state.key_index.items()),
+        checksums=checksums,
+        revisions=revisions,
     )
     return survivor, state
 
 
-def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]:
+def _apply_log(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]:
+    """Apply the log through index `last`, and return the revision after each entry."""
     size = 0
     revisions = {state.applied_index: state.revision}
     for entry in log_store.entries(state.applied_index + 1, last):
@@ -146,51 +170,60 @@ def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]
 
 # -- comparison ----------------------------------------------------------------------------------
 def most_up_to_date(survivors: Sequence[Survivor]) -> int:
-    """The position of the survivor that has the most. Raises `Misconfigured` if they belong to
-    different clusters."""
-    founded = {survivor.hard_state.genesis_checksum for survivor in survivors}
-    if len(founded) > 1 or len({survivor.cluster for survivor in survivors} - {b""}) > 1:
+    """Return the index of the survivor with the most up-to-date log.
+
+    Raises:
+        Misconfigured: The survivors belong to different clusters.
+    """
+    genesis_checksums = {survivor.hard_state.genesis_checksum for survivor in survivors}
+    if len(genesis_checksums) > 1 or len({survivor.cluster for survivor in survivors} - {b""}) > 1:
         raise Misconfigured(
             "the directories belong to different clusters (`dkv inspect` shows the cluster id of "
             "each): name those of one cluster"
         )
-    lasts = [(survivor.last.term, survivor.last.index) for survivor in survivors]
-    return lasts.index(max(lasts))
+    last_positions = [(survivor.last.term, survivor.last.index) for survivor in survivors]
+    return last_positions.index(max(last_positions))
 
 
 def compute_loss(chosen: Survivor, best: Survivor) -> Loss:
-    end = min(chosen.last.index, best.last.index)
-    shared = next(
-        (
-            i
-            for i in range(end, chosen.hard_state.base.index - 1, -1)
-            if _both_hold(i, chosen, best)
-        ),
-        chosen.committed,
-    )
-    revision = chosen.revisions.get(shared, chosen.revision)
+    """Return what is lost by recovering from `chosen` instead of the most up-to-date survivor."""
+    common_index = _last_common_index(chosen, best)
+    common_revision = chosen.revisions.get(common_index, chosen.revision)
     return Loss(
-        shared,
-        best.last.index - shared,
-        max(best.revision - revision, 0),
-        chosen.last.index - shared,
+        common_index=common_index,
+        entries=best.last.index - common_index,
+        revisions=max(best.revision - common_revision, 0),
+        divergent_entries=chosen.last.index - common_index,
     )
 
 
-def _both_hold(index: int, one: Survivor, other: Survivor) -> bool:
-    return index in other.checksums and one.checksums[index] == other.checksums[index]
+def _last_common_index(chosen: Survivor, best: Survivor) -> int:
+    last_index = min(chosen.last.index, best.last.index)
+    for index in range(last_index, chosen.hard_state.base.index - 1, -1):
+        if chosen.checksums[index] == best.checksums.get(index):
+            return index
+    return chosen.committed  # The matching entries have been trimmed from one of the logs.
 
 
 # -- the backup ----------------------------------------------------------------------------------
-def save(state: State, file: IO[bytes], wall: int, unconfirmed: Gap | None = None) -> None:
-    """Write the whole store as a backup; `wall` as in `Origin`, `unconfirmed` as in `Survivor`.
-    Raises `Misconfigured` if the node had never received anything."""
+def save(state: State, file: IO[bytes], wall_ms: int, unconfirmed: Gap | None = None) -> None:
+    """Write the state as a backup.
+
+    Args:
+        state: The state from `replay_directory`.
+        file: Where to write.
+        wall_ms: The backup's timestamp in Unix milliseconds.
+        unconfirmed: See `Survivor.unconfirmed`.
+
+    Raises:
+        Misconfigured: The node had not received any data.
+    """
     if not state.applied_index:
         raise Misconfigured(
             "this node had joined and not received any data yet, so there is nothing to save. Use "
             "another directory"
         )
-    origin = origin_of(backup_metadata(state), wall)
+    origin = origin_of(backup_metadata(state), wall_ms)
     if unconfirmed is not None:
         origin = origin._replace(gaps=(*origin.gaps, unconfirmed))
     save_backup(file, origin, _all_versions(state))

@@ -1,24 +1,20 @@
-"""Creates a member's data directory from a backup. All such members form a new cluster.
+"""Creates a member's data directory from a backup. The restored members form a new cluster.
 
-The new cluster has an id of its own (a salt is part of it), so members of the old cluster never
-talk to it. It forms like any other: all its members must vote once. Its log begins after the entry
-of the backup, with the state as of there. In place of that entry's checksum it uses the checksum of
-the first entry, which covers the salt and the backup's hash. So directories that were made from
-different backups, or with different salts, refuse each other.
+The new cluster's id includes a salt, so members of the old cluster never talk to it. It bootstraps
+like any other cluster: every member must vote once. Its log starts after the backup's last entry.
+That entry's checksum is replaced with the checksum of the new genesis entry (entry 1), which covers
+the salt and the backup's hash. Directories from different backups or salts thus reject each other.
 
-Sessions are not restored: a client that continues one gets `session_lost`. Their answers after the
-backup are lost, so nobody could tell whether a retry was executed before. New session numbers begin
-in a range that no other cluster uses. The nonce chooses it when the cluster opens
-(`dkv.kv.incarnation`), together with the salt.
+* Keys, permission grants and certificate revocations are restored.
+* Leases are restored with their full TTL.
+* Sessions are not restored, and their clients get `session_lost`: the responses since the backup
+  are gone, so retries could not be deduplicated. New session ids come from a range that no other
+  cluster uses, derived from the salt and the bootstrap nonce (`dkv.kv.incarnation`).
+* The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
+  issued many since the backup (`dkv.kv.revision_gaps`).
 
-Leases begin with their full TTL. The revision jumps ahead, because revisions are fencing tokens,
-and the old cluster may have handed out many after the backup (`dkv.kv.revision_gaps`).
-
-Grants and revocations are restored.
-
-The same restore may be repeated. The file `unfinished` is in the directory while the state is being
-written, so the rest of a killed restore can be deleted safely. A directory that the same restore
-has completed is left as it is.
+Restoring is idempotent. The marker file `marker` exists while the state is being written, so
+that the leftovers of an interrupted restore can be deleted safely.
 """
 
 from collections.abc import Iterable
@@ -62,25 +58,39 @@ def restore(
     parts: Iterable[list[Version]],
     rng: Random,
 ) -> bool:
-    """Create the data directory `directory` of member `name`. Returns False if the same restore has
-    created it before. Raises `Misconfigured` if it may contain a node's data, `Fault` if it cannot
-    be written. After a failure the folder is as it was."""
+    """Create a data directory from a backup. A failure leaves the directory as it was.
+
+    Args:
+        directory: The data directory to create.
+        name: The member's name.
+        seed: The identity of the new cluster.
+        contents: The backup's verified metadata.
+        parts: The backup's key versions, in batches and in ascending order.
+        rng: Generates the directory's disk id.
+
+    Returns:
+        False if the same restore had already created the directory, otherwise True.
+
+    Raises:
+        Misconfigured: The directory may contain other data, or the backup's revision is too high.
+        FatalError: The directory is in use or cannot be written.
+    """
     if not 0 <= contents.origin.revision <= MAX_RESTORABLE_REVISION:
         raise Misconfigured(
             f"the backup is at revision {contents.origin.revision}, which leaves no room for new "
             "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
         )
-    was_there = directory.exists()
+    keep_directory = directory.exists()
     with closing(DataDirectory(directory)) as data_directory:
         if (directory / _UNFINISHED).exists():
             _clear_locked(directory)
-        if _was_made(data_directory, name, seed, contents):
+        if _is_already_restored(data_directory, name, seed, contents):
             return False
         check_no_node_files(directory)
         try:
             _fill_directory(data_directory, name, seed, contents, parts, generate_id(rng))
         except BaseException as error:
-            _undo(directory, was_there=was_there)
+            _undo(directory, keep_directory=keep_directory)
             if isinstance(error, SqliteStateStore.errors):
                 raise storage_error(directory, error) from error
             raise
@@ -88,8 +98,11 @@ def restore(
 
 
 def clear_if_unused(directory: Path) -> bool:
-    """Whether no node has data in this folder. If so, delete what a killed restore or a node that
-    waited to join has left there. A folder that is in use or cannot be read counts as a node's."""
+    """Delete the leftovers of an interrupted restore or of a node that never joined.
+
+    Returns:
+        Whether the directory is now free of node data. False if it is locked or unreadable.
+    """
     if not list_node_files(directory):
         return True
     with suppress(FatalError), closing(DataDirectory(directory)):
@@ -98,26 +111,28 @@ def clear_if_unused(directory: Path) -> bool:
 
 
 def _clear_locked(directory: Path) -> bool:
-    """`clear_if_unused` for a folder that this process has locked. The file `unfinished` excuses a
-    state, but never a log or a watermark: a node may have started beside that file."""
+    """Implement `clear_if_unused` for a directory that this process has locked.
+
+    The marker file permits deleting a state, but never a non-empty log or watermark, because a node
+    may have been started in the directory despite the marker.
+    """
     if any(directory.glob("state*.db*")) and not (directory / _UNFINISHED).exists():
         return False
     with (
         closing(SqliteLogStore(directory / "log.db")) as log,
-        closing(FileWatermarkStore(directory / "watermark")) as mark,
+        closing(FileWatermarkStore(directory / "watermark")) as watermark_store,
     ):
-        if log.hard_state() is not None or mark.read() not in (None, EMPTY_WATERMARK):
+        if log.hard_state() is not None or watermark_store.read() not in (None, EMPTY_WATERMARK):
             return False
     _discard(directory)
     return True
 
 
-def _undo(directory: Path, *, was_there: bool) -> None:
-    """Remove everything that this restore has written. The folder must still be locked, so that no
-    other process has written there."""
+def _undo(directory: Path, *, keep_directory: bool) -> None:
+    """Remove what this restore has written. The directory must still be locked."""
     _discard(directory)
     (directory / "lock").unlink()
-    if not was_there:
+    if not keep_directory:
         directory.rmdir()
 
 
@@ -127,20 +142,22 @@ def _discard(directory: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def _was_made(
+def _is_already_restored(
     data_directory: DataDirectory, name: str, seed: ClusterSeed, contents: Contents
 ) -> bool:
-    """Whether the same restore has created this directory for this member. Its node may have run
-    since."""
+    """Return whether the same restore created this directory, even if its node has run since."""
     if not (data_directory.path / "log.db").exists():
         return False
     try:
         with closing(data_directory.log_store()) as log_store:
-            hard = log_store.hard_state()
+            hard_state = log_store.hard_state()
     except FatalError:
-        return False  # damaged or different, so not the result of this restore
-    first = _genesis(seed, contents)
-    return hard is not None and (hard.name, hard.genesis_checksum) == (name, first.checksum)
+        return False  # A corrupt or incompatible log is not the result of this restore.
+    genesis_entry = _genesis(seed, contents)
+    return hard_state is not None and (hard_state.name, hard_state.genesis_checksum) == (
+        name,
+        genesis_entry.checksum,
+    )
 
 
 def _fill_directory(
@@ -149,21 +166,22 @@ def _fill_directory(
     seed: ClusterSeed,
     contents: Contents,
     parts: Iterable[list[Version]],
-    disk: int,
+    disk_id: int,
 ) -> None:
-    unfinished = data_directory.path / _UNFINISHED
-    unfinished.touch(mode=0o600)
+    marker = data_directory.path / _UNFINISHED
+    marker.touch(mode=0o600)
     sync_directory(data_directory.path)
-    with ExitStack() as opened:
+    with ExitStack() as exit_stack:
         log_store = data_directory.log_store()
         watermark_store = data_directory.watermark_store()
-        state_store = data_directory.state_store(disk)
+        state_store = data_directory.state_store(disk_id)
         for store in (log_store, watermark_store, state_store):
-            opened.callback(store.close)
+            exit_stack.callback(store.close)
         write_state(state_store, seed, contents, parts)
-        unfinished.unlink()
-        sync_directory(data_directory.path)  # before the log exists: with a log it is never deleted
-        create_log(log_store, watermark_store, name, disk, seed, contents)
+        marker.unlink()
+        # The marker must be gone before the log exists, because nothing removes it afterwards.
+        sync_directory(data_directory.path)
+        create_log(log_store, watermark_store, name, disk_id, seed, contents)
 
 
 def _provisional_revision(seed: ClusterSeed, contents: Contents) -> int:
@@ -177,17 +195,20 @@ def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
 
 
 def base_position(seed: ClusterSeed, contents: Contents) -> LogPosition:
-    """The position after which the new cluster's log begins. It is the same on all members."""
+    """Return the position after which the new cluster's log starts on every member."""
     origin = contents.origin
-    first = _genesis(seed, contents)
-    return LogPosition(origin.index, origin.term, first.checksum)
+    genesis_entry = _genesis(seed, contents)
+    return LogPosition(origin.index, origin.term, genesis_entry.checksum)
 
 
 def write_state(
     store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[Version]]
 ) -> None:
-    """Write the state. It may be committed in steps, because no node starts without a log."""
-    blank = store.meta()
+    """Write the backup into an empty store. `restore` describes the arguments.
+
+    Intermediate commits are safe, because no node starts from a state without a log.
+    """
+    initial_meta = store.meta()
     size = 0
     for versions in parts:
         for version in versions:
@@ -195,23 +216,25 @@ def write_state(
             size += version_bytes(version)
         if size >= STATE_COMMIT_BYTES:
             size = 0
-            store.commit(blank, (), ())
+            store.commit(initial_meta, (), ())
     records = Records({})
     leases = Leases(records)
     for lease, ttl_ms, owner in contents.origin.leases:
         leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
     if contents.origin.access:
         records.put(ACCESS_RECORD, unpack_access(contents.origin.access))
-    meta = _meta(blank.disk_id, seed, contents)._replace(record_sum=records.checksum())
+    meta = _restored_meta(initial_meta.disk_id, seed, contents)._replace(
+        record_sum=records.checksum()
+    )
     store.commit(meta, *records.take_changes())
     store.poll_commit(wait=True)
 
 
-def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
+def _restored_meta(disk_id: int, seed: ClusterSeed, contents: Contents) -> Meta:
     origin = contents.origin
     base = base_position(seed, contents)
     return Meta(
-        disk_id=disk,
+        disk_id=disk_id,
         applied_index=base.index,
         term=base.term,
         checksum=base.checksum,
@@ -219,12 +242,12 @@ def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
         compacted_revision=origin.compacted,
         id_sum=contents.row_sum,
         state_hash=origin.state_hash,
-        last_session_id=first_session(seed),
+        last_session_id=_session_id_base(seed),
     )
 
 
-def first_session(seed: ClusterSeed) -> int:
-    """The number after which session numbers begin: some 62-bit number, from the cluster's id."""
+def _session_id_base(seed: ClusterSeed) -> int:
+    """Derive from the cluster id the 62-bit number after which session ids start."""
     return int.from_bytes(seed.cluster_id()[:8]) >> 2
 
 
@@ -232,24 +255,34 @@ def create_log(
     log_store: LogStore,
     watermark_store: WatermarkStore,
     name: str,
-    disk: int,
+    disk_id: int,
     seed: ClusterSeed,
     contents: Contents,
 ) -> None:
-    """Write an empty log that begins after the base, and a watermark at the base. This makes the
-    folder a data directory, so it must be the last step."""
+    """Write the watermark and an empty log that starts after `base_position`.
+
+    This makes the directory usable by a node, so it must be the last step of a restore.
+    """
     base = base_position(seed, contents)
-    first = _genesis(seed, contents)
-    watermark_store.write(Watermark(*base, base.term, 0))
-    hard = HardState(
+    genesis_entry = _genesis(seed, contents)
+    watermark_store.write(
+        Watermark(
+            index=base.index,
+            term=base.term,
+            checksum=base.checksum,
+            current_term=base.term,
+            voted_for=0,
+        )
+    )
+    hard_state = HardState(
         format=DIRECTORY_FORMAT,
         name=name,
-        disk_id=disk,
+        disk_id=disk_id,
         joining=False,
-        genesis=first.payload,
-        genesis_checksum=first.checksum,
+        genesis=genesis_entry.payload,
+        genesis_checksum=genesis_entry.checksum,
         term=base.term,
         base=base,
         base_cluster_time_ms=contents.tick,
     )
-    log_store.create(hard, ())
+    log_store.create(hard_state, ())

@@ -1,14 +1,15 @@
-"""Checks a data directory at start, before any actor runs, and creates new ones.
+"""Verifies a data directory at startup, and initializes the log of a new directory.
 
-The log, the watermark and the state must fit together. If they do not, the node ends with a storage
-fault. It must not vote, campaign or acknowledge, because it may have forgotten what it promised.
+The log must be consistent with the state and with the watermark, a separate file that records a
+lower bound on the log's content. Otherwise the node exits: it may have forgotten votes or
+acknowledgements, so it must not take part in Raft. The checks are:
 
-    watermark The log holds the watermark's entry, or its start was deleted up to there or further.
-              Term and vote are not older than the watermark's.
-    chain     Every entry of the log fits the one before it. This includes the last one: SQLite has
-              already removed what was not committed, so the last entry may have been acknowledged.
-    state     The log holds the entry that state.db applied last, or begins right after it. If
-              state.db was just installed from a snapshot, the log is emptied, and begins after it.
+* The log contains the watermark's entry or has been trimmed past it. The log's term and vote are
+  not older than the watermark's.
+* Each entry's checksum chains to the previous entry. A bad last entry is not treated as a torn
+  write: SQLite has already rolled those back, so the entry may have been acknowledged.
+* The log contains the last entry that state.db applied, or starts right after it. If the node
+  crashed just after installing a snapshot, the log is reset to start after the snapshot.
 """
 
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from dkv.messages.entries import (
     CONFIGURATION_KINDS,
     NO_CHECKSUM,
     Entry,
+    EntryKind,
     LogPosition,
     entry_bytes,
     entry_position,
@@ -44,75 +46,112 @@ EMPTY_WATERMARK = Watermark(0, 0, NO_CHECKSUM, 0, 0)
 
 
 class Recovered(NamedTuple):
-    """What was read from a directory that passed all checks."""
+    """The content of a data directory that passed all checks.
+
+    Attributes:
+        hard_state: The hard state.
+        watermark: The watermark.
+        last: The position of the last log entry.
+        recent: The positions of the entries after the watermark.
+        config_indexes: The indexes of the configuration entries in the log.
+        start: The state from which Raft starts.
+        seed: The cluster's identity.
+        limits: The cluster-wide limits.
+    """
 
     hard_state: HardState
     watermark: Watermark
     last: LogPosition
-    recent: tuple[LogPosition, ...]  # entries after the watermark's
-    config_indexes: tuple[int, ...]  # the indexes of entries that change the configuration
+    recent: tuple[LogPosition, ...]
+    config_indexes: tuple[int, ...]
     start: RecoveredState
     seed: ClusterSeed
     limits: ClusterLimits
 
 
 def create(
-    log_store: LogStore, watermark_store: WatermarkStore, hard: HardState, first: Entry
+    log_store: LogStore, watermark_store: WatermarkStore, hard_state: HardState, first_entry: Entry
 ) -> None:
-    """Create the log of a new directory: disk id, hard state and first entry in one transaction.
+    """Initialize the log of a new directory with its hard state and first entry.
 
-    The watermark is written first. As long as it records no entry and no promise, an interrupted
-    creation may be started again, because this node has sent nothing yet. Raises `Fault` if the
-    watermark shows that there was a log.
+    An empty watermark is written first. While the watermark is empty, the node has sent nothing, so
+    an interrupted creation can safely be repeated.
+
+    Raises:
+        FatalError: The watermark shows that the directory used to have a log.
     """
     watermark = watermark_store.read()
     if watermark not in (None, EMPTY_WATERMARK):
-        raise _fault("the log is gone, but the file 'watermark' shows that it had entries")
+        raise _data_loss_error(
+            "the log is gone, but the file 'watermark' shows that it had entries"
+        )
     watermark_store.write(EMPTY_WATERMARK)
-    log_store.create(hard, (first,))
+    log_store.create(hard_state, (first_entry,))
 
 
 def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> Recovered:
-    """Check the directory and return its content. Raises `Fault` that says what does not fit."""
-    hard = log_store.hard_state()
-    assert hard is not None, "a directory is created before it is examined"
+    """Check a data directory and return its content.
+
+    Args:
+        log_store: The log, which must have been created.
+        watermark_store: The watermark.
+        meta: The metadata of the state store.
+
+    Raises:
+        FatalError: The files are corrupt, inconsistent, or at an unsupported feature level.
+    """
+    hard_state = log_store.hard_state()
+    assert hard_state is not None, "a directory is created before it is examined"
     watermark = watermark_store.read()
     if watermark is None:
-        raise _fault(
+        raise _data_loss_error(
             "the file 'watermark' is missing or damaged, so the node cannot tell whether its log "
             "is complete"
         )
-    _compare_promises(hard, watermark)
-    reader = _read(log_store, hard, watermark, meta)
+    _check_term_and_vote(hard_state, watermark)
+    reader = _read_log(log_store, hard_state, watermark, meta)
     _check_feature_level(reader, meta)
-    if _ends_before_state(reader, meta):
-        hard = _begin_after_state(log_store, hard, meta)
-        reader = _read(log_store, hard, watermark, meta)
-    _check_state(hard, meta, reader.at_applied)
-    seed, limits = read_seed(hard)
+    if _is_snapshot_install_unfinished(reader, meta):
+        hard_state = _reset_log_to_snapshot(log_store, hard_state, meta)
+        reader = _read_log(log_store, hard_state, watermark, meta)
+    _check_state(hard_state, meta, reader.applied_position)
+    seed, limits = read_seed(hard_state)
     return Recovered(
-        hard,
-        watermark,
-        reader.last,
-        tuple(entry_position(e) for e in reader.entries if e.index > watermark.index),
-        tuple(reader.configuring),
-        reader.start(meta, seed),
-        seed,
-        limits,
+        hard_state=hard_state,
+        watermark=watermark,
+        last=reader.last,
+        recent=tuple(
+            entry_position(entry) for entry in reader.entries if entry.index > watermark.index
+        ),
+        config_indexes=tuple(reader.config_indexes),
+        start=reader.start(meta, seed),
+        seed=seed,
+        limits=limits,
     )
 
 
-def read_seed(hard: HardState) -> tuple[ClusterSeed, ClusterLimits]:
-    """The seed and the limits of the cluster for which a directory was created."""
-    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_checksum))
+def read_seed(hard_state: HardState) -> tuple[ClusterSeed, ClusterLimits]:
+    """Return the seed and the limits of the cluster for which a directory was created."""
+    first_entry = Entry(
+        index=1,
+        term=0,
+        kind=EntryKind.GENESIS,
+        cluster_time_ms=0,
+        wall_ms=0,
+        payload=hard_state.genesis,
+        checksum=hard_state.genesis_checksum,
+    )
+    return read_genesis(first_entry)
 
 
-def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta) -> "_LogReader":
-    reader = _LogReader(hard, watermark, meta.applied_index)
-    for entry in log_store.entries(hard.base.index + 1, 2**62):
+def _read_log(
+    log_store: LogStore, hard_state: HardState, watermark: Watermark, meta: Meta
+) -> "_LogReader":
+    reader = _LogReader(hard_state, watermark, meta.applied_index)
+    for entry in log_store.entries(hard_state.base.index + 1, 2**62):
         reader.read(entry)
     if reader.last.index < watermark.index:
-        raise _fault(
+        raise _data_loss_error(
             f"the log ends at entry {reader.last.index}, but the file 'watermark' shows that it "
             f"had entry {watermark.index}: acknowledged entries are lost"
         )
@@ -123,131 +162,141 @@ def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
     """Refuse a directory whose state machine would have to apply entries at an obsolete level."""
     if meta.feature_level >= MIN_SUPPORTED_LEVEL:
         return  # The log may still contain older entries, but they are already applied.
-    # A new or restored state is at the first level, and then the log decides.
+    # A new or restored state is at the bootstrap level, so the log's level is what matters.
     log_is_obsolete = any(config.has_obsolete_level for config in reader.config_history)
     if meta.feature_level > BOOTSTRAP_LEVEL or log_is_obsolete:
         raise ObsoleteFeatureLevelError("the data directory")
 
 
-def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:
-    """Whether state.db was installed from a snapshot, and the node ended before the log was emptied
-    for it. (The watermark's entry is committed. If that entry were newer than the state, the log
-    would hold the state's entry too.)"""
+def _is_snapshot_install_unfinished(reader: "_LogReader", meta: Meta) -> bool:
+    """Return whether the node stopped after installing a snapshot but before resetting its log.
+
+    The snapshot must be newer than the watermark. The watermark's entry is committed, so an intact
+    log would contain the last entry of any older snapshot.
+    """
     if (
         not meta.snapshot_index
         or meta.snapshot_index != meta.applied_index
-        or meta.disk_id != reader.hard.disk_id
+        or meta.disk_id != reader.hard_state.disk_id
     ):
         return False
-    held = reader.at_applied == (meta.applied_index, meta.term, meta.checksum)
-    newer = meta.applied_index > max(reader.hard.base.index, reader.watermark.index)
-    return newer and not held
+    is_in_log = reader.applied_position == _applied_position(meta)
+    is_newer = meta.applied_index > max(reader.hard_state.base.index, reader.watermark.index)
+    return is_newer and not is_in_log
 
 
-def _begin_after_state(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
-    base = LogPosition(meta.applied_index, meta.term, meta.checksum)
-    hard = rebase_hard_state(hard, base, meta.cluster_time_ms, meta.configuration)
+def _applied_position(meta: Meta) -> LogPosition:
+    return LogPosition(meta.applied_index, meta.term, meta.checksum)
+
+
+def _reset_log_to_snapshot(log_store: LogStore, hard_state: HardState, meta: Meta) -> HardState:
+    base = _applied_position(meta)
+    hard_state = rebase_hard_state(hard_state, base, meta.cluster_time_ms, meta.configuration)
     log_store.replace(1, ())
-    log_store.set_hard_state(hard)
+    log_store.set_hard_state(hard_state)
     log_store.commit()
-    return hard
+    return hard_state
 
 
-def _compare_promises(hard: HardState, watermark: Watermark) -> None:
-    if hard.term > watermark.current_term:
-        return  # a crash between the commit and the watermark's write: no letter was sent yet
-    if hard.term == watermark.current_term and watermark.voted_for in (0, hard.voted_for):
+def _check_term_and_vote(hard_state: HardState, watermark: Watermark) -> None:
+    if hard_state.term > watermark.current_term:
+        # The node crashed between writing the log and the watermark, before it sent any message.
         return
-    raise _fault(
-        f"the log's term and vote (term {hard.term}) are older than those in the file 'watermark' "
+    if hard_state.term == watermark.current_term and watermark.voted_for in (
+        0,
+        hard_state.voted_for,
+    ):
+        return
+    raise _data_loss_error(
+        f"the log's term and vote (term {hard_state.term}) are older than those in the file 'watermark' "
         f"(term {watermark.current_term}): log.db was replaced by an older copy"
     )
 
 
 class _LogReader:
-    """Reads the log once: verifies the chain, and collects what consensus needs to start."""
+    """Verifies the checksum chain and collects Raft's initial state in one pass over the log."""
 
-    def __init__(self, hard: HardState, watermark: Watermark, applied: int) -> None:
-        self.hard = hard
+    def __init__(self, hard_state: HardState, watermark: Watermark, applied_index: int) -> None:
+        self.hard_state = hard_state
         self.watermark = watermark
-        self.last = hard.base
-        self.tick = hard.base_cluster_time_ms
-        self.entries: list[Entry] = []  # from the watermark's entry on
-        self.runs: list[tuple[int, int]] = []
-        self.config_history = [hard.configuration()]
-        self.configuring: list[int] = []
+        self.last = hard_state.base
+        self.cluster_time_ms = hard_state.base_cluster_time_ms
+        self.entries: list[Entry] = []  # Starts at the watermark's entry.
+        # The first index and the term of each run of entries with the same term.
+        self.term_runs: list[tuple[int, int]] = []
+        self.config_history = [hard_state.configuration()]
+        self.config_indexes: list[int] = []
         self.log_size = LogSize()
-        self.at_applied = hard.base if applied == hard.base.index else None
-        self._applied = applied
+        self.applied_position = hard_state.base if applied_index == hard_state.base.index else None
+        self._applied_index = applied_index
 
     def read(self, entry: Entry) -> None:
         if entry.index != self.last.index + 1 or not is_intact(entry, self.last.checksum):
-            raise _fault(f"entry {self.last.index + 1} of the log is missing or damaged")
-        if not self.runs or self.runs[-1][1] != entry.term:
-            self.runs.append((entry.index, entry.term))
-        if entry.index == self.watermark.index and entry_position(entry) != self.watermark[:3]:
-            raise _fault(
+            raise _data_loss_error(f"entry {self.last.index + 1} of the log is missing or damaged")
+        if not self.term_runs or self.last.term != entry.term:
+            self.term_runs.append((entry.index, entry.term))
+        if entry.index == self.watermark.index and entry_position(entry) != self.watermark.position:
+            raise _data_loss_error(
                 f"entry {entry.index} of the log is not the one that the file 'watermark' names"
             )
         if entry.index >= self.watermark.index:
             self.entries.append(entry)
         if entry.kind in CONFIGURATION_KINDS:
-            self.configuring.append(entry.index)
+            self.config_indexes.append(entry.index)
             self.config_history.append(configuration.apply_entry(entry, self.config_history[-1]))
         self.log_size.add(entry.index, entry_bytes(entry))
         self.last = entry_position(entry)
-        self.tick = entry.cluster_time_ms
-        if entry.index == self._applied:
-            self.at_applied = self.last
+        self.cluster_time_ms = entry.cluster_time_ms
+        if entry.index == self._applied_index:
+            self.applied_position = self.last
 
     def start(self, meta: Meta, seed: ClusterSeed) -> RecoveredState:
-        hard = self.hard
+        hard_state = self.hard_state
         if not self.config_history[0].is_formed:
             self.config_history[0] = initial_configuration(seed.names)
         return RecoveredState(
-            name=hard.name,
-            disk_id=hard.disk_id,
-            joining=hard.joining,
-            term=hard.term,
-            voted_for=hard.voted_for,
-            base=hard.base,
-            term_runs=tuple(self.runs),
+            name=hard_state.name,
+            disk_id=hard_state.disk_id,
+            joining=hard_state.joining,
+            term=hard_state.term,
+            voted_for=hard_state.voted_for,
+            base=hard_state.base,
+            term_runs=tuple(self.term_runs),
             entries=tuple(self.entries),
             config_history=tuple(self.config_history),
             commit_index=max(self.watermark.index, meta.applied_index),
             applied_index=meta.applied_index,
-            cluster_time_ms=self.tick,
+            cluster_time_ms=self.cluster_time_ms,
             segments=tuple(self.log_size.segments),
             acknowledged=self.watermark.acknowledged,
         )
 
 
-def _check_state(hard: HardState, meta: Meta, held: LogPosition | None) -> None:
-    """Compare state.db with the log. `held` is the log's entry at the index that state.db applied
-    last."""
-    if meta.disk_id != hard.disk_id:
-        raise _fault("state.db and log.db come from different data directories")
+def _check_state(hard_state: HardState, meta: Meta, log_position: LogPosition | None) -> None:
+    """Check state.db against the log, whose entry at the applied index is `log_position`."""
+    if meta.disk_id != hard_state.disk_id:
+        raise _data_loss_error("state.db and log.db come from different data directories")
     if meta.diverged:
         raise FatalError(
             ExitCode.DIVERGED,
             "this node's state differs from that of the majority, so it must not be used any more. "
             "Keep its data directory for inspection",
         )
-    if meta.applied_index < hard.base.index:
-        raise _fault(
+    if meta.applied_index < hard_state.base.index:
+        raise _data_loss_error(
             f"state.db ends at entry {meta.applied_index}, but the log begins after entry "
-            f"{hard.base.index}: the entries in between are missing"
+            f"{hard_state.base.index}: the entries in between are missing"
         )
-    if meta.applied_index and held != (meta.applied_index, meta.term, meta.checksum):
-        raise _fault(
-            f"state.db has applied entry {meta.applied_index} of term {meta.term}, but the log does not "
-            "have it: one of the two files was replaced by a copy from another time"
+    if meta.applied_index and log_position != _applied_position(meta):
+        raise _data_loss_error(
+            f"state.db has applied entry {meta.applied_index} of term {meta.term}, but the log "
+            "does not have it: one of the two files was replaced by a copy from another time"
         )
 
 
-def _fault(why: str) -> FatalError:
+def _data_loss_error(reason: str) -> FatalError:
     return FatalError(
         ExitCode.STORAGE_FAULT,
-        f"{why}. This disk may have lost data that it acknowledged, so the node does not start. "
+        f"{reason}. This disk may have lost data that it acknowledged, so the node does not start. "
         "The other nodes continue. Keep the data directory for inspection",
     )

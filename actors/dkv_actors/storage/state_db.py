@@ -1,13 +1,18 @@
-"""state.db: stores the versions of every key, the sessions and the metadata in SQLite.
+"""state.db: stores the state machine's data in SQLite.
 
-The Raft log can replay everything that is not committed here. So a commit is made only about once a
-second, and another thread writes it (`actors/dkv_actors/storage/state_writer.py`, which also describes the
-tables). Reads see everything: what is not in the file yet comes from memory, the rest through a
-connection of its own.
+There are three tables, and every row has a checksum (`chk`):
 
-Keys, their order and their newest versions are in memory (`dkv/kv/key_index.py`). So are the id and
-checksum of each chunk, because SQLite returns damaged rows as if they were good. If a page is
-damaged or is an older copy, SQLite may also leave out rows without an error.
+    chunks    About one page of consecutive key versions per row (see `chunks`). A chunk's id is a
+              lower bound on the ids of its versions. Compaction removes superseded versions.
+    sessions  Sessions, and other records such as leases and permissions (`dkv.kv.records`).
+    meta      One row with the format version and `Meta`.
+
+Anything that is not committed here can be replayed from the Raft log. So a commit happens only
+about once a second, on a background thread (`state_writer`). Reads see all changes: those that are
+not yet in the file come from memory, and the rest through a separate read-only connection.
+
+Keys are indexed in memory (`dkv.kv.key_index`). The id and checksum of every chunk are also kept in
+memory, because SQLite may silently return wrong rows, or omit rows, if a page is corrupt or stale.
 """
 
 import sqlite3
@@ -25,7 +30,7 @@ from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
 from dkv.kv.version import Version, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
-from dkv.packing import unpack
+from dkv.packing import pack, unpack
 from dkv_actors.storage.chunks import (
     UNDERFULL_BYTES,
     chunk_bytes,
@@ -35,46 +40,76 @@ from dkv_actors.storage.chunks import (
 )
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
-from dkv_actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
+from dkv_actors.storage.state_writer import Changes, StateWriter, Transaction, WrittenChunk
 
-_CACHE_KIB = 8 * 1024  # a commit empties the reader's cache, which takes 5 ms with 64 MiB
-_KEY_BYTES = 100  # about what a version has beside its value
+FORMAT = 5
+
+_SCHEMA = """
+CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, chk INTEGER NOT NULL);
+CREATE TABLE sessions (id INTEGER PRIMARY KEY, state BLOB NOT NULL, chk INTEGER NOT NULL);
+CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk INTEGER NOT NULL)
+"""
+_SELECT_CHUNK = "SELECT body FROM chunks WHERE id = ?"
+_SELECT_CHUNKS_AFTER = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY id"
+
+_CACHE_KIB = 8 * 1024  # Each commit clears the reader's cache, which would take 5 ms for 64 MiB.
+_VERSION_OVERHEAD_BYTES = 100  # The approximate size of a version without its value.
 _CHECKSUM_BITS = 32
-_CHECKSUM_MAX = (1 << _CHECKSUM_BITS) - 1
+_CHECKSUM_MASK = (1 << _CHECKSUM_BITS) - 1
 
-_CHUNK = "SELECT body FROM chunks WHERE id = ?"
-_CHUNKS = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY id"
+# A chunk's id and checksum, packed into one integer to save memory. References sort by id, and 0
+# means no chunk. The checksum of a modified chunk is meaningless until the chunk has been written.
+_ChunkRef = int
+
+
+def _chunk_ref(chunk_id: int, checksum: int) -> _ChunkRef:
+    return chunk_id << _CHECKSUM_BITS | checksum
+
+
+def _chunk_id(chunk: _ChunkRef) -> int:
+    return chunk >> _CHECKSUM_BITS
+
+
+def _pack_meta(meta: Meta) -> bytes:
+    return pack((FORMAT, *meta))
 
 
 class SqliteStateStore:
-    """A `Store` (see dkv/kv/store.py) in an SQLite file. `wake` is called by the writing thread
-    when `settle` has something new to say."""
+    """A `dkv.kv.store.Store` backed by an SQLite file. That protocol documents the methods fully.
+
+    Args:
+        path: The file, which is created if necessary.
+        disk_id: The id of the data directory, which is stored in a new file.
+        guard: The guard shared by the directory's files, if there is one.
+        wake: Called on the writer thread when `poll_commit` has a new result.
+
+    Raises:
+        FatalError: The file cannot be opened, is corrupt, or has an unsupported format.
+    """
 
     errors = sqlite3.Error
 
     def __init__(
         self,
         path: Path,
-        disk: int,
+        disk_id: int,
         guard: FileGuard | None = None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
         self._db = Database(path, _CACHE_KIB, guard, shared=True)
         self._read = self._db.reader.execute
-        # the latter: to the writer
-        self._new = Changes({}, {})
-        self._given = Changes({}, {})
-        self._new_bytes = self._given_bytes = 0  # of the values in them
-        self._is_committing = False  # a commit goes on
-        # Id and checksum of each chunk, as one integer. The checksum of a changed chunk has no
-        # meaning until the chunk is in the file again.
-        self._chunks = SortedSet(0)
-        self._thinned: set[int] = set()  # ids of the chunks that `merge` has to look at
-        self._last_read: list[Version] = []  # the versions of one chunk
+        self._new = Changes({}, {})  # Changes since the last call to `commit`.
+        self._in_flight = Changes({}, {})  # Changes that the writer thread is committing.
+        self._new_value_bytes = 0
+        self._in_flight_value_bytes = 0
+        self._is_committing = False
+        self._chunks = SortedSet(0)  # A `_ChunkRef` for each chunk.
+        self._merge_candidates: set[int] = set()  # The ids of chunks that may be underfull.
+        self._last_read: list[Version] = []  # The most recently read chunk.
         try:
             self._writer = StateWriter(self._db, wake)
             if self._db.is_empty():
-                self._writer.create(disk)
+                self._writer.create(_SCHEMA, _pack_meta(Meta(disk_id)))
             self._meta = self._read_meta()
         except (FatalError, self.errors) as error:
             self._db.close(orderly=False)
@@ -82,13 +117,14 @@ class SqliteStateStore:
 
     # -- meta and sessions -----------------------------------------------------------------------
     def meta(self) -> Meta:
+        """Return the metadata of the latest commit, even while that commit is in flight."""
         return self._meta
 
     def _read_meta(self) -> Meta:
-        found = self._read("SELECT state, chk FROM meta").fetchone()
-        if found is None or not isinstance(found[0], bytes) or crc32(found[0]) != found[1]:
-            raise self._damaged("its meta row")
-        state_format, *fields = unpack(found[0], use_list=False)
+        packed, checksum = self._read("SELECT state, chk FROM meta").fetchone() or (None, None)
+        if not isinstance(packed, bytes) or crc32(packed) != checksum:
+            raise self._corruption_error("its meta row")
+        state_format, *fields = unpack(packed, use_list=False)
         if state_format != FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
@@ -98,183 +134,193 @@ class SqliteStateStore:
         return Meta(*fields)
 
     def records(self) -> Iterable[tuple[int, bytes]]:
+        """Return the id and encoded content of every record, waiting for a commit in flight."""
         self.poll_commit(wait=True)
-        found = self._read("SELECT id, state, chk FROM sessions ORDER BY id").fetchall()
-        for number, state, checksum in found:
-            is_valid = isinstance(number, int) and isinstance(state, bytes)
-            if not is_valid or record_checksum(number, state) != checksum:
-                raise self._damaged(f"session {number}")
-        return [(number, state) for number, state, _checksum in found]
+        rows = self._read("SELECT id, state, chk FROM sessions ORDER BY id").fetchall()
+        for record_id, packed, checksum in rows:
+            is_valid = isinstance(record_id, int) and isinstance(packed, bytes)
+            if not is_valid or record_checksum(record_id, packed) != checksum:
+                raise self._corruption_error(f"session {record_id}")
+        return [(record_id, packed) for record_id, packed, _checksum in rows]
 
     # -- versions --------------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
-        """See `Store`. Column types are checked, because SQLite does not enforce them: in a damaged
-        row a number may be a text, or NULL."""
-        found: list[Version] = []
-        size = SLICE_BYTES
-        with closing(self._read(_CHUNKS, (after,))) as cursor:
-            for first, body, checksum in cursor:
-                is_valid = type(first) is int and type(body) is bytes
-                if not is_valid or chunk_checksum(first, body) != checksum:
-                    raise self._damaged(f"the chunk at version {first}")
-                self._chunks.add(first << _CHECKSUM_BITS | checksum)
+        """Verify and index the next chunks after opening the file, and return their versions."""
+        result: list[Version] = []
+        budget_bytes = SLICE_BYTES
+        with closing(self._read(_SELECT_CHUNKS_AFTER, (after,))) as cursor:
+            for chunk_id, body, checksum in cursor:
+                # SQLite does not enforce column types, so a corrupt row can contain anything.
+                is_valid = type(chunk_id) is int and type(body) is bytes
+                if not is_valid or chunk_checksum(chunk_id, body) != checksum:
+                    raise self._corruption_error(f"the chunk at version {chunk_id}")
+                self._chunks.add(_chunk_ref(chunk_id, checksum))
                 if len(body) < UNDERFULL_BYTES:
-                    self._thinned.add(first)
-                links = unpack_versions(body)
-                found += links
-                size -= max(len(body), len(links) * _KEY_BYTES)  # a chunk keeps equal fields once
-                if size <= 0:
+                    self._merge_candidates.add(chunk_id)
+                versions = unpack_versions(body)
+                result += versions
+                # The body alone understates the work, because it stores repeated fields only once.
+                budget_bytes -= max(len(body), len(versions) * _VERSION_OVERHEAD_BYTES)
+                if budget_bytes <= 0:
                     break
-        return found
+        return result
 
     def add(self, version: Version) -> None:
+        """Buffer a new version for the next commit."""
         self._new.versions[version.id] = version
-        self._new_bytes += len(version.value or b"")
+        self._new_value_bytes += len(version.value or b"")
 
     def version(self, version_id: int) -> Version:
+        """Return the version with this id. Raises `FatalError` if it is missing or corrupt."""
         new = self._new.versions
-        given = self._given.versions
-        return new.get(version_id) or given.get(version_id) or self._find(version_id)
+        in_flight = self._in_flight.versions
+        return new.get(version_id) or in_flight.get(version_id) or self._read_version(version_id)
 
-    def _find(self, version_id: int) -> Version:
-        """Read a version from its chunk. The last chunk is kept in memory, because neighbours are
-        often read next."""
+    def _read_version(self, version_id: int) -> Version:
+        """Read a version from its chunk, caching the chunk because nearby reads often follow."""
         versions = self._last_read
         if not versions or not versions[0].id <= version_id <= versions[-1].id:
-            versions = self._last_read = self._content(self._chunk_of(version_id))
-        place = bisect_left(versions, version_id, key=attrgetter("id"))
-        if place < len(versions) and versions[place].id == version_id:
-            return versions[place]
-        raise self._damaged(f"version {version_id} is missing, so its chunk")
+            versions = self._read_chunk(self._find_chunk(version_id))
+            self._last_read = versions
+        index = bisect_left(versions, version_id, key=attrgetter("id"))
+        if index < len(versions) and versions[index].id == version_id:
+            return versions[index]
+        raise self._corruption_error(f"version {version_id} is missing, so its chunk")
 
-    def _chunk_of(self, version_id: int) -> int:
-        """The only chunk that can hold this version; 0 if there is none."""
-        return self._chunks.floor(version_id << _CHECKSUM_BITS | _CHECKSUM_MAX) or 0
+    def _find_chunk(self, version_id: int) -> _ChunkRef:
+        """Return the only chunk that can contain this version, or 0."""
+        return self._chunks.floor(_chunk_ref(version_id, _CHECKSUM_MASK)) or 0
 
-    def _chunk_before(self, chunk: int) -> int:
-        """The chunk before this one; 0 if there is none."""
+    def _chunk_before(self, chunk: _ChunkRef) -> _ChunkRef:
         return self._chunks.floor(chunk - 1) or 0
 
-    def _chunk_after(self, chunk: int) -> int:
-        """The next chunk; 0 if there is none."""
+    def _chunk_after(self, chunk: _ChunkRef) -> _ChunkRef:
         return next(self._chunks.iter_from(chunk + 1), 0)
 
-    def _content(self, chunk: int) -> list[Version]:
-        """The versions of a chunk. Some may have been deleted since it was written."""
-        first = chunk >> _CHECKSUM_BITS
-        checksum = chunk & _CHECKSUM_MAX
-        for changes in (self._new, self._given):
-            if first in changes.chunks:
-                return changes.chunks[first]
+    def _read_chunk(self, chunk: _ChunkRef) -> list[Version]:
+        """Return the versions in a chunk, taking uncommitted changes into account."""
+        chunk_id = _chunk_id(chunk)
+        checksum = chunk & _CHECKSUM_MASK
+        for changes in (self._new, self._in_flight):
+            if chunk_id in changes.chunks:
+                return changes.chunks[chunk_id]
         if not chunk:
             return []
-        found = self._read(_CHUNK, (first,)).fetchone()
-        if (
-            found is None
-            or type(found[0]) is not bytes
-            or chunk_checksum(first, found[0]) != checksum
-        ):
-            raise self._damaged(f"the chunk at version {first}")
-        return unpack_versions(found[0])
+        (body,) = self._read(_SELECT_CHUNK, (chunk_id,)).fetchone() or (None,)
+        if type(body) is not bytes or chunk_checksum(chunk_id, body) != checksum:
+            raise self._corruption_error(f"the chunk at version {chunk_id}")
+        return unpack_versions(body)
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
-        found: list[Version] = []
-        for versions in self._contents(after, through):
+        """Return about `size` bytes of the versions with `after < id <= through`, in order."""
+        result: list[Version] = []
+        for versions in self._iter_batches(after, through):
             for version in versions:
                 if after < version.id <= through:
-                    found.append(version)
+                    result.append(version)
                     size -= version_bytes(version)
                     if size <= 0:
-                        return found
-        return found
+                        return result
+        return result
 
-    def _contents(self, after: int, through: int) -> Iterable[Iterable[Version]]:
-        """The versions between two ids, and some more: first chunks, then those in memory."""
-        for chunk in self._chunks.iter_from(self._chunk_of(after)):
-            if chunk >> _CHECKSUM_BITS > through:
+    def _iter_batches(self, after: int, through: int) -> Iterable[Iterable[Version]]:
+        """Yield batches of versions that cover at least this range of ids, in order."""
+        for chunk in self._chunks.iter_from(self._find_chunk(after)):
+            if _chunk_id(chunk) > through:
                 return
-            yield self._content(chunk)
-        yield self._given.versions.values()
+            yield self._read_chunk(chunk)
+        yield self._in_flight.versions.values()
         yield self._new.versions.values()
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """See `Store`. What is left of a chunk keeps its id, even if the first version is deleted,
-        because searches rely on it."""
-        if ids[0] in self._given.versions and not self.poll_commit():
-            return 0, 0  # until it is in a chunk
+        """Delete those of the ascending `ids` that share a chunk with the first one.
+
+        The chunk keeps its id even if its first version is deleted, because lookups rely on that id.
+
+        Returns:
+            The number of ids that were processed, and the sum of the ids that were deleted.
+        """
+        if ids[0] in self._in_flight.versions and not self.poll_commit():
+            return 0, 0  # The caller must retry once the version has been written to a chunk.
         new = self._new.versions
-        if ids[0] in new:  # then the others are not written yet either
+        if ids[0] in new:  # The ids ascend, so none of these versions has been written yet.
             return len(ids), sum([version_id for version_id in ids if new.pop(version_id, None)])
-        chunk = self._chunk_of(ids[0])
-        versions = self._content(chunk)
+        chunk = self._find_chunk(ids[0])
+        versions = self._read_chunk(chunk)
         count = max(bisect_right(ids, versions[-1].id) if versions else 0, 1)
-        doomed = set(ids[:count])
-        left = [version for version in versions if version.id not in doomed]
-        if len(left) < len(versions):
+        ids_to_delete = set(ids[:count])
+        survivors = [version for version in versions if version.id not in ids_to_delete]
+        if len(survivors) < len(versions):
             self._last_read = []
-            first = chunk >> _CHECKSUM_BITS
-            if left:
-                self._new.chunks[first] = left
-                self._thinned.add(first)
+            chunk_id = _chunk_id(chunk)
+            if survivors:
+                self._new.chunks[chunk_id] = survivors
+                self._merge_candidates.add(chunk_id)
             else:
-                self._remove(chunk)
-            if is_large(versions):  # its neighbours may be thin
-                beside = self._chunk_before(chunk), self._chunk_after(chunk)
-                self._thinned.update(other >> _CHECKSUM_BITS for other in beside if other)
-        return count, sum([version.id for version in versions if version.id in doomed])
+                self._remove_chunk(chunk)
+            if is_large(versions):  # The neighbours may be underfull, and can now be merged.
+                neighbours = self._chunk_before(chunk), self._chunk_after(chunk)
+                self._merge_candidates.update(_chunk_id(other) for other in neighbours if other)
+        return count, sum([version.id for version in versions if version.id in ids_to_delete])
 
-    def _remove(self, chunk: int) -> None:
+    def _remove_chunk(self, chunk: _ChunkRef) -> None:
         self._chunks.remove(chunk)
-        self._thinned.discard(chunk >> _CHECKSUM_BITS)
-        self._new.chunks[chunk >> _CHECKSUM_BITS] = []
+        self._merge_candidates.discard(_chunk_id(chunk))
+        self._new.chunks[_chunk_id(chunk)] = []
 
-    # -- thin chunks -----------------------------------------------------------------------------
+    # -- merging underfull chunks ----------------------------------------------------------------
     @property
     def needs_merge(self) -> bool:
-        return bool(self._thinned)
+        """Whether `merge` has work to do."""
+        return bool(self._merge_candidates)
 
     def merge(self) -> None:
-        """See `Store`. Consecutive chunks are divided anew if one is thin, or if they have to be
-        written anyway."""
-        room = SLICE_BYTES
-        while self._thinned and room > 0:
-            run, read_bytes = self._next_run(room)
-            room -= read_bytes
+        """Rebalance a few runs of adjacent chunks that are underfull or must be rewritten anyway."""
+        budget_bytes = SLICE_BYTES
+        while self._merge_candidates and budget_bytes > 0:
+            run, read_bytes = self._next_run(budget_bytes)
+            budget_bytes -= read_bytes
             if len(run) < 2:
                 continue
-            has_changed = any(chunk >> _CHECKSUM_BITS in self._new.chunks for chunk in run)
+            has_changed = any(_chunk_id(chunk) in self._new.chunks for chunk in run)
             if has_changed or min(map(chunk_bytes, run.values())) < UNDERFULL_BYTES:
                 groups = rebalance_chunks(
                     [version for chunk in sorted(run) for version in run[chunk]]
                 )
                 for chunk in run:
-                    self._remove(chunk)
+                    self._remove_chunk(chunk)
                 for group in groups:
-                    self._chunks.add(group[0].id << _CHECKSUM_BITS)
+                    self._chunks.add(_chunk_ref(group[0].id, checksum=0))
                     self._new.chunks[group[0].id] = group
 
-    def _next_run(self, room: int) -> tuple[dict[int, list[Version]], int]:
-        """Return consecutive chunks with their versions, and how many bytes were read for that.
+    def _next_run(self, budget_bytes: int) -> tuple[dict[_ChunkRef, list[Version]], int]:
+        """Collect a run of adjacent merge candidates, up to about `budget_bytes`.
 
-        These are a thinned chunk and the thinned ones around it, about `room` bytes of them. While
-        all together are thin, other neighbours are added. Large versions are left out."""
-        run: dict[int, list[Version]] = {}
-        size = read_bytes = 0
-        start = self._chunk_of(self._thinned.pop())
-        sides = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)
-        for chunk, beyond in sides:
+        Other neighbours are included while the run as a whole is underfull. A large version ends
+        the run.
+
+        Returns:
+            The versions of each chunk in the run, and the number of bytes that were read.
+        """
+        run: dict[_ChunkRef, list[Version]] = {}
+        size = 0
+        read_bytes = 0
+        start = self._find_chunk(self._merge_candidates.pop())
+        directions = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)
+        for chunk, advance in directions:
             while chunk and (
-                size < UNDERFULL_BYTES or (size < room and chunk >> _CHECKSUM_BITS in self._thinned)
+                size < UNDERFULL_BYTES
+                or (size < budget_bytes and _chunk_id(chunk) in self._merge_candidates)
             ):
-                self._thinned.discard(chunk >> _CHECKSUM_BITS)
-                versions = self._content(chunk)
-                more = chunk_bytes(versions)
-                read_bytes += max(more, UNDERFULL_BYTES)
+                self._merge_candidates.discard(_chunk_id(chunk))
+                versions = self._read_chunk(chunk)
+                chunk_size = chunk_bytes(versions)
+                read_bytes += max(chunk_size, UNDERFULL_BYTES)
                 if is_large(versions):
                     break
                 run[chunk] = versions
-                size += more
-                chunk = beyond(chunk)
+                size += chunk_size
+                chunk = advance(chunk)
             if not run:
                 break
         return run, read_bytes
@@ -283,65 +329,72 @@ class SqliteStateStore:
     def commit(
         self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
     ) -> None:
+        """Wait for the previous commit, then pass all buffered changes to the writer thread."""
         self.poll_commit(wait=True)
-        self._given = self._new
+        self._in_flight = self._new
         self._new = Changes({}, {})
-        self._given_bytes = self._new_bytes
-        self._new_bytes = 0
+        self._in_flight_value_bytes = self._new_value_bytes
+        self._new_value_bytes = 0
         self._meta = meta
         self._is_committing = True
-        self._writer.begin(Transaction(self._given, meta, changed, ended))
+        self._writer.submit(Transaction(self._in_flight, _pack_meta(meta), changed, ended))
 
     def poll_commit(self, *, wait: bool = False) -> bool:
-        while (wait and self._is_committing) or not self._writer.ended.empty():
-            ended = self._writer.ended.get()
-            if isinstance(ended, BaseException):
-                self._writer.ended.put(ended)  # it stays the answer
-                raise ended
-            self._note(ended)
+        """Return whether all commits have completed. Raises any error of the writer thread."""
+        while (wait and self._is_committing) or not self._writer.results.empty():
+            result = self._writer.results.get()
+            if isinstance(result, BaseException):
+                self._writer.results.put(result)  # Later calls must raise the same error.
+                raise result
+            self._finish_commit(result)
         return not self._is_committing
 
-    def _note(self, written: Written) -> None:
-        """A commit has ended: from now on, the file has these chunks."""
-        for first, checksum, is_thin in written:
-            if first in self._new.chunks:
-                continue  # it has changed again
-            if first in self._given.chunks:
-                self._chunks.remove(self._chunk_of(first))
-            elif is_thin:
-                self._thinned.add(first)
-            self._chunks.add(first << _CHECKSUM_BITS | checksum)
-        self._given = Changes({}, {})
-        self._given_bytes = 0
+    def _finish_commit(self, written_chunks: list[WrittenChunk]) -> None:
+        """Index the chunks that a commit has written, and release their copies in memory."""
+        for chunk in written_chunks:
+            if chunk.id in self._new.chunks:
+                continue  # The chunk was modified again during the commit.
+            if chunk.id in self._in_flight.chunks:
+                self._chunks.remove(self._find_chunk(chunk.id))
+            elif chunk.is_underfull:
+                self._merge_candidates.add(chunk.id)
+            self._chunks.add(_chunk_ref(chunk.id, chunk.checksum))
+        self._in_flight = Changes({}, {})
+        self._in_flight_value_bytes = 0
         self._is_committing = False
 
     def mark_diverged(self, meta: Meta) -> None:
+        """Discard the buffered changes and durably store `meta`, which flags the divergence."""
         self.poll_commit(wait=True)
         self._new = Changes({}, {})
-        self._new_bytes = 0
+        self._new_value_bytes = 0
         self.commit(meta, (), ())
         self.poll_commit(wait=True)
 
     # -- the file --------------------------------------------------------------------------------
-    def _damaged(self, what: str) -> FatalError:
+    def _corruption_error(self, subject: str) -> FatalError:
         return FatalError(
             ExitCode.STORAGE_FAULT,
-            f"{self._db.path}: {what} is damaged; this disk must not be trusted any more. "
+            f"{self._db.path}: {subject} is damaged; this disk must not be trusted any more. "
             "Keep its data directory for inspection",
         )
 
     @property
     def pending_bytes(self) -> int:
-        """By how many bytes WAL and file may grow: what is not in the file yet goes into both."""
-        count = len(self._new.versions) + len(self._given.versions)
-        waiting = self._new_bytes + self._given_bytes + count * _KEY_BYTES
-        return 2 * (waiting + self._writer.dirty_pages * PAGE_BYTES)
+        """How much the files may still grow. Pending data counts for both WAL and database."""
+        count = len(self._new.versions) + len(self._in_flight.versions)
+        buffered_bytes = (
+            self._new_value_bytes + self._in_flight_value_bytes + count * _VERSION_OVERHEAD_BYTES
+        )
+        return 2 * (buffered_bytes + self._writer.dirty_pages * PAGE_BYTES)
 
     def fault(self, error: Exception) -> FatalError:
+        """Convert an SQLite error into the error with which the node exits."""
         assert isinstance(error, sqlite3.Error)
         return storage_error(self._db.path, error)
 
     def sizes(self) -> dict[str, int]:
+        """Return the total, used and free size of the database for the `status` response."""
         pages = self._writer.pages
         free = self._writer.free_pages
         return {
@@ -357,13 +410,15 @@ class SqliteStateStore:
 
     @property
     def busy_since_us(self) -> int:
-        """When the writing thread's current step began (monotonic); 0 while it is idle."""
+        """The monotonic time at which the writer's current step began, or 0 when idle."""
         return self._writer.busy_since_us
 
     @property
     def path(self) -> Path:
+        """The database file."""
         return self._db.path
 
     def close(self, *, orderly: bool = True) -> None:
-        has_written_all = self._writer.stop()
-        self._db.close(orderly=orderly and has_written_all)
+        """Close the file, dropping buffered changes. If `orderly`, vacuum and checkpoint first."""
+        stopped_cleanly = self._writer.stop()
+        self._db.close(orderly=orderly and stopped_cleanly)

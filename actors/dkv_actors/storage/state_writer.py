@@ -1,11 +1,10 @@
-"""Writes state.db, in a thread of its own: commits, checkpoints, and giving free space back.
+"""Commits, checkpoints and vacuums state.db on a background thread.
 
-So the state machine goes on while the disk works. The thread owns the connection that writes: it is
-the only one that commits or runs checkpoints. (Two that do so can corrupt a WAL file, with SQLite
-before 3.51.3.) An error ends the thread. `ended` passes it on, and it ends the node.
+This lets the state machine keep applying entries during disk I/O. The thread owns the only
+connection that writes or checkpoints, because two such connections can corrupt a WAL database
+before SQLite 3.51.3. An error stops the thread and is passed to the store, where it is fatal.
 
-    chunks    Each row holds consecutive versions, packed, about a page of them (`chunks.py`).
-              Superseded versions are removed from it when history is compacted.
+`state_db` describes the tables and explains chunks.
 """
 
 import time
@@ -17,9 +16,7 @@ from zlib import crc32
 
 from dkv.counters import Histogram
 from dkv.kv.records import record_checksum
-from dkv.kv.store import Meta
 from dkv.kv.version import Version, pack_versions
-from dkv.packing import pack
 from dkv_actors.storage.chunks import (
     UNDERFULL_BYTES,
     chunk_bytes,
@@ -28,182 +25,211 @@ from dkv_actors.storage.chunks import (
 )
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
-FORMAT = 5
-STATE_CHECKPOINT_PAGES = 1_000  # of state.db; a short one disturbs the log's syncs less
-_FREE_SHARE = 4  # up to one page in four may stay free, for later writes
-_INSERT_CHUNKS = 32  # per statement
-_DELETE_ROWS = 32  # per step; the thread waits for the interpreter's lock after each row
-_IDLE_S = 0.5  # without a commit, before each step; a single lease causes a commit per second
+STATE_CHECKPOINT_PAGES = 1_000  # Small checkpoints interfere less with the syncs of the Raft log.
+_FREE_PAGES_DIVISOR = 4  # Up to a quarter of the pages stay free for later writes.
+_CHUNKS_PER_INSERT = 32
+_DELETES_PER_STEP = 32  # Deleting is slow, because the thread reacquires the GIL after each row.
+# Idle time before each vacuum step. It is short, because a single lease causes a commit per second.
+_IDLE_S = 0.5
 
-_SCHEMA = """
-CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, chk INTEGER NOT NULL);
-CREATE TABLE sessions (id INTEGER PRIMARY KEY, state BLOB NOT NULL, chk INTEGER NOT NULL);
-CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk INTEGER NOT NULL)
-"""
 
-# Chunks that a commit has written: id, checksum, and whether the chunk is thin.
-Written = list[tuple[int, int, bool]]
+class WrittenChunk(NamedTuple):
+    """A chunk that a transaction has stored."""
+
+    id: int
+    checksum: int
+    is_underfull: bool
 
 
 class Changes(NamedTuple):
-    """New versions by row id, and by chunk id the content of chunks that have changed. An empty
-    chunk is deleted."""
+    """Changes to the `chunks` table.
+
+    Attributes:
+        versions: New key versions by id, which are not yet grouped into chunks.
+        chunks: The new content of modified chunks, by chunk id. An empty list deletes the chunk.
+    """
 
     versions: dict[int, Version]
     chunks: dict[int, list[Version]]
 
 
 class Transaction(NamedTuple):
-    """The content of one transaction."""
+    """Everything that one commit writes.
+
+    Attributes:
+        changes: The new versions and modified chunks.
+        packed_meta: The encoded metadata row.
+        changed_records: The id and encoded content of each row to store in the `sessions` table.
+        deleted_records: The ids of the rows to delete from that table.
+    """
 
     changes: Changes
-    meta: Meta
-    changed: Iterable[tuple[int, bytes]] = ()  # sessions: id and packed state
-    ended: Iterable[int] = ()
+    packed_meta: bytes
+    changed_records: Iterable[tuple[int, bytes]]
+    deleted_records: Iterable[int]
 
 
 class StateWriter:
-    """The thread, which begins with the first commit. It calls `wake` when a commit has ended, and
-    after an error."""
+    """The writer thread, which starts with the first transaction.
+
+    Args:
+        db: The database.
+        wake: Called on the writer thread whenever it has added to `results`.
+
+    Attributes:
+        results: For each transaction, the chunks that it stored; or the error that stopped the thread.
+        durations: The durations of commits.
+        dirty_pages: The estimated number of WAL pages that await a checkpoint.
+        busy_since_us: The monotonic time at which the current step began, or 0 when idle.
+        pages: The size of the database in pages.
+        free_pages: How many of those pages are unused.
+    """
 
     def __init__(self, db: Database, wake: Callable[[], None]) -> None:
         self._db = db
         self._wake = wake
-        self._commits: SimpleQueue[Transaction | None] = SimpleQueue()
-        self.ended: SimpleQueue[Written | BaseException] = SimpleQueue()
+        self._queue: SimpleQueue[Transaction | None] = SimpleQueue()
+        self.results: SimpleQueue[list[WrittenChunk] | BaseException] = SimpleQueue()
         self.durations = Histogram()
-        self.dirty_pages = db.wal_pages()  # in the WAL, and not yet in the file
+        self.dirty_pages = db.wal_pages()
         self._thread: Thread | None = None
         self._has_failed = False
-        self.busy_since_us = 0  # when the thread's current step began (monotonic); 0: it is idle
-        self._note_pages()
+        self.busy_since_us = 0
+        self._update_page_counts()
 
-    def create(self, disk: int) -> None:
-        """Create the tables. The thread must not run yet."""
+    def create(self, schema: str, packed_meta: bytes) -> None:
+        """Create the tables and the metadata row. Call this before the first `submit`."""
         self._db.execute("BEGIN IMMEDIATE")
-        for statement in _SCHEMA.split(";\n"):
+        for statement in schema.split(";\n"):
             self._db.execute(statement)
-        self._write_meta(Meta(disk))
+        self._write_meta(packed_meta)
         self._db.execute("COMMIT")
 
-    def begin(self, commit: Transaction) -> None:
-        """Begin a commit. `ended` gets its chunks, or the error."""
+    def submit(self, transaction: Transaction) -> None:
+        """Queue a transaction. Its outcome will appear in `results`."""
         if self._thread is None:
             self._thread = Thread(target=self._run, name="state.db", daemon=True)
             self._thread.start()
-        self._commits.put(commit)
+        self._queue.put(transaction)
 
     def stop(self) -> bool:
-        """End the thread, after the commits that have begun. Returns False if one has failed."""
+        """Finish the queued transactions and stop the thread. Return False if it has failed."""
         if self._thread is not None:
-            self._commits.put(None)
+            self._queue.put(None)
             self._thread.join()
         return not self._has_failed
 
     # -- the thread ------------------------------------------------------------------------------
     def _run(self) -> None:
         try:
-            while (commit := self._next()) is not None:
-                written = self._write(commit)
-                self._tidy(STATE_CHECKPOINT_PAGES)
-                self.ended.put(written)
+            while (transaction := self._next_transaction()) is not None:
+                written_chunks = self._write(transaction)
+                self._maybe_checkpoint(STATE_CHECKPOINT_PAGES)
+                self.results.put(written_chunks)
                 self._wake()
         except BaseException as error:
             self._has_failed = True
-            self.ended.put(error)
+            self.results.put(error)
             self._wake()
 
-    def _next(self) -> Transaction | None:
-        """Wait for the next commit. Returns None at the end. If none comes for a while, tidy up."""
+    def _next_transaction(self) -> Transaction | None:
+        """Wait for the next transaction, vacuuming while idle. Return None when stopped."""
         while True:
             self.busy_since_us = 0
             try:
-                return self._commits.get(timeout=_IDLE_S)
+                return self._queue.get(timeout=_IDLE_S)
             except Empty:
-                self._tidy(VACUUM_PAGES)
+                self._maybe_checkpoint(VACUUM_PAGES)
                 if not self._vacuum():
                     self.busy_since_us = 0
-                    return self._commits.get()
+                    return self._queue.get()
 
     def _begin_step(self) -> None:
-        """Show the watchdog progress, so that it does not take a large commit for a hung disk."""
+        """Report progress, so that the watchdog does not mistake a large commit for a hung disk."""
         self.busy_since_us = time.monotonic_ns() // 1_000
 
-    def _write(self, commit: Transaction) -> Written:
+    def _write(self, transaction: Transaction) -> list[WrittenChunk]:
         db = self._db
         self._begin_step()
         db.execute("BEGIN IMMEDIATE")
-        written = self._write_chunks(commit.changes)
-        changed = dict(commit.changed)
-        self._delete("sessions", changed)
-        for number, state in changed.items():
+        written_chunks = self._write_chunks(transaction.changes)
+        records = dict(transaction.changed_records)
+        self._delete("sessions", records)
+        for record_id, packed in records.items():
             self._begin_step()
-            row = (number, state, record_checksum(number, state))
+            row = (record_id, packed, record_checksum(record_id, packed))
             db.execute("INSERT INTO sessions VALUES (?, ?, ?)", row)
-            self.dirty_pages += len(state) // PAGE_BYTES
-        self._delete("sessions", commit.ended)
-        self._write_meta(commit.meta)
+            self.dirty_pages += len(packed) // PAGE_BYTES
+        self._delete("sessions", transaction.deleted_records)
+        self._write_meta(transaction.packed_meta)
         db.check_lengths()
         self._begin_step()
-        began_ns = time.monotonic_ns()
+        start_ns = time.monotonic_ns()
         db.execute("COMMIT")
-        self.durations.add((time.monotonic_ns() - began_ns) // 1_000)
+        self.durations.add((time.monotonic_ns() - start_ns) // 1_000)
         self.dirty_pages += 2
         db.check_paths()
-        self._note_pages()
-        return written
+        self._update_page_counts()
+        return written_chunks
 
     def _delete(self, table: str, ids: Iterable[int]) -> None:
-        """Delete rows. This also comes before rows are written anew: SQLite merges nearly empty
-        pages after a DELETE, but not after a row was replaced by a shorter one."""
-        rows = list(zip(ids))
-        for start in range(0, len(rows), _DELETE_ROWS):
+        """Delete rows by id.
+
+        Modified rows are also deleted and then reinserted, because SQLite merges nearly empty pages
+        after a DELETE, but not after replacing a row with a shorter one.
+        """
+        rows = [(row_id,) for row_id in ids]
+        for start in range(0, len(rows), _DELETES_PER_STEP):
             self._begin_step()
             statement = f"DELETE FROM {table} WHERE id = ?"
-            self._db.connection.executemany(statement, rows[start : start + _DELETE_ROWS])
+            self._db.connection.executemany(statement, rows[start : start + _DELETES_PER_STEP])
 
-    def _write_chunks(self, changes: Changes) -> Written:
+    def _write_chunks(self, changes: Changes) -> list[WrittenChunk]:
         self._delete("chunks", sorted(changes.chunks))
-        changed = sorted(chunk for chunk in changes.chunks.items() if chunk[1])
-        new = [(group[0].id, group) for group in split_into_chunks(changes.versions.values())]
-        chunks = changed + new
-        written: Written = []
-        # After each statement this thread waits for the interpreter's lock, so chunks share one.
-        for start in range(0, len(chunks), _INSERT_CHUNKS):
+        chunks = sorted(
+            (chunk_id, versions) for chunk_id, versions in changes.chunks.items() if versions
+        )
+        for versions in split_into_chunks(changes.versions.values()):
+            chunks.append((versions[0].id, versions))
+        written_chunks: list[WrittenChunk] = []
+        # Insert many chunks at once, because the thread reacquires the GIL after each statement.
+        for start in range(0, len(chunks), _CHUNKS_PER_INSERT):
             self._begin_step()
             values: list[int | bytes] = []
-            for first, versions in chunks[start : start + _INSERT_CHUNKS]:
+            for chunk_id, versions in chunks[start : start + _CHUNKS_PER_INSERT]:
                 body = pack_versions(versions)
-                checksum = chunk_checksum(first, body)
-                values += first, body, checksum
-                is_thin = len(body) < UNDERFULL_BYTES and chunk_bytes(versions) < UNDERFULL_BYTES
-                written.append((first, checksum, is_thin))
+                checksum = chunk_checksum(chunk_id, body)
+                values += chunk_id, body, checksum
+                is_underfull = (
+                    len(body) < UNDERFULL_BYTES and chunk_bytes(versions) < UNDERFULL_BYTES
+                )
+                written_chunks.append(WrittenChunk(chunk_id, checksum, is_underfull))
                 self.dirty_pages += 1 + len(body) // PAGE_BYTES
             rows = ", ".join(["(?, ?, ?)"] * (len(values) // 3))
             self._db.execute(f"INSERT OR REPLACE INTO chunks VALUES {rows}", values)
-        return written
+        return written_chunks
 
-    def _write_meta(self, meta: Meta) -> None:
-        packed = pack((FORMAT, *meta))
+    def _write_meta(self, packed: bytes) -> None:
         self._db.execute("INSERT OR REPLACE INTO meta VALUES (1, ?, ?)", (packed, crc32(packed)))
 
     # -- between transactions --------------------------------------------------------------------
-    def _tidy(self, pages_max: int) -> None:
-        """Run a checkpoint if the WAL has more than `pages_max` pages."""
-        if self.dirty_pages > pages_max:
+    def _maybe_checkpoint(self, max_pages: int) -> None:
+        """Run a checkpoint if the WAL has more than `max_pages` pages."""
+        if self.dirty_pages > max_pages:
             self._begin_step()
             self.dirty_pages = self._db.checkpoint()
 
     def _vacuum(self) -> bool:
-        """Return free space to the file system if there is much of it. Returns whether it did."""
-        if self.free_pages <= self.pages // _FREE_SHARE + VACUUM_PAGES:
+        """Release some free pages if there are many, and return whether any were released."""
+        if self.free_pages <= self.pages // _FREE_PAGES_DIVISOR + VACUUM_PAGES:
             return False
         self._begin_step()
         self._db.vacuum(VACUUM_PAGES)
         self.dirty_pages += 2 * VACUUM_PAGES
-        self._note_pages()
+        self._update_page_counts()
         return True
 
-    def _note_pages(self) -> None:
-        """Note the size of the file, for the threads that may not use this connection."""
-        self.pages, self.free_pages = self._db.pages(), self._db.free_pages()
+    def _update_page_counts(self) -> None:
+        """Cache the page counts for other threads, which must not use this connection."""
+        self.pages = self._db.pages()
+        self.free_pages = self._db.free_pages()

@@ -1,14 +1,16 @@
-"""Stores the watermark: a small file beside the log that says what the log must at least contain.
+"""The watermark file, which records the minimum that the Raft log must contain.
 
-It exists because a damaged or shortened SQLite file opens without an error, and a node that votes
-with a shortened log breaks the promises of a majority.
+SQLite opens a truncated or corrupt database without reporting an error, and a node that votes with
+a truncated log can make the cluster lose committed entries. So the log is compared with the
+watermark at startup.
 
-The file (`watermark`) has two slots with checksums, each in a disk block of its own. They are
-written in turn, and each write is synced before the next one. So one of them is always intact.
+The file has two slots in separate disk blocks. Writes alternate between them and are synced, so one
+slot is always intact. A slot consists of:
 
-    a slot     magic, sequence, entry, term and vote; a checksum
-               what members' disks have acknowledged: their number, then disk id and index of each;
-               a checksum
+    header            magic, sequence number, entry index and term, current term, vote, entry checksum
+    header digest
+    acknowledgements  a count, then each member's disk id and acknowledged index
+    digest            covers the header and the acknowledgements
 """
 
 import os
@@ -25,19 +27,19 @@ from dkv_actors.storage.sqlite import storage_error
 
 SLOT_BYTES = 4096
 _MAGIC = b"dkvwitn1"
-_SLOT = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")  # magic, sequence, index, term, hard term, vote
-_SUM_BYTES = 16
-_HELD = struct.Struct(">qq")
+_HEADER = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")
+_DIGEST_BYTES = 16
+_ACK = struct.Struct(">qq")
 
 
 class FileWatermarkStore:
-    """A `WatermarkStore` (see actors/dkv_actors/storage/interfaces.py) in a file."""
+    """A `WatermarkStore` backed by a file, which is created if necessary."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._sequence = 0
         try:
-            self._directory = os.stat(path.parent)
+            self._directory_stat = os.stat(path.parent)
             self._open()
         except OSError as error:
             raise storage_error(path, error) from error
@@ -47,37 +49,47 @@ class FileWatermarkStore:
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if is_new:
             os.pwrite(self._file, bytes(2 * SLOT_BYTES), 0)
-        os.fsync(self._file)  # a killed process may have written without a sync
+        os.fsync(self._file)  # A killed process may have left an unsynced write.
         if is_new:
             sync_directory(self._path.parent)
 
     def read(self) -> Watermark | None:
-        found = [slot for slot in map(self._read_slot, (0, 1)) if slot is not None]
-        if not found:
+        """Return the watermark from the newest intact slot, or None if neither is intact."""
+        slots = [slot for slot in map(self._read_slot, (0, 1)) if slot is not None]
+        if not slots:
             return None
-        self._sequence, watermark = max(found)
+        self._sequence, watermark = max(slots)
         return watermark
 
     def _read_slot(self, number: int) -> tuple[int, Watermark] | None:
-        size = _SLOT.size + _SUM_BYTES
+        """Return a slot's sequence number and watermark, or None if the slot is invalid."""
+        size = _HEADER.size + _DIGEST_BYTES
         raw = os.pread(self._file, SLOT_BYTES, number * SLOT_BYTES)
-        body = raw[: _SLOT.size]
-        digest = raw[_SLOT.size : size]
-        if len(body) < _SLOT.size or _sum(body) != digest:
+        header = raw[: _HEADER.size]
+        digest = raw[_HEADER.size : size]
+        if len(header) < _HEADER.size or _digest(header) != digest:
             return None
-        magic, sequence, index, term, current_term, vote, check = _SLOT.unpack(body)
+        magic, sequence, index, term, current_term, voted_for, checksum = _HEADER.unpack(header)
         if magic != _MAGIC:
             return None
-        acknowledged = _read_acknowledged(body, raw[size:])
-        return sequence, Watermark(index, term, check, current_term, vote, acknowledged)
+        acknowledged = _decode_acks(header, raw[size:])
+        return sequence, Watermark(index, term, checksum, current_term, voted_for, acknowledged)
 
     def write(self, watermark: Watermark) -> None:
-        index, term, check, current_term, vote, acknowledged = watermark
+        """Overwrite the older slot and sync it. Raises `FatalError` if the disk fails."""
         self._sequence += 1
-        body = _SLOT.pack(_MAGIC, self._sequence, index, term, current_term, vote, check)
-        slot = body + _sum(body) + _packed_acknowledged(body, acknowledged)
+        header = _HEADER.pack(
+            _MAGIC,
+            self._sequence,
+            watermark.index,
+            watermark.term,
+            watermark.current_term,
+            watermark.voted_for,
+            watermark.checksum,
+        )
+        slot = header + _digest(header) + _encode_acks(header, watermark.acknowledged)
         try:
-            if self._is_deleted():  # the log is still intact
+            if self._is_deleted():  # The log is still intact, so the file can be recreated.
                 os.close(self._file)
                 self._open()
             if os.pwrite(self._file, slot, self._sequence % 2 * SLOT_BYTES) < len(slot):
@@ -87,30 +99,33 @@ class FileWatermarkStore:
             raise storage_error(self._path, error) from error
 
     def _is_deleted(self) -> bool:
-        """Whether the file has left its folder. If the folder was moved, the file went with it."""
+        """Return whether the file is gone from its directory. A moved directory does not count."""
         if is_same_file(self._file, self._path):
             return False
         directory = self._path.parent
-        return directory.exists() and os.path.samestat(directory.stat(), self._directory)
+        return directory.exists() and os.path.samestat(directory.stat(), self._directory_stat)
 
     def close(self) -> None:
+        """Close the file."""
         os.close(self._file)
 
 
-def _packed_acknowledged(body: bytes, acknowledged: tuple[DiskAck, ...]) -> bytes:
-    packed = bytes((len(acknowledged),)) + b"".join([_HELD.pack(*held) for held in acknowledged])
-    return packed + _sum(body + packed)
+def _encode_acks(header: bytes, acknowledged: tuple[DiskAck, ...]) -> bytes:
+    packed = bytes((len(acknowledged),)) + b"".join([_ACK.pack(*ack) for ack in acknowledged])
+    return packed + _digest(header + packed)
 
 
-def _read_acknowledged(body: bytes, raw: bytes) -> tuple[DiskAck, ...]:
-    """The acknowledged indexes that were written together with `body`; none if they do not fit it.
-    If they are damaged, the rest still counts: the watermark then only says less."""
-    size = 1 + raw[0] * _HELD.size if raw else 0
+def _decode_acks(header: bytes, raw: bytes) -> tuple[DiskAck, ...]:
+    """Decode the acknowledgements that follow a header, or return () if their digest is wrong.
+
+    The header remains valid on its own; the watermark is then merely a weaker bound.
+    """
+    size = 1 + raw[0] * _ACK.size if raw else 0
     packed = raw[:size]
-    if not packed or _sum(body + packed) != raw[size : size + _SUM_BYTES]:
+    if not packed or _digest(header + packed) != raw[size : size + _DIGEST_BYTES]:
         return ()
-    return tuple(DiskAck(*fields) for fields in _HELD.iter_unpack(packed[1:]))
+    return tuple(DiskAck(*fields) for fields in _ACK.iter_unpack(packed[1:]))
 
 
-def _sum(body: bytes) -> bytes:
-    return blake2b(body, digest_size=_SUM_BYTES, person=b"dkv watermark").digest()
+def _digest(header: bytes) -> bytes:
+    return blake2b(header, digest_size=_DIGEST_BYTES, person=b"dkv watermark").digest()

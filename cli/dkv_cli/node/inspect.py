@@ -130,7 +130,7 @@ def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) ->
         "term": watermark.term,
         "promised_term": watermark.current_term,
     }
-    store = open_state(directory, hard.disk_id)[0]
+    store = open_state(directory, hard.disk_id).current
     meta = store.meta()
     report |= {
         "applied": meta.applied_index,

@@ -143,7 +143,7 @@ CATALOGUE = (
         (
             Edit(
                 start_checks,
-                "_read",
+                "_read_log",
                 "if reader.last.index < watermark.index:",
                 "if False:",
             ),
@@ -163,14 +163,14 @@ CATALOGUE = (
         (
             Edit(
                 start_checks,
-                "_read",
+                "_read_log",
                 "        reader.read(entry)\n",
                 "        if not is_intact(entry, reader.last.checksum):\n            break\n"
                 "        reader.read(entry)\n",
             ),
             Edit(
                 start_checks,
-                "_read",
+                "_read_log",
                 "if reader.last.index < watermark.index:",
                 "if False:",
             ),

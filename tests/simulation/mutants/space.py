@@ -75,7 +75,7 @@ SPACE = (
         "A chunk that has lost versions is written back in its place, and keeps its page.",
         test_space.space_follows_live_data,
         (
-            Edit(SqliteStateStore, "drop", "self._thinned.add(first)", "pass"),
+            Edit(SqliteStateStore, "drop", "self._merge_candidates.add(chunk_id)", "pass"),
             Edit(
                 StateWriter,
                 "_write_chunks",

@@ -53,9 +53,9 @@ def test_a_store_in_memory_behaves_as_the_real_one(
 class _LaterJournal(MemoryLogStore):
     """Saves a vote only with the next write."""
 
-    def set_hard_state(self, hard: HardState) -> None:
+    def set_hard_state(self, hard_state: HardState) -> None:
         super().set_hard_state(
-            hard._replace(voted_for=self.disk.hard.voted_for if self.disk.hard else 0)
+            hard_state._replace(voted_for=self.disk.hard.voted_for if self.disk.hard else 0)
         )
 
 

@@ -289,7 +289,7 @@ class Life:
     def _await_commit(self) -> None:
         """Wait until the commit that goes on has ended, or has failed. Only the store knows that:
         compaction may let it notice the end before the state machine asks."""
-        while self.table._is_committing and self.table._writer.ended.empty():
+        while self.table._is_committing and self.table._writer.results.empty():
             self._woken.wait()
             self._woken.clear()
 

@@ -21,8 +21,8 @@ class MemoryLogStore(Port):
             raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
         return self.disk.hard
 
-    def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
-        self.set_hard_state(hard)
+    def create(self, hard_state: HardState, entries: Iterable[Entry]) -> None:
+        self.set_hard_state(hard_state)
         self.replace(0, entries)
         self.commit()
 
@@ -32,10 +32,10 @@ class MemoryLogStore(Port):
         last = min(last, max(entries, default=0))
         return iter([entries[i] for i in range(first, last + 1) if i in entries])
 
-    def replace(self, cut_from: int, entries: Iterable[Entry]) -> None:
+    def replace(self, truncate_from: int, entries: Iterable[Entry]) -> None:
         def do() -> None:
-            if cut_from:
-                self._drop([i for i in self.disk.entries if i >= cut_from])
+            if truncate_from:
+                self._drop([i for i in self.disk.entries if i >= truncate_from])
             for entry in entries:
                 assert entry.index not in self.disk.entries
                 self.disk.entries[entry.index] = entry
@@ -51,10 +51,10 @@ class MemoryLogStore(Port):
         for index in indexes:
             self._changed("entry", index, self.disk.entries.pop(index))
 
-    def set_hard_state(self, hard: HardState) -> None:
+    def set_hard_state(self, hard_state: HardState) -> None:
         def do() -> None:
             self._changed("hard", 0, self.disk.hard)
-            self.disk.hard = hard
+            self.disk.hard = hard_state
             self.disk.rotten.discard(_HARD)
 
         self.disk.step("log.keep", do)

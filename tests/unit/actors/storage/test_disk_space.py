@@ -71,7 +71,7 @@ def test_space_far_below_the_mark_is_critical_and_the_reserve_is_given_up(tmp_pa
 
 def test_prepared_bytes_count_as_free_until_space_is_critical(tmp_path: Path) -> None:
     free = _free(tmp_path)
-    space = FileDiskSpace(tmp_path, prepared=lambda: free)
+    space = FileDiskSpace(tmp_path, preallocated_bytes=lambda: free)
     space.mark = free * 3 // 2
     assert space.measure() == ENOUGH
     space.mark = free * 3
@@ -85,7 +85,7 @@ def test_little_is_prepared_on_a_small_disk_and_nothing_on_a_full_one(tmp_path: 
     assert space.limit_preallocation(100) == 100
     space.mark = 80
     assert space.limit_preallocation(100) == 20
-    full = FileDiskSpace(tmp_path, unsettled=lambda: _free(tmp_path))
+    full = FileDiskSpace(tmp_path, pending_bytes=lambda: _free(tmp_path))
     assert full.limit_preallocation(100) == 0
 
 

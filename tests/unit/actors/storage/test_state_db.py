@@ -18,8 +18,7 @@ from dkv.kv.store import Meta, Store
 from dkv.kv.version import Version, id_at, pack_versions, unpack_versions
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.chunks import chunk_checksum
-from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.state_writer import FORMAT
+from dkv_actors.storage.state_db import FORMAT, SqliteStateStore
 from tests.support.stores import MemoryStateStore, SimDisk
 
 Open = Callable[[], Store]

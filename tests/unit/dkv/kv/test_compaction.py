@@ -194,7 +194,7 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
     times = 0
     while writer._vacuum():
         times += 1
-    writer._tidy(0)
+    writer._maybe_checkpoint(0)
     assert times > 0
     left = table.sizes()
     assert left["free_bytes"] <= (left["free_bytes"] + left["live_bytes"]) / 4 + 256 * 4_096
