@@ -87,7 +87,7 @@ def assemble(
     try:
         return _assemble(plan, log_store, watermark_store, disk_space, stores, rng)
     except log_store.errors as error:
-        raise log_store.fault(error) from error
+        raise log_store.to_fatal_error(error) from error
 
 
 def _assemble(
@@ -157,7 +157,7 @@ def is_formed(log_store: LogStore) -> bool:
             entry.kind in CONFIGURATION_KINDS for entry in log_store.entries(1, INT_MAX)
         )
     except log_store.errors as error:
-        raise log_store.fault(error) from error
+        raise log_store.to_fatal_error(error) from error
 
 
 def lacks_own_entry(log_store: LogStore) -> bool:
@@ -180,7 +180,7 @@ def lacks_own_entry(log_store: LogStore) -> bool:
             config = apply_entry(entry, config)
             checksum = entry.checksum
     except log_store.errors as error:
-        raise log_store.fault(error) from error
+        raise log_store.to_fatal_error(error) from error
     return config.get_disk_id(hard.name) != hard.disk_id and not config.has_removed(hard.disk_id)
 
 
@@ -193,7 +193,7 @@ def open_log(
     try:
         hard = log_store.hard_state() or _create(plan, log_store, watermark_store, rng)
     except log_store.errors as error:
-        raise log_store.fault(error) from error
+        raise log_store.to_fatal_error(error) from error
     if hard.name != settings.name:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,

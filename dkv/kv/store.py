@@ -76,7 +76,7 @@ class Store(Protocol):
     def errors(self) -> type[Exception]:
         """The exception type that the methods raise if the disk fails."""
 
-    def fault(self, error: Exception) -> FatalError:
+    def to_fatal_error(self, error: Exception) -> FatalError:
         """Convert an exception of type `errors` into the error with which the node exits."""
 
     def meta(self) -> Meta:

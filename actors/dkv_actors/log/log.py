@@ -120,7 +120,7 @@ class Log:
         try:
             return self._turn(batch, now)
         except self._log_store.errors as error:
-            raise self._log_store.fault(error) from error
+            raise self._log_store.to_fatal_error(error) from error
         except FatalError as fault:
             if fault.exit_code is ExitCode.FILES_CHANGED:
                 self._watermark_store.write(self._watermark)  # its file may be the one

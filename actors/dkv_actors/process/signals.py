@@ -14,7 +14,7 @@ from collections.abc import Callable
 class SignalThread(threading.Thread):
     """A thread that waits for signals.
 
-    Create it on the main thread before starting other threads, so that they inherit the signal mask.
+    Create it on the main thread before starting other threads, so they inherit the signal mask.
 
     Args:
         signals: The signals to block and wait for.

@@ -132,7 +132,7 @@ class StateMachine:
             if runner.deadline < self.deadline:
                 self.deadline = runner.deadline
         except state.store.errors as error:
-            raise runner.state.store.fault(error) from error
+            raise runner.state.store.to_fatal_error(error) from error
         return out
 
     def _spread_access(self, state: State) -> None:

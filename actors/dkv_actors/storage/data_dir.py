@@ -29,7 +29,7 @@ from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.watermark import FileWatermarkStore
 
-# The lock file is not listed: it contains no data, and is created before these files are looked for.
+# The lock file is not listed: it contains no data, and exists before the directory is checked.
 _NODE_FILE_PATTERNS = (
     "watermark",
     "log.db*",
@@ -78,7 +78,7 @@ def open_state(
 ) -> StateFiles:
     """Open all state databases in a directory, creating state.db if there is no state yet.
 
-    Skipping a corrupt file is safe, because `start_checks` verifies the chosen state against the log.
+    Skipping a corrupt file is safe, because `start_checks` verifies the state against the log.
 
     Args:
         directory: The data directory.

@@ -18,10 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
-
-ENOUGH = 0
-LOW = 1
-CRITICAL = 2
+from dkv.messages.messages import DiskPressure
 
 
 def low_water_mark(stats: os.statvfs_result) -> int:
@@ -71,19 +68,21 @@ class FileDiskSpace:
     def _reserve_bytes(self) -> int:
         return max(self.mark // 4, 1)
 
-    def measure(self) -> int:
+    def measure(self) -> DiskPressure:
         """Return the disk pressure. While there is enough space, this costs one system call."""
         try:
             stats = os.statvfs(self._directory)
         except OSError:  # The directory is gone.
-            return CRITICAL
+            return DiskPressure.CRITICAL
         free = stats.f_bavail * stats.f_frsize - self._pending_bytes()
         if free < self._reserve_bytes:
             self._release_reserve()
-            return CRITICAL
+            return DiskPressure.CRITICAL
         if not self._has_reserve and free > 3 * self._reserve_bytes:
             self._allocate_reserve()
-        return LOW if free + self._preallocated_bytes() < self.mark else ENOUGH
+        return (
+            DiskPressure.LOW if free + self._preallocated_bytes() < self.mark else DiskPressure.NONE
+        )
 
     def limit_preallocation(self, size: int) -> int:
         """Return how many of `size` bytes may be preallocated: fewer on a small or full disk."""
@@ -110,8 +109,8 @@ class FileDiskSpace:
             self._warn = None
             if warn is not None:
                 warn(
-                    f"{self._reserve_path} cannot be made ({error.strerror}), so this node may end if "
-                    "another program fills its disk; give it a disk of its own"
+                    f"{self._reserve_path} cannot be made ({error.strerror}), so this node may "
+                    "end if another program fills its disk; give it a disk of its own"
                 )
 
     def _delete_reserve_file(self) -> None:

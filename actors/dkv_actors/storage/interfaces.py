@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 
 from dkv.errors import FatalError
 from dkv.messages.entries import NO_CHECKSUM, Entry, LogPosition
-from dkv.messages.messages import DiskAck
+from dkv.messages.messages import DiskAck, DiskPressure
 from dkv.packing import pack, unpack
 from dkv.raft import configuration
 from dkv.raft.configuration import Configuration, initial_configuration, read_records
@@ -64,7 +64,7 @@ class HardState(NamedTuple):
     feature_level: int = BOOTSTRAP_LEVEL
 
     def configuration(self) -> Configuration:
-        """Return the configuration as of `base`. It is empty if no entry had defined one by then."""
+        """Return the configuration as of `base`. It is empty if no entry had defined one yet."""
         if not self.formed_index:
             return initial_configuration(())
         records, removed = [
@@ -156,7 +156,7 @@ class LogStore(Protocol):
             The duration in microseconds, or 0 if there was nothing to write.
         """
 
-    def fault(self, error: Exception) -> FatalError:
+    def to_fatal_error(self, error: Exception) -> FatalError:
         """Convert an exception of type `errors` into the error with which the node exits."""
 
     def sizes(self) -> dict[str, int]:
@@ -217,5 +217,5 @@ class WatermarkStore(Protocol):
 class DiskSpace(Protocol):
     """Monitors the free space of the data directory's file system."""
 
-    def measure(self) -> int:
+    def measure(self) -> DiskPressure:
         """Return the current disk pressure (see `dkv_actors.storage.disk_space`)."""

@@ -96,8 +96,8 @@ class SqliteLogStore:
         if format_version > MAX_DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
-                f"{self._db.path.parent} has format {format_version}, but this version of dkv reads up to "
-                f"{MAX_DIRECTORY_FORMAT}: install the version that made it",
+                f"{self._db.path.parent} has format {format_version}, but this version of dkv "
+                f"reads up to {MAX_DIRECTORY_FORMAT}: install the version that made it",
             )
         hard_state = HardState(format_version, *fields)
         return hard_state._replace(base=LogPosition(*hard_state.base))
@@ -112,7 +112,7 @@ class SqliteLogStore:
         self.commit()
 
     def preallocate_wal(self, wal_bytes: int) -> None:
-        """Checkpoint the WAL and extend it to this size, because syncing a growing file is slower."""
+        """Checkpoint the WAL and extend it to this size: syncing a growing file is slower."""
         try:
             self._db.checkpoint()
             self._db.grow_wal(wal_bytes)
@@ -218,7 +218,7 @@ class SqliteLogStore:
         """How much of the preallocated WAL is still unused."""
         return max(self._preallocated_pages - self._dirty_pages, 0) * PAGE_BYTES
 
-    def fault(self, error: Exception) -> FatalError:
+    def to_fatal_error(self, error: Exception) -> FatalError:
         """Convert an SQLite error into the error with which the node exits."""
         assert isinstance(error, sqlite3.Error)
         return storage_error(self._db.path, error)

@@ -7,7 +7,7 @@ truncates or removes a database or its WAL. It avoids these pitfalls:
   one connection does. A second connection may read.
 * With synchronous=NORMAL, a power failure loses acknowledged commits. So FULL is used.
 * locking_mode=EXCLUSIVE keeps other processes out and avoids the -shm file. With two connections,
-  the `unix-excl` VFS does the same. Both use POSIX locks, which a process loses when it closes *any*
+  the `unix-excl` VFS does the same. Both use POSIX locks, which a process loses by closing *any*
   descriptor of the file. So this module's own descriptor is opened before SQLite's and closed after
   it, and nothing else in the node may open the file.
 * If another process truncates the WAL, the next commit extends it again, leaving a hole that hides
@@ -161,7 +161,7 @@ class Database:
     def _check_header(self) -> None:
         """Raise `FatalError` if the database header is corrupt.
 
-        SQLite does not notice this if a WAL exists, and rewrites the header on close, destroying the
+        SQLite does not notice this if a WAL exists, and rewrites the header on close, erasing the
         evidence. `_configure` would also misreport the problem as an unwritable disk.
         """
         valid_formats = [_WAL_FORMAT] if self._has_wal else [_WAL_FORMAT, *_UNFINISHED_FORMATS]
@@ -203,8 +203,9 @@ class Database:
             changed_path = self.path if file != self._file_bytes else self._wal_path
             raise FatalError(
                 ExitCode.FILES_CHANGED,
-                f"{changed_path} was shortened or overwritten while the node ran, so the node stopped "
-                "before it acknowledged more. Start it again: it then says whether data is lost",
+                f"{changed_path} was shortened or overwritten while the node ran, so the node "
+                "stopped before it acknowledged more. Start it again: it then says whether data "
+                "is lost",
             )
 
     def check_paths(self) -> None:

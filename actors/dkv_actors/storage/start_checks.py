@@ -208,8 +208,8 @@ def _check_term_and_vote(hard_state: HardState, watermark: Watermark) -> None:
     ):
         return
     raise _data_loss_error(
-        f"the log's term and vote (term {hard_state.term}) are older than those in the file 'watermark' "
-        f"(term {watermark.current_term}): log.db was replaced by an older copy"
+        f"the log's term and vote (term {hard_state.term}) are older than those in the file "
+        f"'watermark' (term {watermark.current_term}): log.db was replaced by an older copy"
     )
 
 

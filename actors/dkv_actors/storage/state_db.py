@@ -113,7 +113,7 @@ class SqliteStateStore:
             self._meta = self._read_meta()
         except (FatalError, self.errors) as error:
             self._db.close(orderly=False)
-            raise error if isinstance(error, FatalError) else self.fault(error) from error
+            raise error if isinstance(error, FatalError) else self.to_fatal_error(error) from error
 
     # -- meta and sessions -----------------------------------------------------------------------
     def meta(self) -> Meta:
@@ -235,7 +235,7 @@ class SqliteStateStore:
     def drop(self, ids: list[int]) -> tuple[int, int]:
         """Delete those of the ascending `ids` that share a chunk with the first one.
 
-        The chunk keeps its id even if its first version is deleted, because lookups rely on that id.
+        The chunk keeps its id even if its first version is deleted, because lookups rely on it.
 
         Returns:
             The number of ids that were processed, and the sum of the ids that were deleted.
@@ -275,7 +275,7 @@ class SqliteStateStore:
         return bool(self._merge_candidates)
 
     def merge(self) -> None:
-        """Rebalance a few runs of adjacent chunks that are underfull or must be rewritten anyway."""
+        """Rebalance some runs of adjacent chunks that are underfull or must be rewritten anyway."""
         budget_bytes = SLICE_BYTES
         while self._merge_candidates and budget_bytes > 0:
             run, read_bytes = self._next_run(budget_bytes)
@@ -388,7 +388,7 @@ class SqliteStateStore:
         )
         return 2 * (buffered_bytes + self._writer.dirty_pages * PAGE_BYTES)
 
-    def fault(self, error: Exception) -> FatalError:
+    def to_fatal_error(self, error: Exception) -> FatalError:
         """Convert an SQLite error into the error with which the node exits."""
         assert isinstance(error, sqlite3.Error)
         return storage_error(self._db.path, error)

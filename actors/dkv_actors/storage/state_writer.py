@@ -77,7 +77,7 @@ class StateWriter:
         wake: Called on the writer thread whenever it has added to `results`.
 
     Attributes:
-        results: For each transaction, the chunks that it stored; or the error that stopped the thread.
+        results: The chunks that each transaction stored, or the error that stopped the thread.
         durations: The durations of commits.
         dirty_pages: The estimated number of WAL pages that await a checkpoint.
         busy_since_us: The monotonic time at which the current step began, or 0 when idle.

@@ -7,7 +7,7 @@ watermark at startup.
 The file has two slots in separate disk blocks. Writes alternate between them and are synced, so one
 slot is always intact. A slot consists of:
 
-    header            magic, sequence number, entry index and term, current term, vote, entry checksum
+    header            magic, sequence, entry index and term, current term, vote, entry checksum
     header digest
     acknowledgements  a count, then each member's disk id and acknowledged index
     digest            covers the header and the acknowledgements

@@ -206,7 +206,7 @@ CATALOGUE = (
             Edit(
                 state_machine.StateMachine,
                 "handle",
-                "        raise runner.state.store.fault(error) from error\n",
+                "        raise runner.state.store.to_fatal_error(error) from error\n",
                 "        state.store.shelf.forget()\n"
                 "        entries.applying = None\n"
                 "        return []\n",

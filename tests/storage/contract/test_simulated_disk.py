@@ -164,7 +164,7 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
     ):
         with pytest.raises(DiskError) as caught:
             write()
-        fault = log_store.fault(caught.value)
+        fault = log_store.to_fatal_error(caught.value)
         assert (fault.exit_code, "the disk is full" in str(fault)) == (
             ExitCode.DISK_UNWRITABLE,
             True,

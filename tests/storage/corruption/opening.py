@@ -156,7 +156,7 @@ class Node:
             try:
                 sum(compact(state))
             except state.store.errors as error:  # as the state machine does
-                raise state.store.fault(error) from error
+                raise state.store.to_fatal_error(error) from error
 
     def compare_state(self, origin: Origin) -> None:
         state = self.actors.machine._runner.state

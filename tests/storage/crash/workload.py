@@ -335,10 +335,10 @@ class Life:
         db = self.log_store._db
         try:
             db.checkpoint()
-            db.vacuum(4, wal_bytes_max=8 * KIB)
+            db.vacuum(4, max_wal_bytes=8 * KIB)
             db.checkpoint()
         except self.log_store.errors as error:
-            raise self.log_store.fault(error) from error
+            raise self.log_store.to_fatal_error(error) from error
 
     def live(self) -> None:
         """Run to an orderly end, unless the recorder kills this process before."""

@@ -1,5 +1,6 @@
 """The space level of a simulated disk, as the test has set it."""
 
+from dkv.messages.messages import DiskPressure
 from tests.support.stores.disk import SimDisk
 
 
@@ -7,5 +8,5 @@ class MemoryDiskSpace:
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
 
-    def measure(self) -> int:
-        return self._disk.space_level
+    def measure(self) -> DiskPressure:
+        return DiskPressure(self._disk.space_level)

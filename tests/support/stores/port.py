@@ -22,7 +22,7 @@ class Port:
         if Place(self.part, "pages") in self.disk.rotten:
             raise DiskError("database disk image is malformed")
 
-    def fault(self, error: Exception) -> FatalError:
+    def to_fatal_error(self, error: Exception) -> FatalError:
         assert isinstance(error, DiskError)
         return storage_error(Path("memory"), error)
 

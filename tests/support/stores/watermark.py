@@ -32,7 +32,7 @@ class MemoryWatermarkStore(Port):
         try:
             self.disk.step("watermark.write", do)
         except DiskError as error:
-            raise self.fault(error) from error
+            raise self.to_fatal_error(error) from error
         except Crash:
             if self.disk.slots[slot] != (self._sequence, watermark):
                 self.disk.slots[slot] = None  # torn

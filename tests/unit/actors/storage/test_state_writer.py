@@ -83,7 +83,7 @@ def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
         with pytest.raises((FatalError, table.errors)) as caught:
             table.poll_commit(wait=wait)
         error = caught.value
-        fault = error if isinstance(error, FatalError) else table.fault(error)
+        fault = error if isinstance(error, FatalError) else table.to_fatal_error(error)
         assert fault.exit_code is ending
     table.close()
 
