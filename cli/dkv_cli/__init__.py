@@ -1,1 +1,1 @@
-"""How you reach it: the commands `dkv` (a node) and `dkvctl` (everything else)."""
+"""Option parsing and output of the programs `dkv` (the server) and `dkvctl` (the client)."""

@@ -1,7 +1,7 @@
-"""The frame of both programs, `dkv` and `dkvctl`: commands loaded on demand, errors, signals.
+"""Start-up code shared by `dkv` and `dkvctl`: lazy commands, error reporting and signals.
 
-Owns: how a command is found, what a signal does, how an error is shown. It imports nothing that
-only one command needs, because imports take most of a short run.
+Imports dominate the run time of a short command, so this module imports only what every command
+needs.
 """
 
 import gc
@@ -24,71 +24,84 @@ from dkv_cli.exit_codes import CommandError, Exit
 
 
 class LazyCommand(click.Command):
-    """A command whose module is imported only when the command runs or shows its help."""
+    """A command whose module is imported only when the command runs or shows its help.
 
-    def __init__(self, name: str, message: str, module: str, attribute: str = "") -> None:
-        super().__init__(name, short_help=message)
+    Args:
+        name: The command's name.
+        short_help: The summary in the parent command's help.
+        module: The module that defines the real command.
+        attribute: The real command's name in that module. Defaults to `name`.
+    """
+
+    def __init__(self, name: str, short_help: str, module: str, attribute: str = "") -> None:
+        super().__init__(name, short_help=short_help)
         self._module = module
         self._attribute = attribute or name
 
     def load(self) -> click.Command:
-        found: click.Command = getattr(import_module(self._module), self._attribute)
-        return found
+        """Import and return the real command."""
+        command: click.Command = getattr(import_module(self._module), self._attribute)
+        return command
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
-        """The context of the real command, so that it parses, completes and runs."""
+        """Delegate to the real command, which then does the parsing, completion and execution."""
         return self.load().make_context(*args, **kwargs)
 
 
 class Program(click.Group):
-    """The root of a program. Every error and interruption becomes one printable sentence."""
+    """A root command that reports expected errors as a message instead of a traceback."""
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
+        """Parse the arguments, and sanitize any usage error."""
         try:
             return super().make_context(*args, **kwargs)
         except click.ClickException as error:
-            raise _shown(error) from None
+            raise _sanitize(error) from None
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the command, and convert expected exceptions to click errors."""
         try:
             result = super().invoke(ctx)
             sys.stdout.flush()
             return result
         except DkvError as error:
-            raise _shown(self.conclude(error)) from None
+            raise _sanitize(self.convert_error(error)) from None
         except click.ClickException as error:
-            raise _shown(error) from None
+            raise _sanitize(error) from None
         except (KeyboardInterrupt, click.Abort):
             raise CommandError("interrupted", Exit.INTERRUPTED) from None
-        except BrokenPipeError:  # the reader has ended, as in `dkvctl list | head`
+        except BrokenPipeError:  # The reader exited, as in `dkvctl list | head`.
             return None
         except OSError as error:
-            if ctx.invoked_subcommand is None:  # a node: this is a bug, so keep the traceback
+            if ctx.invoked_subcommand is None:
+                # In a running node an uncaught OSError is a bug, so keep the traceback.
                 raise
-            where = f"{error.filename}: " if error.filename else ""
-            raise _shown(CommandError(f"{where}{error.strerror or error}", Exit.USAGE)) from None
+            location = f"{error.filename}: " if error.filename else ""
+            raise _sanitize(
+                CommandError(f"{location}{error.strerror or error}", Exit.USAGE)
+            ) from None
 
-    def conclude(self, error: DkvError) -> Exception:
-        """The exception that ends the run after `error`."""
+    def convert_error(self, error: DkvError) -> Exception:
+        """Return the exception to raise in place of `error`. Subclasses may override this."""
         return error
 
 
-def _shown(error: Exception) -> Exception:
-    """The error with a printable message without secrets: it may quote any text that was typed."""
+def _sanitize(error: Exception) -> Exception:
+    """Redact secrets and escape control characters, because the message may quote user input."""
     if isinstance(error, click.ClickException):
-        message = redact(_without_password(error))
-        message = "\n".join(map(printable, message.split("\n"))) + _origin(error)
+        message = redact(_hide_password_argument(error))
+        message = "\n".join(map(printable, message.split("\n"))) + _describe_value_source(error)
         error.message = message  # type: ignore[misc]
     return error
 
 
-def _without_password(error: click.ClickException) -> str:
+def _hide_password_argument(error: click.ClickException) -> str:
     """Return the error's message, without a password that was typed after a flag that prompts."""
     ctx = getattr(error, "ctx", None)
     for flag in ("password", "lock"):
         if ctx is not None and ctx.params.get(flag) is True:
-            advice = f"--{flag} takes no value: it prompts for one, or reads standard input"
-            return re.sub(r"(?s)Got unexpected extra argument.*", advice, error.message)
+            hint = f"--{flag} takes no value: it prompts for one, or reads standard input"
+            return re.sub(r"(?s)Got unexpected extra argument.*", hint, error.message)
     return error.message
 
 
@@ -98,11 +111,12 @@ def _print_traceback(_kind: object, error: BaseException, _traceback: object) ->
     sys.stderr.write(redact("".join(format_exception(error))))
 
 
-def _origin(error: click.ClickException) -> str:
-    """A half sentence that says where a refused value comes from; empty if it was typed."""
+def _describe_value_source(error: click.ClickException) -> str:
+    """Return a message suffix that names the variable or file that an invalid value came from."""
     ctx = getattr(error, "ctx", None)
     param = getattr(error, "param", None)
-    if ctx is None or param is None or getattr(param, "show_envvar", False):  # click says it then
+    # With show_envvar, click names the variable itself.
+    if ctx is None or param is None or getattr(param, "show_envvar", False):
         return ""
     source = ctx.get_parameter_source(param.name)
     if source is ParameterSource.ENVIRONMENT:
@@ -114,41 +128,47 @@ def _origin(error: click.ClickException) -> str:
 
 
 def run(program: Callable[[], None]) -> None:
-    """Run a program and end the process at once. The interpreter's own clean-up would take a tenth
-    of a short command's time."""
-    _prepare()
+    """Run a program, then exit the process without finalizing the interpreter.
+
+    Finalization would account for a tenth of a short command's run time.
+    """
+    _set_up_process()
     try:
         program()
     except SystemExit as error:
-        is_interrupted = error.code == Exit.INTERRUPTED  # perhaps in a write to a full pipe
+        # The interrupt may have aborted a write to a full pipe, where a flush would block again.
+        is_interrupted = error.code == Exit.INTERRUPTED
         for stream in (sys.stderr,) if is_interrupted else (sys.stdout, sys.stderr):
-            with suppress(OSError):  # the error was reported before, or nobody reads any more
+            with suppress(OSError):  # Already reported, or the reader has exited.
                 stream.flush()
         os._exit(error.code if isinstance(error.code, int) else error.code is not None)
 
 
 def restore_default_signals() -> None:
-    """Let a signal end the process directly, until the program handles signals itself.
+    """Let SIGTERM and SIGHUP terminate the process until it installs its own handlers.
 
-    A node has nothing to clean up before that, and supervisors accept an end by a signal as
-    orderly."""
-    _change_signals(signal.default_int_handler, signal.SIG_DFL)
-
-
-def _change_signals(before: object, after: Any) -> None:
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is before:  # `nohup` has SIGHUP ignored
-            signal.signal(number, after)
+    A node has nothing to clean up before then, and service managers treat termination by these
+    signals as a clean exit.
+    """
+    _replace_signal_handlers(signal.default_int_handler, signal.SIG_DFL)
 
 
-def _prepare() -> None:
-    """Make SIGTERM and SIGHUP act like Ctrl-C, so that a command can clean up, and let the output
-    streams accept any text."""
+def _replace_signal_handlers(old_handler: object, new_handler: Any) -> None:
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        # Leave other handlers alone: under `nohup`, SIGHUP must stay ignored.
+        if signal.getsignal(signum) is old_handler:
+            signal.signal(signum, new_handler)
+
+
+def _set_up_process() -> None:
     sys.excepthook = _print_traceback
-    gc.set_threshold(50_000)  # while modules are loaded there is no garbage
-    for name, how in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        if getattr(sys, name) is None:  # closed: the next file or socket would take its number
-            setattr(sys, name, open(os.devnull, how))  # noqa: SIM115
-    _change_signals(signal.SIG_DFL, signal.default_int_handler)
+    # Imports allocate many objects but create no garbage, so collect less often.
+    gc.set_threshold(50_000)
+    # Reopen closed standard streams, or the next file or socket would get their descriptor.
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115
+    # Treat SIGTERM and SIGHUP like Ctrl-C, so that commands can clean up.
+    _replace_signal_handlers(signal.SIG_DFL, signal.default_int_handler)
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]

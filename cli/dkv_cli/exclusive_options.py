@@ -1,6 +1,7 @@
-"""Which of two options counts if they exclude each other.
+"""Resolve conflicts between mutually exclusive options.
 
-A typed option wins over a variable in the environment, which wins over a variable in a file.
+The command line takes precedence over environment variables, which take precedence over the
+.env file.
 """
 
 from collections.abc import Callable
@@ -10,33 +11,49 @@ from click.core import ParameterSource
 
 from dkv.errors import Misconfigured
 
-_ORDER: tuple[ParameterSource | None, ...] = (
+_PRECEDENCE: tuple[ParameterSource | None, ...] = (
     ParameterSource.COMMANDLINE,
     ParameterSource.ENVIRONMENT,
     ParameterSource.DEFAULT_MAP,
 )
-SourceOf = Callable[[str], ParameterSource | None]
+GetSource = Callable[[str], ParameterSource | None]
 
 
 def resolve_exclusive_options(
-    values: dict[str, Any], source_of: SourceOf, one: tuple[str, ...], other: tuple[str, ...]
+    values: dict[str, Any],
+    get_source: GetSource,
+    first_group: tuple[str, ...],
+    second_group: tuple[str, ...],
 ) -> None:
-    """Resolve a conflict between the options `one` and the options `other`, which exclude each
-    other: those that were given less explicitly become None in `values`. Raises `Misconfigured` if
-    both were given in the same way."""
-    given = [
-        [name for name in names if values.get(name) and source_of(name) in _ORDER]
-        for names in (one, other)
-    ]
-    if not all(given):
+    """If options from both groups are set, clear the group with the lower precedence.
+
+    Args:
+        values: Option values by parameter name. Overridden options are set to None in place.
+        get_source: Returns where a parameter's value came from.
+        first_group: Parameter names.
+        second_group: Parameter names that cannot be combined with the first group.
+
+    Raises:
+        Misconfigured: Both groups were set with the same precedence.
+    """
+
+    def is_set(name: str) -> bool:
+        return bool(values.get(name)) and get_source(name) in _PRECEDENCE
+
+    def rank(names: list[str]) -> int:
+        return min(_PRECEDENCE.index(get_source(name)) for name in names)
+
+    first = [name for name in first_group if is_set(name)]
+    second = [name for name in second_group if is_set(name)]
+    if not first or not second:
         return
-    places = [min(_ORDER.index(source_of(name)) for name in names) for names in given]
-    if places[0] == places[1]:
-        first, second = (", ".join(map(_option, names)) for names in given)
-        raise Misconfigured(f"{first} excludes {second}: give one or the other")
-    for name in given[places[0] < places[1]]:
+    if rank(first) == rank(second):
+        raise Misconfigured(
+            f"{_format_options(first)} excludes {_format_options(second)}: give one or the other"
+        )
+    for name in max(first, second, key=rank):
         values[name] = None
 
 
-def _option(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
+def _format_options(names: list[str]) -> str:
+    return ", ".join(f"--{name.replace('_', '-')}" for name in names)

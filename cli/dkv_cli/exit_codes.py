@@ -1,14 +1,4 @@
-"""The exit codes of `dkvctl`, and the sentence that ends a run instead of a traceback.
-
-Owns: the table of exit codes, and which error leads to which.
-
-    0 done                      5 unavailable: it was not done
-    1 a bug                     6 unknown: it may have been done
-    2 wrong usage or files      7 denied
-    3 not found                 8 a node is unhealthy
-    4 condition not met,        126, 127 a COMMAND cannot be started, or is not found
-      or partly done            130 interrupted
-"""
+"""The exit codes of `dkvctl`, and the mapping from exceptions to exit codes."""
 
 from enum import IntEnum
 
@@ -30,6 +20,23 @@ from dkv.formatting.text import join_sentences
 
 
 class Exit(IntEnum):
+    """An exit code of `dkvctl`. Scripts rely on these values.
+
+    Attributes:
+        DONE: Success.
+        BUG: An unexpected exception.
+        USAGE: Invalid arguments, configuration or input files.
+        NOT_FOUND: The key, lease or member does not exist.
+        UNMET: A condition was not met, or the command was only partly completed.
+        UNAVAILABLE: The cluster was unavailable, and nothing was changed.
+        UNKNOWN: The outcome is unknown: the change may have been applied.
+        DENIED: Permission was denied.
+        UNHEALTHY: A node or the cluster failed a check.
+        NOT_STARTED: An external program could not be executed, as in shells.
+        NO_PROGRAM: An external program was not found, as in shells.
+        INTERRUPTED: The command was interrupted by a signal.
+    """
+
     DONE = 0
     BUG = 1
     USAGE = 2
@@ -45,14 +52,14 @@ class Exit(IntEnum):
 
 
 class CommandError(click.ClickException):
-    """Ends the run with a sentence on stderr and an exit code."""
+    """An error that click prints on standard error before it exits with the given code."""
 
     def __init__(self, message: str, code: Exit) -> None:
         super().__init__(message)
         self.exit_code = int(code)  # type: ignore[misc]
 
 
-_BY_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
+_EXIT_BY_ERROR_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
     (ConditionFailed, Exit.UNMET),
     (Denied, Exit.DENIED),
     (Unavailable, Exit.UNAVAILABLE),
@@ -69,7 +76,7 @@ _BY_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
     (tool_errors.ProgramNotFoundError, Exit.NO_PROGRAM),
     (tool_errors.AbortedError, Exit.INTERRUPTED),
 )
-_BY_CODE = {
+_EXIT_BY_ERROR_CODE = {
     Code.COMPACTED: Exit.UNMET,
     Code.FUTURE_REVISION: Exit.UNMET,
     Code.NO_SUCH_LEASE: Exit.NOT_FOUND,
@@ -87,24 +94,25 @@ _BY_CODE = {
 
 
 def exit_code_for(error: DkvError) -> Exit:
-    """The exit code for a refused request, or for a problem with settings, files or certificates
-    on this machine."""
+    """Return the exit code for an exception from the library."""
     code = getattr(error, "code", None)
-    if code in _BY_CODE and not isinstance(error, Uncertain):
-        return _BY_CODE[code]
-    for kind, ending in _BY_CLASS:
-        if isinstance(error, kind):
-            return ending
+    if code in _EXIT_BY_ERROR_CODE and not isinstance(error, Uncertain):
+        return _EXIT_BY_ERROR_CODE[code]
+    for error_class, exit_code in _EXIT_BY_ERROR_CLASS:
+        if isinstance(error, error_class):
+            return exit_code
     return Exit.UNAVAILABLE if isinstance(error, RequestError) else Exit.USAGE
 
 
 def to_command_error(error: DkvError) -> CommandError:
-    """The sentence and exit code with which an error ends the run."""
+    """Convert an exception from the library to a message and an exit code."""
     message = str(error)
     if isinstance(error, ConditionFailed):
-        at = f"is at revision {error.key_revision}" if error.key_revision else "does not exist"
-        message = join_sentences(f"nothing was changed: the key {at}", message)
+        key_state = (
+            f"is at revision {error.key_revision}" if error.key_revision else "does not exist"
+        )
+        message = join_sentences(f"nothing was changed: the key {key_state}", message)
     if isinstance(error, Uncertain):
-        advice = "Read before you decide, or repeat the command if doing it twice does no harm."
-        message = join_sentences(message, advice)
+        hint = "Read before you decide, or repeat the command if doing it twice does no harm."
+        message = join_sentences(message, hint)
     return CommandError(message, exit_code_for(error))

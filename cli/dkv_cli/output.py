@@ -1,9 +1,6 @@
-"""The output formats of `dkvctl`: table, json, jsonl and raw (the bytes unchanged).
+"""Print results in the output formats of `dkvctl`: table, json, jsonl and raw.
 
-Owns: how bytes become text. Any client may have written a key or value, so characters that could
-control the terminal are escaped.
-
-In json, text is a string; bytes that are not UTF-8 are {"base64": "..."}.
+Keys and values are untrusted, so every format except raw escapes control characters.
 """
 
 import os
@@ -21,60 +18,61 @@ from dkv.host.output_files import is_stdout
 from dkv.redaction import redact
 
 FORMATS = ("table", "json", "jsonl", "raw")
-_WIDTH_MIN = 16  # cells that the last column of a table keeps on a narrow terminal
+_MIN_LAST_COLUMN_WIDTH = 16
 
 
-def format_bar(share: float, cells: int) -> str:
-    """A bar that fills `share` of so many cells. A share above 0 is always visible."""
-    eighths = max(round(share * cells * 8), 1 if share else 0)
+def format_bar(fraction: float, width: int) -> str:
+    """Return a bar that fills `fraction` of `width` columns. Any nonzero fraction is visible."""
+    eighths = max(round(fraction * width * 8), 1 if fraction else 0)
     return "█" * (eighths // 8) + " ▏▎▍▌▋▊▉"[eighths % 8].strip()
 
 
-# -- bytes as text -------------------------------------------------------------------------------
-
-
-# -- results -------------------------------------------------------------------------------------
-def print_result(form: str, record: JsonObject, message: str) -> None:
-    """Print one result: `message` for people, or the record as JSON."""
-    if form == "json":
+def print_result(output_format: str, record: JsonObject, message: str) -> None:
+    """Print one result: `record` in the JSON formats, and `message` otherwise."""
+    if output_format == "json":
         click.echo(dump_json(record, indent=2))
-    elif form == "jsonl":
+    elif output_format == "jsonl":
         click.echo(dump_json(record))
     else:
         click.echo(message)
 
 
 def print_rows(
-    form: str,
+    output_format: str,
     rows: Iterable[JsonObject],
     columns: Sequence[str],
-    cells: Callable[[JsonObject], JsonObject] = lambda row: row,
+    to_cells: Callable[[JsonObject], JsonObject] = lambda row: row,
 ) -> None:
-    """Print several results. json and jsonl have all fields, as numbers where they are numbers.
+    """Print a list of results.
 
-    The table has `columns`, and raw has them separated by tabs, with unchanged bytes. `cells`
-    returns a row with all of them, in words for people."""
-    if form == "json":
+    Args:
+        output_format: One of `FORMATS`. raw prints unescaped, tab-separated columns.
+        rows: The results. json and jsonl print all their fields.
+        columns: The columns of the table and raw formats.
+        to_cells: Converts a row to human-readable cells, keyed by column.
+    """
+    if output_format == "json":
         click.echo(dump_json(list(rows), indent=2))
-    elif form == "jsonl":
+    elif output_format == "jsonl":
         for row in rows:
             click.echo(dump_json(row))
-    elif form == "raw":
-        for row in rows:
-            write_raw(b"\t".join(_raw(cells(row)[c]) for c in columns) + b"\n")
+    elif output_format == "raw":
+        for cells in map(to_cells, rows):
+            write_raw(b"\t".join(_encode_raw_cell(cells[column]) for column in columns) + b"\n")
     else:
-        Table(columns).add([cells(row) for row in rows])
+        Table(columns).add([to_cells(row) for row in rows])
 
 
 def write_raw(data: bytes) -> None:
+    """Write bytes to standard output unchanged."""
     sys.stdout.buffer.write(data)
 
 
-def _raw(value: Any) -> bytes:
-    return value if isinstance(value, bytes) else _cell(value).encode()
+def _encode_raw_cell(value: Any) -> bytes:
+    return value if isinstance(value, bytes) else _format_cell(value).encode()
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, bool):
@@ -83,46 +81,51 @@ def _cell(value: Any) -> str:
 
 
 class Table:
-    """Prints aligned columns; rows can be added page by page. On a terminal the last column is cut
-    at the edge; in a pipe nothing is cut."""
+    """A table that is printed incrementally, with aligned columns.
+
+    On a terminal the last column is truncated to fit. In a pipe nothing is truncated.
+    """
 
     def __init__(self, columns: Sequence[str]) -> None:
         self._columns = columns
-        self._widths = [len(c) for c in columns]
-        self._begun = False
+        self._widths = [len(column) for column in columns]
+        self._header_printed = False
 
     def add(self, rows: list[JsonObject]) -> None:
-        from rich.cells import cell_len  # most commands print no table
+        """Print rows, widening the columns as needed. The first call also prints the header."""
+        from rich.cells import cell_len  # Imported lazily: most commands print no table.
 
-        cells = [[_cell(row[c]) for c in self._columns] for row in rows]
-        for line in cells:
-            self._widths = [max(w, cell_len(c)) for w, c in zip(self._widths, line, strict=True)]
-        if not self._begun:
-            self._begun = True
-            heads = [c.upper().replace("_", " ") for c in self._columns]
-            click.echo(click.style(self._line(heads), bold=True))
-        for line in cells:
-            click.echo(self._line(line))
+        lines = [[_format_cell(row[column]) for column in self._columns] for row in rows]
+        for cells in lines:
+            for index, cell in enumerate(cells):
+                self._widths[index] = max(self._widths[index], cell_len(cell))
+        if not self._header_printed:
+            self._header_printed = True
+            headings = [column.upper().replace("_", " ") for column in self._columns]
+            click.echo(click.style(self._format_line(headings), bold=True))
+        for cells in lines:
+            click.echo(self._format_line(cells))
 
-    def _line(self, cells: list[str]) -> str:
+    def _format_line(self, cells: list[str]) -> str:
         from rich.cells import cell_len, set_cell_size
 
-        *first, last = cells
-        head = "".join(
-            set_cell_size(c, w) + "  " for c, w in zip(first, self._widths, strict=False)
+        *leading_cells, last_cell = cells
+        line = "".join(
+            set_cell_size(cell, width) + "  "
+            for cell, width in zip(leading_cells, self._widths, strict=False)
         )
         if sys.stdout.isatty():
-            width = max(os.get_terminal_size().columns - cell_len(head), _WIDTH_MIN)
-            if cell_len(last) > width:
-                last = set_cell_size(last, width - 1).rstrip() + "…"
-        return (head + last).rstrip()
+            width = max(os.get_terminal_size().columns - cell_len(line), _MIN_LAST_COLUMN_WIDTH)
+            if cell_len(last_cell) > width:
+                last_cell = set_cell_size(last_cell, width - 1).rstrip() + "…"
+        return (line + last_cell).rstrip()
 
 
 def reserve_stdout_for(file: Path | None) -> AbstractContextManager[object]:
-    """A context in which results go to standard error if `file` is standard output."""
+    """Return a context manager that redirects printing to stderr if `file` is standard output."""
     return redirect_stdout(sys.stderr) if file and is_stdout(file) else nullcontext()
 
 
 def print_note(message: str) -> None:
-    """Print a line on stderr that is not part of the result."""
+    """Print a diagnostic line on standard error, with secrets redacted."""
     click.echo(redact(message), err=True)

@@ -1,7 +1,7 @@
-"""Parameter types for what users type: paths, words, times and sizes.
+"""Click parameter types for paths, identifiers, durations, sizes and numbers.
 
-Each has one strict parser, for options, variables and the file of variables alike. This module
-imports nothing that takes long, because a node needs it at its start.
+The same strict parsers handle the command line, environment variables and the .env file. This module
+is loaded whenever a node starts, so it avoids slow imports.
 """
 
 import os
@@ -15,59 +15,66 @@ from dkv.host.text import describe_control_character
 from dkv.limits import INT_MAX, MAX_LEASE_ID, MIN_LEASE_TTL_MS
 from dkv.redaction import SECRET_KEY_ERROR, contains_key, redact
 
-_UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
-_UNITS_BYTES = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
-_TIME = r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)?"
-_SIZE = r"([0-9]{1,18})(KiB|MiB|GiB|TiB)?"
+_SECONDS_PER_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
+_BYTES_PER_UNIT = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
+_DURATION_PATTERN = r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)?"
+_SIZE_PATTERN = r"([0-9]{1,18})(KiB|MiB|GiB|TiB)?"
 
 
 # -- text ----------------------------------------------------------------------------------------
-def flaw(text: str) -> str:
-    """What is wrong with a word or a path; empty if nothing is. Invisible characters are refused,
-    because two texts that look alike would name two places, or two clusters."""
+def _find_text_problem(text: str) -> str:
+    """Return why an identifier or path is invalid, or "" if it is valid.
+
+    Invisible characters are rejected, because strings that look identical would otherwise refer to
+    different files or clusters.
+    """
     if not text:
         return "it is empty"
     if contains_key(text):
         return SECRET_KEY_ERROR
-    return describe_control_character(text) or (
-        "" if text == text.strip() else "it begins or ends with a space"
-    )
+    if problem := describe_control_character(text):
+        return problem
+    return "" if text == text.strip() else "it begins or ends with a space"
 
 
 class Bytes(click.ParamType[bytes]):
-    """An argument as the bytes that were typed."""
+    """An argument that may contain arbitrary bytes, such as a key or a value."""
 
     name = "text"
 
-    def __init__(self, least: int = 0) -> None:
-        self._least = least
+    def __init__(self, *, allow_empty: bool = True) -> None:
+        self._allow_empty = allow_empty
 
     def convert(self, value: Any, param: Any, ctx: Any) -> bytes:
-        typed = value if isinstance(value, bytes) else os.fsencode(value)
-        if len(typed) < self._least:
+        """Return the bytes that the operating system passed to the process."""
+        data = value if isinstance(value, bytes) else os.fsencode(value)
+        if not data and not self._allow_empty:
             self.fail("it is empty", param, ctx)
-        return typed
+        return data
 
 
 class Identifier(click.ParamType[str]):
-    """A name or another short text that must be the same in several places."""
+    """A name or similar string that is compared exactly, and so must have no hidden characters."""
 
     name = "text"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> str:
+        """Validate the string and return it unchanged."""
         text = str(value)
-        if message := flaw(text):
+        if message := _find_text_problem(text):
             self.fail(f"{text!r}: {message}", param, ctx)
         return text
 
 
 class _Path(click.Path):
-    """A path. Refuses a leading `~` or `$`, which the shell should have expanded, and invisible
-    characters, because both would name another place than the user meant."""
+    """A path without invisible characters or a leading `~` or `$` that the shell did not expand.
+
+    Either mistake would refer to a different file than the user intended.
+    """
 
     def convert(self, value: Any, param: Any, ctx: Any) -> Any:
         text = os.fspath(value)
-        if message := flaw(text):
+        if message := _find_text_problem(text):
             self.fail(f"{text!r}: {message}", param, ctx)
         if redact(text) != text:
             self.fail(f"{text!r} contains a password: give a local path", param, ctx)
@@ -78,34 +85,34 @@ class _Path(click.Path):
 
 
 BYTES = Bytes()
-KEY = Bytes(least=1)
+KEY = Bytes(allow_empty=False)
 IDENTIFIER = Identifier()
-FILE = _Path(
-    dir_okay=False, readable=False, allow_dash=True, path_type=Path
-)  # see dkv/host/files.py
+# Readability is not checked here: `dkv.host.files` reports errors when a file is opened.
+FILE = _Path(dir_okay=False, readable=False, allow_dash=True, path_type=Path)
 DIRECTORY = _Path(file_okay=False, readable=False, path_type=Path)
-FILE_OR_DIRECTORY = _Path(readable=False, allow_dash=True, path_type=Path)  # a file or a folder
+FILE_OR_DIRECTORY = _Path(readable=False, allow_dash=True, path_type=Path)
 
 
 # -- numbers with units --------------------------------------------------------------------------
 class Duration(click.ParamType[float]):
-    """A time such as 500ms, 90s, 10m, 1h or 7d; without a unit, seconds. Converts to seconds."""
+    """A duration such as 500ms, 90s, 10m, 1h or 7d. The bounds and bare numbers are seconds."""
 
     name = "duration"
 
-    def __init__(self, least: float = 0, most: float = 1e9) -> None:
-        self._least = least
-        self._most = most
+    def __init__(self, minimum: float = 0, maximum: float = 1e9) -> None:
+        self._minimum = minimum
+        self._maximum = maximum
 
     def convert(self, value: Any, param: Any, ctx: Any) -> float:
+        """Return the duration in seconds."""
         if isinstance(value, int | float):
             return value
-        found = re.fullmatch(_TIME, str(value))
-        if found is None:
+        match = re.fullmatch(_DURATION_PATTERN, str(value))
+        if match is None:
             self.fail(f"{value!r} is not a time such as 500ms, 90s, 10m, 1h or 7d", param, ctx)
-        seconds = float(found[1]) * _UNITS_S[found[2] or "s"]
-        if not self._least <= seconds <= self._most:
-            message = f"{value} is not between {self._least:g} and {self._most:g} seconds"
+        seconds = float(match[1]) * _SECONDS_PER_UNIT[match[2] or "s"]
+        if not self._minimum <= seconds <= self._maximum:
+            message = f"{value} is not between {self._minimum:g} and {self._maximum:g} seconds"
             self.fail(message, param, ctx)
         return seconds
 
@@ -115,19 +122,20 @@ class Size(click.ParamType[int]):
 
     name = "size"
 
-    def __init__(self, most: int = 2**63 - 1) -> None:
-        self._most = most
+    def __init__(self, maximum: int = 2**63 - 1) -> None:
+        self._maximum = maximum
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
+        """Return the size in bytes."""
         if isinstance(value, int):
             return value
-        found = re.fullmatch(_SIZE, str(value))
-        if found is None:
+        match = re.fullmatch(_SIZE_PATTERN, str(value))
+        if match is None:
             message = f"{value!r} is not a size such as 4096, 64KiB, 10MiB or 2GiB"
             self.fail(message, param, ctx)
-        size = int(found[1]) * _UNITS_BYTES.get(found[2], 1)
-        if size > self._most:
-            self.fail(f"{value} is more than {self._most} bytes", param, ctx)
+        size = int(match[1]) * _BYTES_PER_UNIT.get(match[2], 1)
+        if size > self._maximum:
+            self.fail(f"{value} is more than {self._maximum} bytes", param, ctx)
         return size
 
 
@@ -138,18 +146,19 @@ SIZE = Size()
 
 # -- plain numbers -------------------------------------------------------------------------------
 class Integer(click.ParamType[int]):
-    """A whole number that fits into the 64 bits of the protocol."""
+    """A signed 64-bit integer with a lower bound."""
 
     name = "integer"
 
-    def __init__(self, least: int) -> None:
-        self._least = least
+    def __init__(self, minimum: int) -> None:
+        self._minimum = minimum
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
+        """Parse a decimal number and check its range."""
         if not re.fullmatch(r"[+-]?[0-9]{1,19}", str(value)) or int(value) > INT_MAX:
             self.fail(f"{value!r} is not a whole number of 64 bits", param, ctx)
-        if int(value) < self._least:
-            self.fail(f"{value} is less than {self._least}", param, ctx)
+        if int(value) < self._minimum:
+            self.fail(f"{value} is less than {self._minimum}", param, ctx)
         return int(value)
 
 
@@ -159,6 +168,7 @@ class LeaseId(click.ParamType[int]):
     name = "id"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
+        """Parse a hexadecimal number and check its range."""
         if not (re.fullmatch(r"[0-9a-fA-F]{1,16}", value) and 0 < int(value, 16) <= MAX_LEASE_ID):
             message = "is not the id of a lease, as `dkvctl lease grant TTL -o raw` prints it"
             self.fail(f"{value!r} {message}", param, ctx)
@@ -166,5 +176,6 @@ class LeaseId(click.ParamType[int]):
 
 
 INTEGER = Integer(-INT_MAX - 1)
-COUNT = REVISION = Integer(1)
+COUNT = Integer(1)
+REVISION = Integer(1)
 LEASE = LeaseId()

@@ -1,6 +1,6 @@
-"""A progress bar on standard error, if that is a terminal.
+"""A progress bar on standard error.
 
-In a pipe or a log nothing is shown, and the drawing library is not loaded.
+If standard error is not a terminal, no bar is shown and `rich` is not imported.
 """
 
 import sys
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class ProgressBar:
-    """A progress bar as a context. It disappears when the context ends."""
+    """A context manager that shows a progress bar, and erases it on exit."""
 
     def __init__(self) -> None:
         self.is_shown = sys.stderr.isatty()
@@ -42,12 +42,12 @@ class ProgressBar:
             self._progress.stop()
 
     def show(self, message: str, done: float = 0, total: float | None = None) -> None:
-        """Show `message` beside a bar of `done` out of `total` parts; None if that is unknown."""
+        """Update the label and the progress. `total` is None if the amount of work is unknown."""
         if self._progress is not None:
             self._progress.update(self._task, description=message, completed=done, total=total)
 
     def note(self, message: str) -> None:
-        """Print a line that stays."""
+        """Print a permanent line above the bar."""
         if self._progress is None:
             print_note(printable(message))
         else:

@@ -8,11 +8,19 @@ from dkv.formatting.text import join_sentences
 from dkv_cli.exit_codes import CommandError, Exit
 
 
-def confirm(question: str, refusal: str) -> None:
-    """Ask at the terminal, and raise `Ended` unless the answer is yes."""
+def confirm(question: str, declined_message: str) -> None:
+    """Prompt the user with a yes/no question.
+
+    Args:
+        question: The prompt.
+        declined_message: The error message if the user declines.
+
+    Raises:
+        CommandError: The user declined, or standard input is not a terminal.
+    """
     if not sys.stdin.isatty():
         raise CommandError(
             join_sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE
         )
     if not click.confirm(question, err=True):
-        raise CommandError(refusal, Exit.UNMET)
+        raise CommandError(declined_message, Exit.UNMET)

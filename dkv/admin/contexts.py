@@ -1,8 +1,14 @@
-"""Save, choose and delete contexts. `dkv.client.contexts` describes and reads their files."""
+"""Save, select and delete contexts: named connection settings, as in kubectl.
+
+`dkv.client.contexts` describes and reads the files. The functions here raise `Misconfigured` if a
+context does not exist or a file cannot be written.
+"""
 
 import json
 import os
 from pathlib import Path
+from shlex import quote
+from typing import NamedTuple
 
 from dkv.client.contexts import (
     Context,
@@ -20,21 +26,21 @@ from dkv.host.output_files import open_output
 
 
 def save_context(context: Context) -> None:
-    """Save a context durably. It replaces one of the same name."""
+    """Save a context durably, replacing any context of the same name."""
     fields = context._asdict()
-    del fields["name"]  # the file's name says it
+    del fields["name"]  # The file name is the context's name.
     _write(context_path(context.name), json.dumps(fields, indent=2))
 
 
 def use_context(name: str) -> None:
     """Make the context of that name the current one."""
-    find_context(name)
+    find_context(name)  # Raises if the context is missing or corrupt.
     _write(config_directory() / "current", name)
 
 
 def delete_context(name: str) -> None:
-    """Delete a context, also one whose file is damaged."""
-    read_context_file(name)
+    """Delete a context, even if its file is corrupt."""
+    read_context_file(name)  # Raises if the context does not exist.
     if current_name() == name:
         _delete(config_directory() / "current")
     _delete(context_path(name))
@@ -57,20 +63,33 @@ def _delete(path: Path) -> None:
         raise Misconfigured(f"{path} cannot be deleted: {error.strerror}") from None
 
 
-# -- a cluster that has just been started --------------------------------------------------------
-def offer_context(context: Context) -> tuple[str, str]:
-    """Save a context that the user has not asked for, without replacing anything of the user's.
+class ContextUsage(NamedTuple):
+    """How the user can reach a cluster after `offer_context`.
 
-    Returns the options that the user types after `dkvctl` for this cluster, and a remark, which is
-    empty if all went well."""
+    Attributes:
+        options: The options to append to `dkvctl`, with a leading space, or "" if none are needed.
+        note: Why the context was not saved or not made current, or "".
+    """
+
+    options: str = ""
+    note: str = ""
+
+
+def offer_context(context: Context) -> ContextUsage:
+    """Save and select a context for a new local cluster, without overriding the user's settings.
+
+    Another cluster's context of the same name is not replaced, and an existing current context
+    stays current. Failures are reported in the result instead of being raised.
+    """
     name = context.name
+    context_option = f" --context {name}"
     try:
-        taken = read_if_exists(context_path(name))
-        known = taken and parse_context(name, taken)
-        if taken is not None and not (known and known.cacert == context.cacert):
+        existing_text = read_if_exists(context_path(name))
+        existing = existing_text and parse_context(name, existing_text)
+        if existing_text is not None and not (existing and existing.cacert == context.cacert):
             message = f"The context {name} belongs to another cluster, and was not changed"
-            free = f"`dkvctl context delete {name}` frees the name"
-            return "", f"{message} ({free}). {_by_variables(context)}"
+            hint = f"`dkvctl context delete {name}` frees the name"
+            return ContextUsage(note=f"{message} ({hint}). {_format_export_hint(context)}")
         save_context(context)
         current = current_name()
         if current not in ("", name) and read_if_exists(context_path(current)) is not None:
@@ -78,18 +97,19 @@ def offer_context(context: Context) -> tuple[str, str]:
                 f"Without --context, dkvctl uses {current}, which is still the current context; "
                 f"`dkvctl context use {name}` changes that."
             )
-            return f" --context {name}", message
+            return ContextUsage(context_option, message)
         use_context(name)
     except Misconfigured as error:
-        return "", f"The context {name} was not saved: {error}. {_by_variables(context)}"
-    is_overruled = any(variable in os.environ for variable in VARIABLES.values())
-    return f" --context {name}" if is_overruled else "", ""
+        return ContextUsage(
+            note=f"The context {name} was not saved: {error}. {_format_export_hint(context)}"
+        )
+    # Environment variables take precedence over the current context, but not over --context.
+    is_overridden = any(variable in os.environ for variable in VARIABLES.values())
+    return ContextUsage(context_option if is_overridden else "")
 
 
-def _by_variables(context: Context) -> str:
-    from shlex import quote  # not for a command that only reads
-
+def _format_export_hint(context: Context) -> str:
     files = {"CERT": context.cert, "KEY": context.key, "CACERT": context.cacert}
-    pairs = {"ENDPOINT": ",".join(context.endpoints), **files}
-    typed = " ".join(f"DKVCTL_{name}={quote(value)}" for name, value in pairs.items())
-    return f"To use this cluster, type first:\n  export {typed}"
+    variables = {"ENDPOINT": ",".join(context.endpoints), **files}
+    assignments = " ".join(f"DKVCTL_{name}={quote(value)}" for name, value in variables.items())
+    return f"To use this cluster, type first:\n  export {assignments}"

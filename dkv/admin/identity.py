@@ -1,4 +1,4 @@
-"""Whose certificate this run of `dkvctl` presents, for commands whose answer depends on it."""
+"""Find out which certificate a client presents, for tasks that depend on the caller's role."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,31 +10,52 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.trust_file import load_trust
 
-_BYTES_MAX = 64 * 1024
+_MAX_FILE_BYTES = 64 * 1024
 
 
 class CallerIdentity(NamedTuple):
-    """The caller's certificate, and the public key of the cluster's authority."""
+    """The identity with which a client authenticates.
+
+    Attributes:
+        certificate: The client's certificate.
+        authority: The public key of the cluster's certificate authority.
+    """
 
     certificate: Certificate
     authority: bytes
 
 
-def load_caller_identity(options: dict[str, Any]) -> CallerIdentity | None:
-    """Return the identity in the options of a `Client`; None if it has no certificate."""
-    if options.get("insecure"):
+def load_caller_identity(client_options: dict[str, Any]) -> CallerIdentity | None:
+    """Load the identity that a client would use.
+
+    Args:
+        client_options: Keyword arguments for `Client`.
+
+    Returns:
+        The identity, or None in insecure mode.
+    """
+    if client_options.get("insecure"):
         return None
-    if options.get("bundle"):
-        bundle = load_bundle(options["bundle"])
+    if client_options.get("bundle"):
+        bundle = load_bundle(client_options["bundle"])
         return CallerIdentity(bundle.certificate, bundle.trust.authority)
-    authority = load_trust(Path(options["cacert"])).authority
-    return CallerIdentity(read_signed_certificate(Path(options["cert"]), authority), authority)
+    authority = load_trust(Path(client_options["cacert"])).authority
+    return CallerIdentity(
+        read_signed_certificate(Path(client_options["cert"]), authority), authority
+    )
 
 
 def read_signed_certificate(path: Path, authority: bytes) -> Certificate:
-    """Return the certificate in a file, or the client's in a bundle, whatever its dates. Raises
-    `CertificateError` unless this authority has signed it."""
-    blobs = unarmored(LABEL, read_file(path, bytes_max=_BYTES_MAX), str(path))
+    """Read a certificate and verify its signature, but not its validity period.
+
+    Args:
+        path: A certificate file, or a credentials bundle, whose client certificate is used.
+        authority: The public key of the certificate authority.
+
+    Raises:
+        CertificateError: The file has no certificate that this authority signed.
+    """
+    blobs = unarmored(LABEL, read_file(path, bytes_max=_MAX_FILE_BYTES), str(path))
     if not blobs:
         raise CertificateError(f"{path} is neither a certificate nor a bundle")
     return open_certificate(blobs[0], authority, str(path))

@@ -1,4 +1,4 @@
-"""How `dkvctl` prints items, events and the ids of leases."""
+"""The JSON form of items and events, as `dkvctl` prints them and passes them to commands."""
 
 from dkv.client import Event, Item
 from dkv.formatting.json_values import JsonObject
@@ -6,33 +6,51 @@ from dkv.formatting.text import format_lease_id
 
 
 def item_summary_to_json(item: Item, keys_only: bool = False) -> JsonObject:
-    """An item as `list` prints it in JSON."""
-    fields = {"key": item.key, "key_revision": item.key_revision, "created": item.created}
-    fields |= {"version": item.version}
-    return fields if keys_only else fields | {"value": item.value}
+    """Return the fields that `dkvctl list` prints. `keys_only` omits the value."""
+    fields: JsonObject = {
+        "key": item.key,
+        "key_revision": item.key_revision,
+        "created": item.created,
+        "version": item.version,
+    }
+    if not keys_only:
+        fields["value"] = item.value
+    return fields
 
 
 def item_to_json(item: Item) -> JsonObject:
-    """An item as `get` prints it in JSON."""
-    more = {"author": item.author, "wall": item.wall, "lease": format_lease_id(item.lease)}
-    return item_summary_to_json(item) | more
+    """Return the fields that `dkvctl get` prints. `wall` is the write's Unix time in ms."""
+    metadata = {"author": item.author, "wall": item.wall, "lease": format_lease_id(item.lease)}
+    return item_summary_to_json(item) | metadata
 
 
 def event_to_json(event: Event) -> JsonObject:
-    """A put or a delete as `history` and `watch` print it in JSON."""
-    names = "revision", "key", "value", "created", "version", "author", "wall"
-    fields = {name: getattr(event, name) for name in names}
-    return {"event": event.kind, **fields, "lease": format_lease_id(event.lease)}
+    """Return the fields that `dkvctl history` prints for a put or a delete."""
+    return {
+        "event": event.kind,
+        "revision": event.revision,
+        "key": event.key,
+        "value": event.value,
+        "created": event.created,
+        "version": event.version,
+        "author": event.author,
+        "wall": event.wall,
+        "lease": format_lease_id(event.lease),
+    }
 
 
 def watch_event_to_json(event: Event) -> JsonObject:
-    """An event as `watch` tells it in JSON."""
+    """Return the fields that `dkvctl watch` prints for an event."""
     previous = event.previous and item_to_json(event.previous)
     return event_to_json(event) | {"previous": previous, "last": event.last}
 
 
 def format_event_value(record: JsonObject) -> bytes | str | None:
-    """The value of an event's record, or the reason why a lease has deleted the key."""
+    """Return the value column for a result of `event_to_json`.
+
+    For a key that was deleted with its lease, the column shows whether the lease was revoked or
+    expired. Only a revocation has an author.
+    """
     if record["event"] == "delete" and record["lease"]:
         return f"(lease {record['lease']} {'revoked' if record['author'] else 'expired'})"
     value: bytes | None = record["value"]

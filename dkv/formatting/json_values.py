@@ -1,28 +1,33 @@
-"""Represent bytes in JSON."""
+"""Represent bytes in JSON: valid UTF-8 becomes a string, anything else {"base64": "..."}."""
 
 import json
 from base64 import b64decode, b64encode
 from typing import Any
 
+# An object that is about to be output. Its values may still contain bytes.
 JsonObject = dict[str, Any]
 
 
 def to_json_value(value: Any) -> Any:
-    """The value with all bytes replaced: by text if they are UTF-8, else by {"base64": ...}."""
+    """Return a copy of a nested value in which all bytes are replaced by their JSON form."""
     if isinstance(value, bytes):
         try:
             return value.decode()
         except UnicodeDecodeError:
             return {"base64": b64encode(value).decode()}
     if isinstance(value, dict):
-        return {str(to_json_value(k)): to_json_value(v) for k, v in value.items()}
+        return {str(to_json_value(key)): to_json_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [to_json_value(v) for v in value]
+        return [to_json_value(item) for item in value]
     return value
 
 
 def bytes_from_json(value: Any) -> bytes:
-    """The bytes that `to_json_value` has turned into `value`. Raises ValueError."""
+    """Decode bytes that `to_json_value` has encoded.
+
+    Raises:
+        ValueError: The value is neither a string nor a valid base64 object.
+    """
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, dict) and list(value) == ["base64"] and isinstance(value["base64"], str):
@@ -31,8 +36,10 @@ def bytes_from_json(value: Any) -> bytes:
 
 
 def dump_json(value: Any, indent: int | None = None) -> str:
-    """JSON that is safe on a terminal: unprintable characters become \\u escapes."""
+    """Serialize a value as JSON, escaping unprintable characters to make it safe on a terminal."""
     text = json.dumps(to_json_value(value), ensure_ascii=False, indent=indent)
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)
+    return "".join(
+        char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text
+    )

@@ -4,13 +4,13 @@ import os
 
 
 def create_memory_file(content: bytes) -> int:
-    """Return the descriptor of a nameless file that never reaches a disk, at its beginning."""
+    """Create an anonymous file with `content`, and return its descriptor, positioned at 0."""
     if hasattr(os, "memfd_create"):
-        handle = os.memfd_create("dkvctl")
-    else:  # portable builds of Python, such as conda's, lack it
-        handle = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
-    os.fchmod(handle, 0o600)
-    with open(handle, "wb", closefd=False) as file:
+        fd = os.memfd_create("dkvctl")
+    else:  # Portable builds of Python, such as conda's, lack memfd_create.
+        fd = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+    os.fchmod(fd, 0o600)
+    with open(fd, "wb", closefd=False) as file:
         file.write(content)
         file.seek(0)
-    return handle
+    return fd

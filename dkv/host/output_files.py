@@ -1,15 +1,12 @@
-"""Writes the files of commands. `-` is standard output.
+"""Write output files atomically, so that a file is either complete or absent.
 
-A new file is either complete or absent. It is written beside its final place, under a temporary
-name:
-
-1. `NAME.XXXXXXXX.partial` is created, and locked while it is written.
-2. When it is completely on disk, it gets its final name. An older file with that name stays until
+1. The data goes to `NAME.XXXXXXXX.partial` in the target directory. The writer holds a file lock.
+2. After fsync, the temporary file is moved to its final name. An existing file is untouched until
    then.
-3. After an error it is deleted. A run that was killed leaves it behind, unlocked; the next run for
-   the same name deletes it.
+3. On error the temporary file is deleted. A killed process leaves the file behind, unlocked, and
+   the next write to the same name deletes it.
 
-Standard output, pipes and devices are written directly.
+Standard output (`-`), pipes and devices are written directly.
 """
 
 import errno
@@ -24,19 +21,20 @@ from typing import IO
 
 from dkv.host.files import FileError, inherited_descriptor, is_same_file, sync_directory
 
-_PARTIAL = ".partial"
-# Errors when the folder allows no new file, or the target is a mounted file.
-_NO_DRAFT = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY)
-_NAME_LETTERS = 50  # of the final name in the temporary one, so that this is never too long
+_TEMP_SUFFIX = ".partial"
+# These errors mean that the directory is not writable, or that the target is a bind mount.
+_CANNOT_REPLACE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY)
+# The target's name is truncated in the temporary name, to stay within the file name limit.
+_MAX_STEM_CHARS = 50
 
 
 def is_stream(path: Path) -> bool:
-    """Whether the path stands for an open file of this process, such as `-` or /dev/fd/3."""
+    """Return whether the path refers to an open file descriptor, such as `-` or /dev/fd/3."""
     return inherited_descriptor(path, 0) is not None
 
 
 def is_stdout(path: Path) -> bool:
-    """Whether this is standard output. Then messages for people go to standard error."""
+    """Return whether the output path refers to standard output."""
     return inherited_descriptor(path, 1) == 1
 
 
@@ -44,123 +42,146 @@ def is_stdout(path: Path) -> bool:
 def open_output(
     path: Path, *, replace: bool = False, mode: int = 0o600, exists_hint: str = "move it away"
 ) -> Iterator[IO[bytes]]:
-    """A stream that becomes the file `path`, complete and durable, when the block ends.
+    """Open a stream that durably becomes the file `path` when the `with` block succeeds.
 
-    If the block ends with an exception, an older file stays as it was. `replace`: an older file may
-    be replaced; the new one gets its mode. `exists_hint`: what a person can do if it may not. Raises
-    `FileError`.
+    If the block raises, an existing file is left unchanged.
+
+    Args:
+        path: The target file, or `-` for standard output.
+        replace: Whether an existing file may be replaced. The new file inherits its mode.
+        mode: The permission bits of a file that did not exist before.
+        exists_hint: The remedy that the error suggests if the file exists and `replace` is false.
+
+    Yields:
+        The binary stream to write to.
+
+    Raises:
+        FileError: The file already exists or cannot be written.
     """
     try:
-        with _target(path, replace, mode) as stream:
+        with _open_target(path, replace, mode) as stream:
             yield stream
-    except BrokenPipeError:  # the reader has closed the pipe; the caller handles that
+    except BrokenPipeError:  # The caller handles a closed pipe.
         raise
     except FileExistsError:
         message = f"{path} exists already: give another name, or {exists_hint}"
         raise FileError(message) from None
     except OSError as error:
         message = f"{path} cannot be written: {error.strerror}"
-        if error.errno in _NO_DRAFT and path.is_file() and os.access(path, os.W_OK):
+        if error.errno in _CANNOT_REPLACE_ERRNOS and path.is_file() and os.access(path, os.W_OK):
             message += " (no new file can be made beside it); use - and redirect the output there"
         raise FileError(message) from error
 
 
 @contextmanager
-def _target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
-    number = inherited_descriptor(path, 1)
-    if number is not None or _is_special(path):
+def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
+    fd = inherited_descriptor(path, 1)
+    if fd is not None or _is_special_file(path):
         sys.stdout.flush()
-        with open(path if number is None else os.dup(number), "wb") as stream:
+        with open(path if fd is None else os.dup(fd), "wb") as stream:
             yield stream
     else:
-        with _growing(os.path.realpath(path), replace, mode) as stream:
+        with _write_atomically(os.path.realpath(path), replace, mode) as stream:
             yield stream
 
 
 @contextmanager
-def _growing(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
+def _write_atomically(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     if os.path.lexists(target) and not replace:
         raise FileExistsError
     directory, name = os.path.split(target)
-    remove_abandoned_temp_files(directory, lambda found: found == name[:_NAME_LETTERS])
-    draft = f"{directory}/{name[:_NAME_LETTERS]}.{os.urandom(4).hex()}{_PARTIAL}"
+    remove_abandoned_temp_files(directory, lambda file_name: file_name == name[:_MAX_STEM_CHARS])
+    temp_path = f"{directory}/{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{_TEMP_SUFFIX}"
     try:
-        handle = _make_draft(draft, mode)
-        with open(handle, "wb") as stream:
+        fd = _create_temp_file(temp_path, mode)
+        with open(fd, "wb") as stream:
             yield stream
             stream.flush()
-            _take_over(handle, target)
-            os.fsync(handle)
-            _move_into_place(draft, target, replace)  # still locked, so no other run deletes it
+            _copy_permissions(fd, target)
+            os.fsync(fd)
+            # Move the file while it is locked, so that no other process deletes it.
+            _move_into_place(temp_path, target, replace)
     except BaseException:
         with suppress(OSError):
-            os.unlink(draft)
+            os.unlink(temp_path)
         raise
     try:
         sync_directory(directory)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # a folder shared with a host may not support it
+        # A directory shared between a VM and its host may not support fsync.
+        if error.errno != errno.EINVAL:
             raise
 
 
-def _make_draft(draft: str, mode: int) -> int:
-    """Create the temporary file. Returns it open and locked."""
+def _create_temp_file(temp_path: str, mode: int) -> int:
+    """Create and lock the temporary file, and return its descriptor."""
     while True:
-        handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        with suppress(OSError):  # on a file system without locks, nothing deletes old drafts
-            fcntl.flock(handle, fcntl.LOCK_EX)
-        if is_same_file(handle, draft):
-            return handle
-        os.close(handle)  # another run deleted it as abandoned before it was locked
+        fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+        # If the file system has no locks, the cleanup cannot lock and delete the file either.
+        with suppress(OSError):
+            fcntl.flock(fd, fcntl.LOCK_EX)
+        if is_same_file(fd, temp_path):
+            return fd
+        os.close(fd)  # Another process deleted the file as abandoned before it was locked.
 
 
-def remove_abandoned_temp_files(directory: str, is_meant: Callable[[str], object]) -> None:
-    """Delete temporary files that no run is writing: their runs were killed. `is_meant` chooses
-    them by the first 50 letters of their final names. Raises `OSError`."""
-    for found in os.listdir(directory):
-        name, _dot, middle = found.removesuffix(_PARTIAL).rpartition(".")
-        if not found.endswith(_PARTIAL) or len(middle) != 8 or not is_meant(name):
+def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]) -> None:
+    """Delete the temporary files that killed processes have left in a directory.
+
+    Args:
+        directory: The directory to clean.
+        matches: Selects files. It receives the first 50 characters of the file's final name.
+
+    Raises:
+        OSError: The directory cannot be listed.
+    """
+    for file_name in os.listdir(directory):
+        name, _dot, random_part = file_name.removesuffix(_TEMP_SUFFIX).rpartition(".")
+        if not file_name.endswith(_TEMP_SUFFIX) or len(random_part) != 8 or not matches(name):
             continue
-        with suppress(OSError):  # it is locked, or has just got its final name
-            handle = os.open(f"{directory}/{found}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+        with suppress(OSError):  # The file is still locked, or has just been renamed.
+            fd = os.open(f"{directory}/{file_name}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                os.unlink(f"{directory}/{found}")
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                os.unlink(f"{directory}/{file_name}")
             finally:
-                os.close(handle)
+                os.close(fd)
 
 
-def _take_over(handle: int, target: str) -> None:
+def _copy_permissions(fd: int, target: str) -> None:
     """Copy owner, group and mode from the file that will be replaced, if there is one."""
     with suppress(FileNotFoundError):
         old = os.stat(target)
         for owner, group in ((old.st_uid, -1), (-1, old.st_gid)):
             with suppress(PermissionError):
-                os.fchown(handle, owner, group)
-        same_group = os.fstat(handle).st_gid == old.st_gid
-        os.fchmod(handle, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
+                os.fchown(fd, owner, group)
+        same_group = os.fstat(fd).st_gid == old.st_gid
+        os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
 
 
-def _move_into_place(draft: str, target: str, replace: bool) -> None:
-    """Move the draft to its final name. Raises `FileExistsError` if another file has appeared there
-    and may not be replaced."""
+def _move_into_place(temp_path: str, target: str, replace: bool) -> None:
+    """Move the temporary file to its final name.
+
+    Raises:
+        FileExistsError: The target was created in the meantime, and `replace` is false.
+    """
     if replace:
-        os.replace(draft, target)
+        os.replace(temp_path, target)
         return
     try:
-        os.link(draft, target)
+        os.link(temp_path, target)
     except FileExistsError:
         raise
-    except OSError:  # a file system without hard links
+    except OSError:  # The file system has no hard links.
         if os.path.lexists(target):
             raise FileExistsError from None
-        os.rename(draft, target)
+        os.rename(temp_path, target)
     else:
-        os.unlink(draft)
+        os.unlink(temp_path)
 
 
-def _is_special(path: Path) -> bool:
-    """Whether this is a pipe, device or folder, which a file cannot replace."""
+def _is_special_file(path: Path) -> bool:
+    """Return whether the path is a pipe, device or directory, which must not be replaced."""
     try:
         return not stat.S_ISREG(os.stat(path).st_mode)
     except FileNotFoundError:

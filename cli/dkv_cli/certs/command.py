@@ -286,7 +286,7 @@ def client(
         if bundle:
             from dkv_cli.certs.bundle import write_bundle  # it loads the client library
 
-            typed = click.get_current_context().ensure_object(GlobalOptions).typed()
+            typed = click.get_current_context().ensure_object(GlobalOptions).command_line_target()
             typed = typed._replace(endpoint=endpoints or typed.endpoint)
             news = write_bundle(bundle, directory, name, typed)
             click.echo(f"{bundle}  {news}", err=is_piped)

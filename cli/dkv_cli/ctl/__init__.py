@@ -1,0 +1,1 @@
+"""`dkvctl`, the command-line client. `main` lists the commands."""

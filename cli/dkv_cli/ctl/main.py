@@ -1,7 +1,4 @@
-"""The program `dkvctl`: read, write and manage a cluster from a terminal.
-
-Owns: the commands' names, and the one place where an error becomes a sentence and an exit code.
-"""
+"""The entry point of `dkvctl`, and the table of its commands."""
 
 from functools import partial
 from itertools import chain
@@ -18,34 +15,40 @@ from dkv_cli.exit_codes import to_command_error
 
 
 class Root(Program, CtlGroup):
-    """Lists its commands by task, and answers foreign spellings with its own."""
+    """The root command. It groups the help by topic and suggests equivalents of etcdctl syntax."""
 
     group_class = CtlGroup
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the global options, adding a suggestion to usage errors."""
         try:
             return super().parse_args(ctx, args.copy())
         except click.UsageError as error:
             raise add_suggestion(error, args) from None
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
-        ctx.meta["typed"] = tuple(args)  # from the command's name on
+        """Look up the subcommand, and save its name and arguments for `invoke`."""
+        ctx.meta["command_line"] = tuple(args)
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand, adding a suggestion to usage errors."""
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
-            raise add_suggestion(error, ctx.meta.get("typed", ())) from None
+            raise add_suggestion(error, ctx.meta.get("command_line", ())) from None
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands by section, followed by the global options."""
         width = max(map(len, self.commands))
-        for task, commands in COMMANDS_BY_SECTION.items():
-            with formatter.section(task):
-                formatter.write_dl([(f"{x.name:{width}}", x.short_help or "") for x in commands])
+        for heading, commands in COMMANDS_BY_SECTION.items():
+            rows = [(f"{command.name:{width}}", command.short_help or "") for command in commands]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
         click.Command.format_options(self, ctx, formatter)
 
-    def conclude(self, error: DkvError) -> Exception:
+    def convert_error(self, error: DkvError) -> Exception:
+        """Map an exception from the library to a message and an exit code."""
         return to_command_error(error)
 
 
@@ -73,9 +76,9 @@ def completion(shell: str) -> None:
     """
     from click.shell_completion import get_completion_class
 
-    found = get_completion_class(shell)
-    assert found is not None
-    click.echo(found(cli, {}, "dkvctl", "_DKVCTL_COMPLETE").source())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    click.echo(completion_class(cli, {}, "dkvctl", "_DKVCTL_COMPLETE").source())
 
 
 # The commands, under the headings and in the order of `dkvctl --help`.
@@ -198,6 +201,7 @@ for command in chain(*COMMANDS_BY_SECTION.values()):
 
 
 def main() -> None:
+    """Run `dkvctl` and exit the process."""
     run(partial(cli, prog_name="dkvctl"))
 
 

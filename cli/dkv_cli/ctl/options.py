@@ -1,7 +1,7 @@
-"""The options that all commands of `dkvctl` share: which cluster, which certificate, which output.
+"""The global options of `dkvctl`, which select the cluster, the credentials and the output.
 
-Owns: their names and variables. `dkv.client.target` decides which cluster they mean. The client
-library is imported only when a command needs it.
+`dkv.client.target` combines them with environment variables and saved contexts. The client library
+is imported lazily, to keep `--help` and shell completion fast.
 """
 
 import os
@@ -25,13 +25,17 @@ if TYPE_CHECKING:
     from dkv.client.contexts import Context
     from dkv.client.target import TargetOptions
 
-LEVELS = ("linearizable", "serializable")
-_TIMEOUT_S = 5.0
-_FILE_BYTES_MAX = 64 * 1024
+_READ_LEVELS = ("linearizable", "serializable")
+_DEFAULT_TIMEOUT_S = 5.0
+_MAX_CREDENTIAL_FILE_BYTES = 64 * 1024
 
 
 class GlobalOptions:
-    """The shared options of this run (None: not given), and where each was given."""
+    """The values of the global options. An attribute is None if its option was not set.
+
+    Attributes:
+        sources: Where each value came from, by option name.
+    """
 
     endpoint: tuple[str, ...] | None = None
     bundle: "Path | BundleText | None" = None
@@ -48,25 +52,25 @@ class GlobalOptions:
 
     def __init__(self) -> None:
         self.sources: dict[str, ParameterSource | None] = {}
-        self._lasting = cache(_lasting)  # a pipe can be read only once
+        self._make_rereadable = cache(_make_rereadable)  # A pipe can be read only once.
 
-    def typed(self) -> "TargetOptions":
-        """The cluster and credentials that options name, without those of variables."""
+    def command_line_target(self) -> "TargetOptions":
+        """Return the connection options from the command line, ignoring environment variables."""
         from dkv.client.target import TargetOptions
 
-        given: dict[str, Any] = {
+        values: dict[str, Any] = {
             name: str(value) if isinstance(value, Path) else value
             for name in TargetOptions._fields
             if (value := getattr(self, name))
             and self.sources.get(name) is not ParameterSource.ENVIRONMENT
         }
-        return TargetOptions(**given)
+        return TargetOptions(**values)
 
     def target(self) -> "Context":
-        """The cluster and credentials to use, from options, variables and saved contexts."""
+        """Resolve the endpoints and credentials from options, variables and saved contexts."""
         from dkv.client.target import find_target
 
-        return find_target(self.typed(), self._lasting)
+        return find_target(self.command_line_target(), self._make_rereadable)
 
     @property
     def output_format(self) -> str:
@@ -74,17 +78,23 @@ class GlobalOptions:
         return self.output or "table"
 
     def client(self) -> "Client":
+        """Create a client for the selected cluster."""
         from dkv.client import Client
 
         return Client(**self.client_options())
 
     def async_client(self) -> "AsyncClient":
+        """Create an asyncio client for the selected cluster."""
         from dkv.client import AsyncClient
 
         return AsyncClient(**self.client_options())
 
     def client_options(self) -> dict[str, Any]:
-        """Keyword arguments for `Client`. Raises `UsageError` if no cluster was named."""
+        """Return the keyword arguments for `Client`, prompting for a passphrase if necessary.
+
+        Raises:
+            click.UsageError: Endpoints or credentials are missing.
+        """
         target = self.target()
         if target.bundle and not target.endpoints:
             raise click.UsageError(f"{target.bundle} names no node: give --endpoint HOST:PORT")
@@ -96,8 +106,8 @@ class GlobalOptions:
         return {
             "endpoints": list(target.endpoints),
             **self._credentials(target),
-            "timeout": self.timeout or _TIMEOUT_S,
-            "consistency": self.read_level or LEVELS[0],
+            "timeout": self.timeout or _DEFAULT_TIMEOUT_S,
+            "consistency": self.read_level or _READ_LEVELS[0],
             "pin": bool(self.pin),
         }
 
@@ -105,10 +115,10 @@ class GlobalOptions:
         if target.insecure:
             return {"insecure": True}
         if not isinstance(target.bundle, str):
-            return {"bundle": target.bundle, "passphrase": _passphrase(target.bundle)}
+            return {"bundle": target.bundle, "passphrase": _get_passphrase(target.bundle)}
         if target.bundle:
-            bundle = self._lasting(target.bundle)
-            return {"bundle": bundle, "passphrase": _passphrase(Path(bundle))}
+            bundle = self._make_rereadable(target.bundle)
+            return {"bundle": bundle, "passphrase": _get_passphrase(Path(bundle))}
         files = {"--cert": target.cert, "--key": target.key, "--cacert": target.cacert}
         missing = [option for option, path in files.items() if not path]
         if missing:
@@ -117,38 +127,42 @@ class GlobalOptions:
                 "cluster's trust file. --bundle FILE has all three, and --certs DIR those of the "
                 "admin; --insecure is for a cluster that runs without certificates"
             )
-        found = {option.strip("-"): self._lasting(path) for option, path in files.items()}
-        return {**found, "passphrase": _passphrase(Path(found["key"]))}
+        paths = {option.strip("-"): self._make_rereadable(path) for option, path in files.items()}
+        return {**paths, "passphrase": _get_passphrase(Path(paths["key"]))}
 
 
-def _lasting(path: str) -> str:
-    """The path of a file that can be read several times. What comes through a pipe, as in
-    `--key <(pass show key)`, is copied to memory, never to a disk."""
+def _make_rereadable(path: str) -> str:
+    """Return a path with the same content that can be read more than once.
+
+    The content of a pipe, as in `--key <(pass show key)`, is copied to memory and never to disk.
+    """
     if os.path.isfile(path):
         return path
     with open_input(Path(path)) as stream:
-        content = stream.read(_FILE_BYTES_MAX)
-    return f"/proc/{os.getpid()}/fd/{create_memory_file(content)}"  # each reader opens it anew
+        content = stream.read(_MAX_CREDENTIAL_FILE_BYTES)
+    # Each open() of this path starts reading at offset 0.
+    return f"/proc/{os.getpid()}/fd/{create_memory_file(content)}"
 
 
-def _passphrase(key: "Path | BundleText") -> str | None:
+def _get_passphrase(key: "Path | BundleText") -> str | None:
     from dkv.security.secrets import LOCKED_COMMENT, is_locked
 
     needs_passphrase = is_locked(key) if isinstance(key, Path) else LOCKED_COMMENT in key.content
     if not needs_passphrase:
         return None
-    given = read_variable("DKVCTL_PASSPHRASE")
-    if given is None and sys.stdin.isatty():
-        given = click.prompt(f"Passphrase of {key}", hide_input=True, err=True)
-    return given
+    passphrase = read_variable("DKVCTL_PASSPHRASE")
+    if passphrase is None and sys.stdin.isatty():
+        passphrase = click.prompt(f"Passphrase of {key}", hide_input=True, err=True)
+    return passphrase
 
 
 # -- the options, for click ----------------------------------------------------------------------
-_MARK = "shared_"  # keeps them apart from a command's own parameters: `put` has its own KEY
+# The prefix avoids clashes with a command's own parameters, such as --key with the KEY of `put`.
+_PARAMETER_PREFIX = "shared_"
 
 
 class _BundleType(click.ParamType["Path | BundleText"]):
-    """The path of a bundle, or its text."""
+    """The path of a credentials bundle (see `dkv.client.bundle`), or the bundle's content."""
 
     name = "file"
 
@@ -162,48 +176,48 @@ class _BundleType(click.ParamType["Path | BundleText"]):
         return FILE.shell_complete(ctx, param, incomplete)
 
 
-def _option(*names: str, **how: Any) -> click.Option:
+def _make_option(*names: str, **kwargs: Any) -> click.Option:
     name = names[-1].removeprefix("--").replace("-", "_")
-    how.setdefault("default", None)
+    kwargs.setdefault("default", None)
     return click.Option(
-        (*names, _MARK + name),
+        (*names, _PARAMETER_PREFIX + name),
         envvar=f"DKVCTL_{name.upper()}",
         show_envvar=True,
         expose_value=False,
-        callback=_note,
-        **how,
+        callback=_store_value,
+        **kwargs,
     )
 
 
-def _options() -> list[click.Option]:
+def _all_options() -> list[click.Option]:
     return [*_cluster_options(), *_request_options()]
 
 
 def _cluster_options() -> list[click.Option]:
     return [
-        _option(
+        _make_option(
             "--endpoint",
             multiple=True,
             metavar="HOST:PORT",
             help="The client address of a node. Can be given several times.",
         ),
-        _option(
+        _make_option(
             "--bundle",
             type=_BundleType(),
             help="One file with your certificate, its key, the trust file and endpoints. The "
             "variable may hold the file's text instead of its path.",
         ),
-        _option(
+        _make_option(
             "--certs",
             type=DIRECTORY,
             help="A folder with admin.cert, admin.key and trust, instead of --cert, --key and "
             "--cacert.",
         ),
-        _option("--cert", type=FILE, help="The certificate that identifies you."),
-        _option("--key", type=FILE, help="The key of your certificate."),
-        _option("--cacert", type=FILE, help="The cluster's trust file."),
-        _option("--insecure", is_flag=True, help="The cluster runs without certificates."),
-        _option(
+        _make_option("--cert", type=FILE, help="The certificate that identifies you."),
+        _make_option("--key", type=FILE, help="The key of your certificate."),
+        _make_option("--cacert", type=FILE, help="The cluster's trust file."),
+        _make_option("--insecure", is_flag=True, help="The cluster runs without certificates."),
+        _make_option(
             "--context",
             type=IDENTIFIER,
             metavar="NAME",
@@ -214,25 +228,25 @@ def _cluster_options() -> list[click.Option]:
 
 def _request_options() -> list[click.Option]:
     return [
-        _option(
+        _make_option(
             "--timeout",
             type=Duration(0.001, 600),
             metavar="TIME",
             help="How long a request may take, for example 500ms or 10s.  "
-            f"[default: {_TIMEOUT_S:g}s]",
+            f"[default: {_DEFAULT_TIMEOUT_S:g}s]",
         ),
-        _option(
+        _make_option(
             "--read-level",
-            type=click.Choice(LEVELS),
+            type=click.Choice(_READ_LEVELS),
             help="linearizable: reads see every write that was acknowledged before. serializable: "
-            f"faster, but data may be out of date.  [default: {LEVELS[0]}]",
+            f"faster, but data may be out of date.  [default: {_READ_LEVELS[0]}]",
         ),
-        _option(
+        _make_option(
             "--pin",
             is_flag=True,
             help="Use only the nodes named by --endpoint, not the cluster's other members.",
         ),
-        _option(
+        _make_option(
             "-o",
             "--output",
             type=click.Choice(FORMATS),
@@ -242,30 +256,30 @@ def _request_options() -> list[click.Option]:
     ]
 
 
-def _note(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-    """Store a value in `GlobalOptions`. Options after the command's name come last, and win."""
-    choices = ctx.find_root().ensure_object(GlobalOptions)
+def _store_value(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+    """Store a value in `GlobalOptions`. Options after the subcommand are parsed last and win."""
+    global_options = ctx.find_root().ensure_object(GlobalOptions)
     if value in (None, (), False):
         return
     assert param.name is not None
-    name = param.name.removeprefix(_MARK)
-    setattr(choices, name, value)
-    choices.sources[name] = ctx.get_parameter_source(param.name)
+    name = param.name.removeprefix(_PARAMETER_PREFIX)
+    setattr(global_options, name, value)
+    global_options.sources[name] = ctx.get_parameter_source(param.name)
 
 
 class CtlCommand(click.Command):
-    """A command that takes the shared options after its name, too. Its help does not list them."""
+    """A command that also accepts the global options after its name, hidden from its help."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs.setdefault("epilog", "For --endpoint and other shared options: dkvctl --help")
         super().__init__(*args, **kwargs)
-        taken = {name for param in self.params for name in param.opts}
-        self.params += [o for o in _hidden_options() if taken.isdisjoint(o.opts)]
+        own_flags = {name for param in self.params for name in param.opts}
+        self.params += [option for option in _hidden_options() if own_flags.isdisjoint(option.opts)]
 
 
 @cache
 def _hidden_options() -> list[click.Option]:
-    options = _options()
+    options = _all_options()
     for option in options:
         option.envvar = None
         option.hidden = True
@@ -273,10 +287,12 @@ def _hidden_options() -> list[click.Option]:
 
 
 class CtlGroup(click.Group):
+    """A command group whose subcommands are `CtlCommand`s."""
+
     command_class = CtlCommand
-    group_class: type[click.Group] | type[type] | None = type
+    group_class: type[click.Group] | type[type] | None = type  # Subgroups use this class too.
 
 
 def add_global_options(group: click.Group) -> None:
-    """Give the root of the program the shared options."""
-    group.params.extend(_options())
+    """Add the global options to the root command."""
+    group.params.extend(_all_options())

@@ -1,4 +1,4 @@
-"""Output that has no end: each row reaches the reader at once."""
+"""Unbuffered output for commands that run indefinitely, such as `dkvctl watch`."""
 
 import os
 import select
@@ -15,31 +15,33 @@ from dkv_cli.output import Table, print_rows
 
 
 class RowStream:
-    """Prints rows one by one. The format json is like jsonl, because an array would never end.
+    """Prints and flushes one row at a time. The json format is printed as jsonl.
 
-    The process ends as soon as the reader of its pipe does, so the command must have nothing to
-    clean up. Otherwise `dkvctl watch KEY | head -1` would wait for one more change."""
+    If standard output is a pipe, the process exits without cleanup as soon as the reader closes it.
+    Otherwise `dkvctl watch KEY | head -1` would wait for another change.
+    """
 
-    def __init__(self, form: str, columns: Sequence[str]) -> None:
-        self._form = "jsonl" if form == "json" else form
+    def __init__(self, output_format: str, columns: Sequence[str]) -> None:
+        self._output_format = "jsonl" if output_format == "json" else output_format
         self._columns = columns
         self._table = Table(columns)
-        if callable(signal.getsignal(signal.SIGINT)):  # that of asyncio cannot end a blocked write
+        # asyncio's SIGINT handler cannot interrupt a blocked write, so restore Python's default.
+        if callable(signal.getsignal(signal.SIGINT)):
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        with suppress(OSError):  # the output is no file
+        with suppress(OSError):  # Standard output may have no file descriptor.
             if stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode):
-                Thread(target=_end_with_reader, daemon=True).start()
+                Thread(target=_exit_when_pipe_closes, daemon=True).start()
 
     def add(self, record: JsonObject, cells: JsonObject) -> None:
-        """Print `record` as JSON, or `cells` in the columns."""
-        if self._form == "table":
+        """Print a row: `record` in the JSON formats, and `cells` otherwise."""
+        if self._output_format == "table":
             self._table.add([cells])
         else:
-            print_rows(self._form, [record], self._columns, lambda _record: cells)
+            print_rows(self._output_format, [record], self._columns, lambda _record: cells)
         sys.stdout.flush()
 
 
-def _end_with_reader() -> None:
+def _exit_when_pipe_closes() -> None:
     poll = select.poll()
     poll.register(sys.stdout, select.POLLERR)
     poll.poll()

@@ -1,7 +1,7 @@
-"""What users of etcdctl, consul and redis-cli type, and what `dkvctl` calls it.
+"""Suggest the `dkvctl` equivalent of a command from etcdctl, consul or redis-cli.
 
-A foreign spelling never runs: its arguments and its output differ in details, and a guess could
-delete keys. It is refused like any wrong usage, and the error names the right command.
+The equivalent is never run automatically: arguments and output differ in details, and a wrong guess
+could delete keys. The suggestion is only added to the usage error.
 """
 
 from collections.abc import Sequence
@@ -11,10 +11,11 @@ import click
 
 from dkv.formatting.text import join_sentences
 
-# A command, with words that follow it anywhere; or an option of any command.
+# A pattern is either a command name plus arguments that may follow in any order, or a single
+# option, which matches in any command.
 EQUIVALENTS = {
-    spelling: ours
-    for spellings, ours in (
+    pattern: equivalent
+    for patterns, equivalent in (
         # keys
         ("kv get", "dkvctl get KEY"),
         ("kv put", "dkvctl put KEY VALUE"),
@@ -62,26 +63,29 @@ EQUIVALENTS = {
         ("--consistency", "--read-level serializable"),
         ("--command-timeout, --dial-timeout", "--timeout TIME"),
     )
-    for spelling in spellings.split(", ")
+    for pattern in patterns.split(", ")
 }
 
 
-def add_suggestion(error: click.UsageError, typed: Sequence[str]) -> click.UsageError:
-    """The error, with dkv's spelling added if the typed words have a foreign one."""
-    spelling = _spelling_in(typed)
-    if not spelling:
+def add_suggestion(error: click.UsageError, args: Sequence[str]) -> click.UsageError:
+    """Return the error, extended by a suggestion if `args` use another tool's syntax."""
+    pattern = _find_best_pattern(args)
+    if not pattern:
         return error
-    advice = f"Instead of `{spelling}`, use: {EQUIVALENTS[spelling]}"
-    return click.UsageError(join_sentences(error.message, advice), error.ctx)
+    hint = f"Instead of `{pattern}`, use: {EQUIVALENTS[pattern]}"
+    return click.UsageError(join_sentences(error.message, hint), error.ctx)
 
 
-def _spelling_in(typed: Sequence[str]) -> str:
-    """The foreign spelling that has most of the typed words, and the earliest; empty for none."""
-    words = [word.partition("=")[0] for word in takewhile(lambda word: word != "--", typed)]
-    found = {
-        spelling: (len(parts), -sum(map(words.index, parts)))
-        for spelling in EQUIVALENTS
-        if set(parts := spelling.split()) <= set(words)
-        and (spelling.startswith("-") or parts[0] == words[0])
-    }
-    return max(found, key=found.__getitem__, default="")
+def _find_best_pattern(args: Sequence[str]) -> str:
+    """Return the pattern that matches the most arguments, or "". Earlier arguments break ties."""
+    tokens = [arg.partition("=")[0] for arg in takewhile(lambda arg: arg != "--", args)]
+
+    def matches(pattern: str) -> bool:
+        parts = pattern.split()
+        return set(parts) <= set(tokens) and (pattern.startswith("-") or parts[0] == tokens[0])
+
+    def score(pattern: str) -> tuple[int, int]:
+        positions = [tokens.index(part) for part in pattern.split()]
+        return len(positions), -sum(positions)
+
+    return max(filter(matches, EQUIVALENTS), key=score, default="")

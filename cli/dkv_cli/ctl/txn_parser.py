@@ -1,7 +1,7 @@
-"""Read the compares and operations of `dkvctl txn`, in the words of dkvctl or of etcdctl.
+"""Parse the compares and operations of `dkvctl txn`. etcdctl's syntax is accepted too.
 
-A word is bare, in single quotes (taken as it is), or in double quotes (with escapes). Text that
-cannot be read raises `click.UsageError`.
+A token is unquoted, single-quoted (taken literally) or double-quoted (with backslash escapes).
+Syntax errors raise `click.UsageError`.
 """
 
 import operator
@@ -17,16 +17,16 @@ from dkv.limits import MAX_LIST_LIMIT
 from dkv_cli.parameter_types import INTEGER, LEASE
 
 _QUOTED = rb""""(?:[^"\\]|\\.)*"|'[^']*'"""
-_WORD = re.compile(rb"""(%b|[^\s"']\S*)(?:\s+|$)""" % _QUOTED, re.DOTALL)
+_TOKEN = re.compile(rb"""(%b|[^\s"']\S*)(?:\s+|$)""" % _QUOTED, re.DOTALL)
 _COMPARE = re.compile(
     rb"""(\w+)\(\s*(%b|[^\s"')][^\s)]*)\s*\)\s*([!=<>]*)(.*)""" % _QUOTED, re.DOTALL
 )
 _ESCAPE = re.compile(
     rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U00(?:0[0-9a-fA-F]|10)[0-9a-fA-F]{4}|.)", re.DOTALL
 )
-_LETTERS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b'"': b'"', b"\\": b"\\"}
+_SIMPLE_ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b'"': b'"', b"\\": b"\\"}
 
-_TARGETS = "value", "version", "created", "revision", "lease", "count"
+_COMPARE_TARGETS = "value", "version", "created", "revision", "lease", "count"
 _RELATIONS = {
     b"=": operator.eq,
     b"==": operator.eq,
@@ -34,7 +34,7 @@ _RELATIONS = {
     b"<": operator.lt,
     b">": operator.gt,
 }
-_IN_ETCD = {
+_ETCDCTL_ALIASES = {
     "val": "value",
     "ver": "version",
     "c": "created",
@@ -57,127 +57,142 @@ _USAGES = {
 
 
 class ParsedOperation(NamedTuple):
-    """`subject` is its first argument: a key, a prefix or the id of a lease."""
+    """An operation of a transaction, with what is needed to label its result.
+
+    Attributes:
+        name: The operation's name, such as "put".
+        target: The first argument: a key, a prefix or a lease id.
+        operation: The operation to pass to `Client.txn`.
+    """
 
     name: str
-    subject: bytes
-    do: Do
+    target: bytes
+    operation: Do
 
 
 def parse_compare(text: bytes) -> Compare:
-    found = _COMPARE.fullmatch(text.strip())
-    if found is None:
+    """Parse a compare such as `value(KEY) = TEXT` or `absent(KEY)`."""
+    match = _COMPARE.fullmatch(text.strip())
+    if match is None:
         raise click.UsageError("a compare looks like value(KEY) = TEXT, or absent(KEY)")
-    target = _name(found[1])
-    key = _unquoted(found[2])
-    relation = found[3]
-    operands = [_unquoted(word) for word in _split(found[4])]
+    target = _parse_keyword(match[1])
+    key = _unquote(match[2])
+    relation = match[3]
+    operands = [_unquote(token) for token in _tokenize(match[4])]
     if target in ("exists", "absent"):
         if relation or operands:
             raise click.UsageError(f"nothing may follow {target}(KEY)")
         return If.exists(key) if target == "exists" else If.absent(key)
-    if target not in _TARGETS:
-        raise click.UsageError(f"a compare begins with {', '.join(_TARGETS)}, exists or absent")
+    if target not in _COMPARE_TARGETS:
+        raise click.UsageError(
+            f"a compare begins with {', '.join(_COMPARE_TARGETS)}, exists or absent"
+        )
     if relation not in _RELATIONS or len(operands) != 1:
         raise click.UsageError("give =, !=, < or >, then one word; quote a text with spaces")
-    readers: dict[str, Callable[[bytes], Any]] = {"value": bytes, "lease": _lease}
+    operand_parsers: dict[str, Callable[[bytes], Any]] = {"value": bytes, "lease": _parse_lease_id}
     compare: Compare = _RELATIONS[relation](
-        getattr(If, target)(key), readers.get(target, _number)(operands[0])
+        getattr(If, target)(key), operand_parsers.get(target, _parse_integer)(operands[0])
     )
     return compare
 
 
 def parse_operation(text: bytes) -> ParsedOperation:
-    first, *rest = _split(text) or [b""]
-    name = _name(first)
+    """Parse an operation such as `put KEY VALUE --lease=ID`."""
+    first, *rest = _tokenize(text) or [b""]
+    name = _parse_keyword(first)
     if name not in _USAGES:
         raise click.UsageError(f"an operation begins with one of {', '.join(_USAGES)}")
-    words, options = _sort(rest)
-    is_known = options.keys() <= {*re.findall(r"--[a-z-]+", _USAGES[name])}
-    do = _make(name, words, options) if is_known else None
-    if do is None:
+    tokens, options = _separate_options(rest)
+    options_are_valid = options.keys() <= {*re.findall(r"--[a-z-]+", _USAGES[name])}
+    operation = _build_operation(name, tokens, options) if options_are_valid else None
+    if operation is None:
         raise click.UsageError(f"write {name} {_USAGES[name]}; quote a text with spaces")
-    return ParsedOperation("list" if name == "get" and options else name, words[0], do)
+    return ParsedOperation("list" if name == "get" and options else name, tokens[0], operation)
 
 
-def _make(name: str, words: list[bytes], options: dict[str, int]) -> Do | None:
-    do = None
-    match name, words:
+def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) -> Do | None:
+    """Build the operation, or return None if the number of arguments is wrong."""
+    operation = None
+    match name, tokens:
         case "put", [key, value]:
             flags = {"keep_lease": "--keep-lease" in options, "stamp": "--stamp" in options}
-            do = Do.put(key, value, lease=options.get("--lease", 0), **flags)
+            operation = Do.put(key, value, lease=options.get("--lease", 0), **flags)
         case "get", [key] if not options:
-            do = Do.get(key)
+            operation = Do.get(key)
         case "get" | "list", [prefix]:
-            do = Do.list(prefix, limit=MAX_LIST_LIMIT, full=True)
+            operation = Do.list(prefix, limit=MAX_LIST_LIMIT, full=True)
         case "delete", [key]:
-            do = Do.delete_prefix(key) if options else Do.delete(key)
+            operation = Do.delete_prefix(key) if options else Do.delete(key)
         case "add", [key] | [key, _]:
-            do = Do.add(key, *map(_number, words[1:]))
+            operation = Do.add(key, *map(_parse_integer, tokens[1:]))
         case "copy" | "move", [prefix, to]:
-            do = Do.copy(prefix, to, move=name == "move")
+            operation = Do.copy(prefix, to, move=name == "move")
         case "revoke", [lease]:
-            do = Do.revoke(_lease(lease))
-    return do
+            operation = Do.revoke(_parse_lease_id(lease))
+    return operation
 
 
-def _sort(typed: list[bytes]) -> tuple[list[bytes], dict[str, int]]:
-    """Return the arguments and the options. A word in quotes is never an option."""
-    words = list[bytes]()
+def _separate_options(tokens: list[bytes]) -> tuple[list[bytes], dict[str, int]]:
+    """Return the positional arguments and the options. A quoted token is never an option."""
+    arguments: list[bytes] = []
     options = {}
-    rest = iter(typed)
-    for word in rest:
-        name, equals, value = word.partition(b"=")
-        if word == b"--":
-            words += rest
+    remaining = iter(tokens)
+    for token in remaining:
+        name, equals, value = token.partition(b"=")
+        if token == b"--":
+            arguments.extend(remaining)
         elif name == b"--lease":
-            options["--lease"] = _lease(_unquoted(value if equals else next(rest, b"")))
-        elif word.startswith(b"--"):
-            options[_name(word)] = 1
+            options["--lease"] = _parse_lease_id(
+                _unquote(value if equals else next(remaining, b""))
+            )
+        elif token.startswith(b"--"):
+            options[_parse_keyword(token)] = True
         else:
-            words.append(word)
-    return [_unquoted(word) for word in words], options
+            arguments.append(token)
+    return [_unquote(argument) for argument in arguments], options
 
 
-# -- words ---------------------------------------------------------------------------------------
-def _split(text: bytes) -> list[bytes]:
-    """Return the words, still with their quotes."""
-    words = []
+# -- tokens --------------------------------------------------------------------------------------
+def _tokenize(text: bytes) -> list[bytes]:
+    """Split a line into tokens, keeping their quotes."""
+    tokens = []
     text = text.strip()
-    at = 0
-    while at < len(text):
-        found = _WORD.match(text, at)
-        if found is None:
+    position = 0
+    while position < len(text):
+        match = _TOKEN.match(text, position)
+        if match is None:
             raise click.UsageError("close each quote, and leave a space after it")
-        words.append(found[1])
-        at = found.end()
-    return words
+        tokens.append(match[1])
+        position = match.end()
+    return tokens
 
 
-def _unquoted(word: bytes) -> bytes:
-    if not re.fullmatch(_QUOTED, word, re.DOTALL):
-        return word
-    return word[1:-1] if word.startswith(b"'") else _ESCAPE.sub(_unescaped, word[1:-1])
+def _unquote(token: bytes) -> bytes:
+    if not re.fullmatch(_QUOTED, token, re.DOTALL):
+        return token
+    return token[1:-1] if token.startswith(b"'") else _ESCAPE.sub(_unescape, token[1:-1])
 
 
-def _unescaped(found: re.Match[bytes]) -> bytes:
-    msg = found[1][:1]
-    digits = found[1][1:]
+def _unescape(match: re.Match[bytes]) -> bytes:
+    escape_char = match[1][:1]
+    digits = match[1][1:]
     if digits:
         number = int(digits, 16)
-        return bytes((number,)) if msg == b"x" else chr(number).encode(errors="surrogatepass")
-    if msg not in _LETTERS:
+        return (
+            bytes((number,)) if escape_char == b"x" else chr(number).encode(errors="surrogatepass")
+        )
+    if escape_char not in _SIMPLE_ESCAPES:
         raise click.UsageError(r"the escapes are \n, \r, \t, \", \\, \xNN and \uNNNN")
-    return _LETTERS[msg]
+    return _SIMPLE_ESCAPES[escape_char]
 
 
-def _name(word: bytes) -> str:
-    return _IN_ETCD.get(escape(word), escape(word))
+def _parse_keyword(token: bytes) -> str:
+    return _ETCDCTL_ALIASES.get(escape(token), escape(token))
 
 
-def _number(word: bytes) -> int:
-    return int(INTEGER.convert(escape(word), None, None))
+def _parse_integer(token: bytes) -> int:
+    return int(INTEGER.convert(escape(token), None, None))
 
 
-def _lease(word: bytes) -> int:
-    return 0 if word == b"0" else LEASE.convert(escape(word), None, None)
+def _parse_lease_id(token: bytes) -> int:
+    return 0 if token == b"0" else LEASE.convert(escape(token), None, None)

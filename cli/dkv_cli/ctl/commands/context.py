@@ -1,10 +1,9 @@
-"""`dkvctl context`: save clusters by name, and choose the current one.
+"""`dkvctl context`: manage named connection settings, like kubectl's contexts.
 
-Owns: the commands and what they print. The files are in `dkv.admin.contexts`.
+The files are written by `dkv.admin.contexts`.
 """
 
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -50,10 +49,13 @@ def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
         raise click.UsageError(
             "a context saves paths, never keys: write the bundle to a file, and give --bundle FILE"
         )
-    if any(is_stream(Path(p)) for p in (target.bundle, target.cert, target.key, target.cacert)):
+    if any(
+        is_stream(Path(path)) for path in (target.bundle, target.cert, target.key, target.cacert)
+    ):
         raise click.UsageError("a context saves paths, and what comes through a pipe has none")
     if target.bundle and target.endpoints == load_bundle(Path(target.bundle)).endpoints:
-        target = target._replace(endpoints=())  # so that a later bundle brings its own
+        # Do not copy the bundle's endpoints, so that replacing the bundle also updates them.
+        target = target._replace(endpoints=())
     save_context(target)
     if not no_use:
         use_context(name)
@@ -72,10 +74,13 @@ def use(name: str) -> None:
 @click.pass_obj
 def list_contexts(global_options: GlobalOptions) -> None:
     """List saved contexts."""
-    found, current = all_contexts()
-    rows = [_record(c, current) for c in found]
+    contexts, current_name = all_contexts()
+    rows = [_context_to_json(saved_context, current_name) for saved_context in contexts]
     print_rows(
-        global_options.output_format, rows, ("name", "current", "security", "endpoints"), _cells
+        global_options.output_format,
+        rows,
+        ("name", "current", "security", "endpoints"),
+        _format_cells,
     )
 
 
@@ -84,12 +89,15 @@ def list_contexts(global_options: GlobalOptions) -> None:
 @click.pass_obj
 def show(global_options: GlobalOptions, name: str | None) -> None:
     """Show the context NAME, or the current one."""
-    chosen = name or global_options.context
-    found = find_context(chosen) if chosen else current_context()
-    if found is None:
+    context_name = name or global_options.context
+    saved_context = find_context(context_name) if context_name else current_context()
+    if saved_context is None:
         raise Misconfigured("no context is current: choose one with `dkvctl context use NAME`")
-    record = found._asdict()
-    lines = (f"{f:10} {', '.join(v) if isinstance(v, tuple) else v}" for f, v in record.items())
+    record = saved_context._asdict()
+    lines = []
+    for field, value in record.items():
+        text = ", ".join(value) if isinstance(value, tuple) else value
+        lines.append(f"{field:10} {text}")
     print_result(global_options.output_format, record, "\n".join(lines))
 
 
@@ -101,14 +109,18 @@ def delete(name: str) -> None:
     click.echo(f"deleted {name}")
 
 
-def _record(saved: Context, current: str) -> dict[str, Any]:
-    security = "insecure" if saved.insecure else Path(str(saved.bundle or saved.cert)).name
+def _context_to_json(saved_context: Context, current_name: str) -> JsonObject:
+    security = (
+        "insecure"
+        if saved_context.insecure
+        else Path(str(saved_context.bundle or saved_context.cert)).name
+    )
     return {
-        **saved._asdict(),
-        "current": saved.name == current,
+        **saved_context._asdict(),
+        "current": saved_context.name == current_name,
         "security": security,
     }
 
 
-def _cells(row: JsonObject) -> JsonObject:
+def _format_cells(row: JsonObject) -> JsonObject:
     return {**row, "endpoints": ",".join(row["endpoints"]) or "those of the bundle"}

@@ -1,4 +1,4 @@
-"""`dkvctl copy` and `move`: give all keys with a prefix another one, atomically."""
+"""`dkvctl copy` and `move`: atomically copy or rename all keys under a prefix."""
 
 import click
 
@@ -20,7 +20,7 @@ def copy(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
     Existing keys are overwritten; if one of them has a lease, nothing is copied. The copies have no
     lease. More than 4,096 keys or 1 MiB of values are refused.
     """
-    _copy(global_options, prefix, to, "copied")
+    _copy(global_options, prefix, to, delete_source=False)
 
 
 @click.command(cls=CtlCommand)
@@ -33,23 +33,24 @@ def move(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
     Existing keys are overwritten; if one of them would lose its lease, nothing is moved. Keys keep
     their leases. More than 2,048 keys or 1 MiB of values are refused.
     """
-    _copy(global_options, prefix, to, "moved")
+    _copy(global_options, prefix, to, delete_source=True)
 
 
-def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, done: str) -> None:
+def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, *, delete_source: bool) -> None:
     if prefix.startswith(to) or to.startswith(prefix):
         raise click.UsageError(
             "neither prefix may begin with the other: end both with /, as in conf/ conf-old/"
         )
     if prefix.endswith(b"/") and to[-1:].isalnum():
         raise click.UsageError("TO would run into the rest of each key: end it with /, like PREFIX")
-    with global_options.client() as kv:
+    with global_options.client() as client:
         try:
-            count = kv.copy(prefix, to, move=done == "moved")
+            count = client.copy(prefix, to, move=delete_source)
         except ConditionFailed as error:
             raise CommandError(str(error), Exit.UNMET) from None
     if not count:
         raise CommandError(f"no key begins with {escape(prefix)}", Exit.NOT_FOUND)
+    verb = "moved" if delete_source else "copied"
     print_result(
-        global_options.output_format, {done: count}, f"{done} {format_count(count, 'key')}"
+        global_options.output_format, {verb: count}, f"{verb} {format_count(count, 'key')}"
     )

@@ -1,8 +1,8 @@
-"""`dkvctl edit`: change a value in the user's editor, and write it only if nobody else has.
+"""`dkvctl edit`: edit a value in the user's editor, and write it back with compare-and-swap.
 
-The value may be a secret, and the user's text may be an hour's work. So the file is in a folder
-that only the user can open, which also takes the editor's swap and backup files. The folder is
-deleted at the end, unless it holds text that has not reached the cluster.
+The value may be a secret, so it is edited in a private temporary directory, which also receives the
+editor's swap and backup files. The directory is deleted afterwards, unless it holds edits that were
+not written to the cluster.
 """
 
 import os
@@ -22,14 +22,15 @@ from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
 from dkv.formatting.text import escape, join_sentences
 from dkv.host.variables import read_variable
-from dkv_cli.ctl.argument_parsing import check_program, not_started
-from dkv_cli.ctl.commands.keys import check_size
+from dkv.supervisor.programs import check_program, make_start_error
+from dkv_cli.ctl.commands.keys import check_value_size
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, to_command_error
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
 
-_NAME_BYTES_MAX = 100  # of the file's name; the editor adds to it for its own files
+# Well below the file system's limit, because editors append suffixes for their own files.
+_MAX_FILE_NAME_BYTES = 100
 
 
 @click.command(cls=CtlCommand)
@@ -48,21 +49,25 @@ def edit(global_options: GlobalOptions, key: bytes) -> None:
     If your text cannot be written, it stays in a file that only you can read, and the error names
     the file. Exits with 4 if somebody else was faster, or if the editor fails.
     """
-    editor = _editor()
-    options = global_options.client_options()
-    with Client(**options) as kv:  # no connection stays open while the user types
-        item = kv.get(key, consistency="linearizable")
-    old, revision = (item.value or b"", item.key_revision) if item else (b"", 0)
-    _check_text(key, old)
-    with _draft(key, old) as file:
+    editor = _find_editor()
+    client_options = global_options.client_options()
+    # Use separate clients, so that no connection stays open while the user is editing.
+    with Client(**client_options) as client:
+        item = client.get(key, consistency="linearizable")
+    old_value = (item.value or b"") if item else b""
+    revision = item.key_revision if item else 0
+    _check_text(key, old_value)
+    outcome = "unchanged" if item else "not created"
+    with _temporary_file(key, old_value) as file:
         _run_editor(editor, file)
-        new = _without_added_newline(file.read_bytes(), old)
-        if new != old:
-            os.truncate(file, len(new))  # if the file stays, it is fit for `put --file`
-            with Client(**options) as kv:
-                revision = _write(kv, key, new, item)
-    record = {"key": key, "key_revision": revision, "changed": new != old}
-    outcome = f"revision {revision}" if new != old else "unchanged" if item else "not created"
+        new_value = _strip_added_newline(file.read_bytes(), old_value)
+        if new_value != old_value:
+            # Strip the newline from the file too, for `put --file` in case the write fails.
+            os.truncate(file, len(new_value))
+            with Client(**client_options) as client:
+                revision = _compare_and_swap(client, key, new_value, item)
+            outcome = f"revision {revision}"
+    record = {"key": key, "key_revision": revision, "changed": new_value != old_value}
     print_result(global_options.output_format, record, f"{escape(key)}  {outcome}")
 
 
@@ -71,31 +76,37 @@ def _check_text(key: bytes, value: bytes) -> None:
         if "\0" not in value.decode():
             return
     message = f"{escape(key)} has a binary value, which an editor would damage"
-    advice = "Use `dkvctl get KEY > FILE`, and then `dkvctl put KEY --file FILE`"
-    raise CommandError(join_sentences(message, advice), Exit.USAGE)
+    hint = "Use `dkvctl get KEY > FILE`, and then `dkvctl put KEY --file FILE`"
+    raise CommandError(join_sentences(message, hint), Exit.USAGE)
 
 
-def _without_added_newline(text: bytes, old: bytes) -> bytes:
-    if old.endswith(b"\n"):
+def _strip_added_newline(text: bytes, old_value: bytes) -> bytes:
+    if old_value.endswith(b"\n"):
         return text
-    is_dos = b"\r\n" in old and text.endswith(b"\r\n") and not old.endswith(b"\r")
-    return text.removesuffix(b"\r\n" if is_dos else b"\n")
+    uses_crlf = b"\r\n" in old_value and text.endswith(b"\r\n") and not old_value.endswith(b"\r")
+    return text.removesuffix(b"\r\n" if uses_crlf else b"\n")
 
 
-def _write(kv: Client, key: bytes, value: bytes, read: Item | None) -> int:
-    """Put the value if the key still is as it was `read`, and return its new revision."""
-    check_size(kv, value)
-    expected, lease = (read.key_revision, read.lease) if read else (0, 0)
+def _compare_and_swap(client: Client, key: bytes, value: bytes, original: Item | None) -> int:
+    """Put the value unless the key has changed since `original`, and return the new revision."""
+    check_value_size(client, value)
+    expected = original.key_revision if original else 0
+    lease = original.lease if original else 0
     try:
-        return kv.put(key, value, expected=expected, keep_lease=bool(lease)).key_revision
+        return client.put(key, value, expected=expected, keep_lease=bool(lease)).key_revision
     except ConditionFailed as error:
-        now = error.key_revision
-        what = "was deleted" if not now else "was changed" if read else "was created"
-        message = f"{escape(key)} {what} while you edited it, so nothing was written"
-        condition = f"--if-revision {now}" if now else "--if-absent"
-        condition += " --keep-lease" if now and lease else ""
-        advice = f"To write your text after all: dkvctl put KEY --file FILE {condition}"
-        raise CommandError(join_sentences(message, advice), Exit.UNMET) from None
+        current_revision = error.key_revision
+        if not current_revision:
+            conflict = "was deleted"
+        elif original:
+            conflict = "was changed"
+        else:
+            conflict = "was created"
+        message = f"{escape(key)} {conflict} while you edited it, so nothing was written"
+        condition = f"--if-revision {current_revision}" if current_revision else "--if-absent"
+        condition += " --keep-lease" if current_revision and lease else ""
+        hint = f"To write your text after all: dkvctl put KEY --file FILE {condition}"
+        raise CommandError(join_sentences(message, hint), Exit.UNMET) from None
     except KeyboardInterrupt:
         raise CommandError(
             "interrupted: the text may have been written", Exit.INTERRUPTED
@@ -104,44 +115,53 @@ def _write(kv: Client, key: bytes, value: bytes, read: Item | None) -> int:
 
 # -- the file ------------------------------------------------------------------------------------
 @contextmanager
-def _draft(key: bytes, value: bytes) -> Iterator[Path]:
-    """A private file with the value. It is named after the key, so that the editor knows the
-    syntax. If the block fails after the user has typed, the file stays, and the error names it."""
-    name = re.sub(rb"[^\w.-]", b"_", key.rpartition(b"/")[2])[-_NAME_BYTES_MAX:].strip(b".")
+def _temporary_file(key: bytes, value: bytes) -> Iterator[Path]:
+    """Yield a private temporary file that contains the value.
+
+    The file is named after the key, so that the editor can detect the syntax. If the block fails
+    after the user has made changes, the file is kept and the error message gives its path.
+    """
+    name = re.sub(rb"[^\w.-]", b"_", key.rpartition(b"/")[2])[-_MAX_FILE_NAME_BYTES:].strip(b".")
     directory = Path(tempfile.mkdtemp(prefix="dkvctl-edit-")).absolute()
     file = directory / (name.decode() or "value")
-    is_kept = False
+    keep_directory = False
     try:
         file.touch(0o600)
         file.write_bytes(value)
         try:
             yield file
         except BaseException as error:
-            is_kept = True  # even if one more signal interrupts the next line
-            if not (where := _where_text_is(file, value)):
-                is_kept = False
+            keep_directory = True  # Set first, in case another signal interrupts the check.
+            if not (location := _locate_edits(file, value)):
+                keep_directory = False
                 raise
-            if ending := _ending(error):
-                raise CommandError(f"{ending.message}\n{where}", Exit(ending.exit_code)) from None
-            error.add_note(where)
+            if click_error := _to_click_error(error):
+                raise CommandError(
+                    f"{click_error.message}\n{location}", Exit(click_error.exit_code)
+                ) from None
+            error.add_note(location)
             raise
     finally:
-        if not is_kept:
+        if not keep_directory:
             shutil.rmtree(directory)
 
 
-def _where_text_is(file: Path, value: bytes) -> str:
-    """A sentence for the user; empty if the folder has nothing but the value. An editor that is
-    killed leaves the text that was not saved in a file beside it."""
+def _locate_edits(file: Path, value: bytes) -> str:
+    """Return a message that says where the user's edits are, or "" if there are none.
+
+    A killed editor may leave unsaved text in another file in the same directory.
+    """
     with suppress(OSError):
         if not file.exists() or file.read_bytes() == value:
-            has_more = any(each != file for each in file.parent.glob("*"))
-            return f"The editor may have left unsaved text in {file.parent}" if has_more else ""
+            has_other_files = any(path != file for path in file.parent.glob("*"))
+            return (
+                f"The editor may have left unsaved text in {file.parent}" if has_other_files else ""
+            )
     return f"Your text is in {file}"
 
 
-def _ending(error: BaseException) -> click.ClickException | None:
-    """The sentence and exit code for an error; None for a bug."""
+def _to_click_error(error: BaseException) -> click.ClickException | None:
+    """Convert an expected exception to a message and an exit code. Return None for a bug."""
     match error:
         case click.ClickException():
             return error
@@ -155,8 +175,8 @@ def _ending(error: BaseException) -> click.ClickException | None:
 
 
 # -- the editor ----------------------------------------------------------------------------------
-def _editor() -> list[str]:
-    """The editor's program and its options."""
+def _find_editor() -> list[str]:
+    """Return the editor's program and arguments."""
     line = read_variable("VISUAL") or read_variable("EDITOR")
     if not line and not os.isatty(0):
         raise click.UsageError("there is no terminal for vi: set EDITOR, or use `dkvctl put`")
@@ -169,15 +189,19 @@ def _editor() -> list[str]:
 
 
 def _run_editor(editor: list[str], file: Path) -> None:
-    r"""Return when the editor has ended well. Ctrl-C and Ctrl-\ reach the editor too, which decides
-    whether they mean the end: in ed they do not. SIGTERM and SIGHUP end the editor."""
-    screen = None if os.isatty(1) else 2  # a pipe gets only the result
-    before = {
-        number: signal.signal(number, lambda *_: None)  # the editor would inherit SIG_IGN
-        for number in (signal.SIGINT, signal.SIGQUIT)
+    """Run the editor, and raise unless it exits successfully.
+
+    SIGINT and SIGQUIT from the terminal also reach the editor, which decides whether to exit: ed,
+    for example, does not. SIGTERM and SIGHUP terminate the editor.
+    """
+    # If standard output is a pipe, reserve it for the result and let the editor use stderr.
+    editor_stdout = None if os.isatty(1) else 2
+    # Install a no-op handler, because the editor would inherit SIG_IGN.
+    old_handlers = {
+        signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGINT, signal.SIGQUIT)
     }
     try:
-        with subprocess.Popen([*editor, file], stdout=screen) as process:
+        with subprocess.Popen([*editor, file], stdout=editor_stdout) as process:
             try:
                 code = process.wait()
             except KeyboardInterrupt:
@@ -185,12 +209,12 @@ def _run_editor(editor: list[str], file: Path) -> None:
                 process.wait()
                 raise
     except OSError as error:
-        raise not_started(editor[0], error.strerror or "") from None
+        raise make_start_error(editor[0], error.strerror or "") from None
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in old_handlers.items():
+            signal.signal(signum, handler)
     if code in (-signal.SIGINT, Exit.INTERRUPTED):
         raise KeyboardInterrupt
     if code:
-        how = f"exit code {code}" if code > 0 else f"signal {-code}"
-        raise CommandError(f"{editor[0]} ended with {how}, so nothing was written", Exit.UNMET)
+        cause = f"exit code {code}" if code > 0 else f"signal {-code}"
+        raise CommandError(f"{editor[0]} ended with {cause}, so nothing was written", Exit.UNMET)

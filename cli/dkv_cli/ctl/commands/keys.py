@@ -1,4 +1,4 @@
-"""The commands `dkvctl put`, `add`, `get` and `delete`: their arguments and what they print."""
+"""`dkvctl put`, `add`, `get` and `delete`."""
 
 import sys
 from contextlib import suppress
@@ -22,12 +22,12 @@ from dkv_cli.output import print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv_cli.prompts import confirm
 
-_VALUE_BYTES_MAX = 16 * MIB  # the largest limit that a cluster can have
-_ALWAYS_FITS = MIB // 2  # a smaller value is sent without asking for the cluster's limits
-_LEASE_READ_S = 1.0  # for the read that tells whether a put has taken a key from its lease
+_MAX_VALUE_BYTES = 16 * MIB  # No cluster can be configured with a higher limit.
+_SIZE_CHECK_THRESHOLD = MIB // 2  # Smaller values are sent without fetching the limit.
+_LEASE_CHECK_TIMEOUT_S = 1.0
 
 
-_IF_REVISION = click.option(
+_if_revision_option = click.option(
     "--if-revision",
     type=click.IntRange(1),
     metavar="N",
@@ -40,7 +40,7 @@ _IF_REVISION = click.option(
 @click.argument("key", type=KEY)
 @click.argument("value", type=BYTES, required=False)
 @click.option("--file", "path", type=FILE, help="Read the value from this file.")
-@_IF_REVISION
+@_if_revision_option
 @click.option("--if-absent", is_flag=True, help="Set the key only if it does not exist.")
 @click.option(
     "--ttl", type=TTL, metavar="TIME", help="Delete the key after this time, such as 30s."
@@ -56,7 +56,7 @@ def put(
     path: Path | None,
     if_revision: int | None,
     if_absent: bool,
-    **lifetime: Any,
+    **lease_options: Any,
 ) -> None:
     """Set KEY to VALUE.
 
@@ -66,28 +66,33 @@ def put(
     Without --ttl, --lease or --keep-lease the key stays for ever, even if it had a lease; a note
     then says so.
     """
-    if sum(map(bool, lifetime.values())) > 1:
+    if sum(map(bool, lease_options.values())) > 1:
         raise click.UsageError("give only one of --ttl, --lease and --keep-lease")
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent excludes --if-revision")
     expected = 0 if if_absent else if_revision
-    whole = _value(value, path)
-    with global_options.client() as kv:
-        check_size(kv, whole)
-        done = kv.put(key, whole, expected=expected, **lifetime)
-        record = {"key": key, "key_revision": done.key_revision, "node": done.node}
+    data = _read_value(value, path)
+    with global_options.client() as client:
+        check_value_size(client, data)
+        result = client.put(key, data, expected=expected, **lease_options)
+        record = {"key": key, "key_revision": result.key_revision, "node": result.node}
         print_result(
-            global_options.output_format, record, f"{escape(key)}  revision {done.key_revision}"
+            global_options.output_format, record, f"{escape(key)}  revision {result.key_revision}"
         )
-        if not if_absent and not any(lifetime.values()):
-            _warn_of_lost_lease(kv, key, done.key_revision - 1)
+        if not if_absent and not any(lease_options.values()):
+            _warn_if_lease_detached(client, key, result.key_revision - 1)
 
 
-def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
-    """`before` is the revision before the put. That has succeeded, so no error here counts."""
-    kv.timeout = min(kv.timeout, _LEASE_READ_S)
+def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) -> None:
+    """Warn if the put detached the key from a lease.
+
+    Errors are ignored, because the put itself has already succeeded.
+    """
+    client.timeout = min(client.timeout, _LEASE_CHECK_TIMEOUT_S)
     with suppress(RequestError):
-        page = kv.page(start=key, end=key + b"\0", revision=before, keys_only=True, full=True)
+        page = client.page(
+            start=key, end=key + b"\0", revision=previous_revision, keys_only=True, full=True
+        )
         for lease in [item.lease for item in page.items if item.lease]:
             effect = (
                 "so its owner has lost the lock"
@@ -98,31 +103,31 @@ def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
             print_note(f"{message}: --keep-lease would have kept it")
 
 
-def _value(value: bytes | None, path: Path | None) -> bytes:
+def _read_value(value: bytes | None, path: Path | None) -> bytes:
     if (value is None) == (path is None):
         raise click.UsageError("give one value: as VALUE, as - (standard input) or with --file")
     if value not in (None, b"-"):
         return value
     path = path or Path("-")
     with open_input(path) as file:
-        whole = file.read(_VALUE_BYTES_MAX + 1)
-    if len(whole) > _VALUE_BYTES_MAX:
+        data = file.read(_MAX_VALUE_BYTES + 1)
+    if len(data) > _MAX_VALUE_BYTES:
         message = (
-            f"{input_name(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
+            f"{input_name(path)} has more than {_MAX_VALUE_BYTES} bytes, which no cluster allows"
         )
         raise CommandError(f"{message}: split the value", Exit.USAGE)
-    return whole
+    return data
 
 
-def check_size(kv: Client, value: bytes) -> None:
-    """Refuse a value above the cluster's limit here: a node would only end the connection."""
-    if len(value) <= _ALWAYS_FITS:
+def check_value_size(client: Client, value: bytes) -> None:
+    """Reject a value above the cluster's limit, because a node would just close the connection."""
+    if len(value) <= _SIZE_CHECK_THRESHOLD:
         return
-    largest = kv.members()["limits"]["value_bytes_max"]
-    if len(value) > largest:
-        message = f"the value has {len(value)} bytes, and this cluster's limit is {largest}"
-        advice = "split the value; the limit can only be set when a cluster is created"
-        raise CommandError(f"{message}: {advice}", Exit.USAGE)
+    limit = client.members()["limits"]["value_bytes_max"]
+    if len(value) > limit:
+        message = f"the value has {len(value)} bytes, and this cluster's limit is {limit}"
+        hint = "split the value; the limit can only be set when a cluster is created"
+        raise CommandError(f"{message}: {hint}", Exit.USAGE)
 
 
 # -- add -----------------------------------------------------------------------------------------
@@ -136,8 +141,8 @@ def add(global_options: GlobalOptions, key: bytes, number: int) -> None:
     NUMBER may be negative. An absent key counts as 0. Exits with 4 if the value or the sum is not a
     whole number of 64 bits.
     """
-    with global_options.client() as kv:
-        total = kv.add(key, number)
+    with global_options.client() as client:
+        total = client.add(key, number)
     print_result(global_options.output_format, {"key": key, "sum": total}, str(total))
 
 
@@ -154,8 +159,8 @@ def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None
     On a terminal, unprintable characters are escaped. A file or a pipe gets the bytes unchanged. -o
     json also shows revision, version, author, time and lease.
     """
-    with global_options.client() as kv:
-        item = kv.get(key, revision=revision)
+    with global_options.client() as client:
+        item = client.get(key, revision=revision)
     if item is None:
         message = (
             f"there was no such key at revision {revision}" if revision else "there is no such key"
@@ -174,7 +179,7 @@ def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None
 # -- delete --------------------------------------------------------------------------------------
 @click.command(cls=CtlCommand)
 @click.argument("key", type=BYTES)
-@_IF_REVISION
+@_if_revision_option
 @click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY. Asks first.")
 @click.option("--yes", is_flag=True, help="With --prefix: delete without asking.")
 @click.pass_obj
@@ -188,11 +193,11 @@ def delete(
         raise click.UsageError("KEY is empty: to delete all keys, add --prefix")
     if yes and not prefix:
         raise click.UsageError("--yes is only for --prefix: one key is deleted without asking")
-    with global_options.client() as kv:
+    with global_options.client() as client:
         if prefix:
-            count = _delete_prefix(kv, key, yes)
+            count = _delete_prefix(client, key, yes)
         else:
-            count = kv.delete(key, expected=if_revision).count
+            count = client.delete(key, expected=if_revision).count
     if not count and not prefix:
         raise CommandError(f"{escape(key)}: there is no such key", Exit.NOT_FOUND)
     print_result(
@@ -202,28 +207,28 @@ def delete(
     )
 
 
-def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
+def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
     if not yes:
-        _ask(kv.count(prefix), prefix)
-    gone = 0
-    more = True
-    while more:
+        _confirm_deletion(client.count(prefix), prefix)
+    deleted_count = 0
+    has_more = True
+    while has_more:
         try:
-            step = kv.delete_range(prefix, end_of_prefix(prefix))
+            batch = client.delete_range(prefix, end_of_prefix(prefix))
         except RequestError as error:
-            if not gone:
+            if not deleted_count:
                 raise
-            ending = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
+            exit_code = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
             raise CommandError(
-                f"{format_count(gone, 'key')} deleted, then: {error}", ending
+                f"{format_count(deleted_count, 'key')} deleted, then: {error}", exit_code
             ) from None
-        gone = gone + step.count
-        more = step.more
-    return gone
+        deleted_count += batch.count
+        has_more = batch.more
+    return deleted_count
 
 
-def _ask(count: int, prefix: bytes) -> None:
+def _confirm_deletion(count: int, prefix: bytes) -> None:
     if not count:
         return
-    which = f"all that begin with {escape(prefix)}" if prefix else "all keys in the cluster"
-    confirm(f"Delete {format_count(count, 'key')} ({which})?", "nothing was deleted")
+    scope = f"all that begin with {escape(prefix)}" if prefix else "all keys in the cluster"
+    confirm(f"Delete {format_count(count, 'key')} ({scope})?", "nothing was deleted")

@@ -10,7 +10,7 @@ from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import LEASE, TTL
 
-_ID = click.argument("number", metavar="ID", type=LEASE)
+_lease_id_argument = click.argument("lease_id", metavar="ID", type=LEASE)
 
 
 @click.group(cls=CtlGroup)
@@ -30,43 +30,43 @@ def grant(global_options: GlobalOptions, ttl: float) -> None:
 
     In a script: id=$(dkvctl lease grant 30 -o raw)
     """
-    with global_options.client() as kv:
-        _print_ttl(global_options.output_format, kv.grant(ttl), ttl)
+    with global_options.client() as client:
+        _print_ttl(global_options.output_format, client.grant(ttl), ttl)
 
 
 @lease.command(name="keep-alive")
-@_ID
+@_lease_id_argument
 @click.option("--once", is_flag=True, help="Renew the lease once, and end.")
 @click.pass_obj
-def keep_alive(global_options: GlobalOptions, number: int, once: bool) -> None:
+def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None:
     """Renew a lease until Ctrl-C. It then expires after its TTL.
 
     Exits with 3 if the lease does not exist, and with 6 if it ends later or cannot be renewed in
     time.
     """
-    with global_options.client() as kv:
-        ttl = kv.renew(number)
+    with global_options.client() as client:
+        ttl = client.renew(lease_id)
         if not ttl:
-            raise _missing(number)
-        held = None if once else kv.lease(existing=number)
-        _print_ttl(global_options.output_format, number, ttl)
-        if held:
-            held.lost.wait()
-            held.check()
+            raise _make_not_found_error(lease_id)
+        renewing_lease = None if once else client.lease(existing=lease_id)
+        _print_ttl(global_options.output_format, lease_id, ttl)
+        if renewing_lease:
+            renewing_lease.lost.wait()
+            renewing_lease.check()
 
 
 @lease.command()
-@_ID
+@_lease_id_argument
 @click.pass_obj
-def revoke(global_options: GlobalOptions, number: int) -> None:
+def revoke(global_options: GlobalOptions, lease_id: int) -> None:
     """End a lease, and delete its keys."""
-    with global_options.client() as kv:
-        count = kv.revoke(number)
-    name = format_lease_id(number)
+    with global_options.client() as client:
+        count = client.revoke(lease_id)
+    hex_id = format_lease_id(lease_id)
     print_result(
         global_options.output_format,
-        {"lease": name, "deleted": count},
-        f"{name}  revoked, {format_count(count, 'key')} deleted",
+        {"lease": hex_id, "deleted": count},
+        f"{hex_id}  revoked, {format_count(count, 'key')} deleted",
     )
 
 
@@ -74,45 +74,47 @@ def revoke(global_options: GlobalOptions, number: int) -> None:
 @click.pass_obj
 def list_leases(global_options: GlobalOptions) -> None:
     """List all leases, each with its first four keys."""
-    with global_options.client() as kv:
+    with global_options.client() as client:
         print_rows(
             global_options.output_format,
-            map(_record, kv.leases()),
+            map(_lease_to_json, client.leases()),
             ("lease", "ttl", "left", "owner", "keys"),
-            _cells,
+            _format_cells,
         )
 
 
 @lease.command()
-@_ID
+@_lease_id_argument
 @click.pass_obj
-def show(global_options: GlobalOptions, number: int) -> None:
+def show(global_options: GlobalOptions, lease_id: int) -> None:
     """Show a lease with the time that it has left, and all its keys."""
-    with global_options.client() as kv:
-        info = kv.lease_info(number)
+    with global_options.client() as client:
+        info = client.lease_info(lease_id)
     if info is None:
-        raise _missing(number)
-    record = _record(info)
-    head = escape("{lease}  ttl {ttl}, {left} left, granted by {owner}".format_map(_cells(record)))
+        raise _make_not_found_error(lease_id)
+    record = _lease_to_json(info)
+    summary = escape(
+        "{lease}  ttl {ttl}, {left} left, granted by {owner}".format_map(_format_cells(record))
+    )
     print_result(
         global_options.output_format,
         record,
-        "\n".join((f"{head}, {format_count(info.count, 'key')}", *map(escape, info.keys))),
+        "\n".join((f"{summary}, {format_count(info.count, 'key')}", *map(escape, info.keys))),
     )
 
 
-def _print_ttl(form: str, number: int, ttl: float) -> None:
-    name = format_lease_id(number)
-    message = f"{name}" if form == "raw" else f"{name}  ttl {ttl:.13g} s"
-    print_result(form, {"lease": name, "ttl_ms": round(ttl * 1_000)}, message)
+def _print_ttl(output_format: str, lease_id: int, ttl: float) -> None:
+    hex_id = format_lease_id(lease_id)
+    message = f"{hex_id}" if output_format == "raw" else f"{hex_id}  ttl {ttl:.13g} s"
+    print_result(output_format, {"lease": hex_id, "ttl_ms": round(ttl * 1_000)}, message)
 
 
-def _missing(number: int) -> CommandError:
+def _make_not_found_error(lease_id: int) -> CommandError:
     message = "this lease has ended or never existed; `dkvctl lease list` shows all"
-    return CommandError(f"{format_lease_id(number)}: {message}", Exit.NOT_FOUND)
+    return CommandError(f"{format_lease_id(lease_id)}: {message}", Exit.NOT_FOUND)
 
 
-def _record(info: LeaseInfo) -> JsonObject:
+def _lease_to_json(info: LeaseInfo) -> JsonObject:
     times = {"ttl_ms": round(info.ttl * 1_000), "left_ms": round(info.left * 1_000)}
     return {
         "lease": format_lease_id(info.id),
@@ -123,10 +125,11 @@ def _record(info: LeaseInfo) -> JsonObject:
     }
 
 
-def _cells(record: JsonObject) -> JsonObject:
-    more = record["count"] - len(record["keys"])
+def _format_cells(record: JsonObject) -> JsonObject:
+    omitted_count = record["count"] - len(record["keys"])
     return record | {
         "ttl": f"{record['ttl_ms'] / 1_000:.13g} s",
         "left": f"{record['left_ms'] // 1_000} s",
-        "keys": b" ".join(record["keys"]) + (b" and %d more" % more if more else b""),
+        "keys": b" ".join(record["keys"])
+        + (b" and %d more" % omitted_count if omitted_count else b""),
     }

@@ -1,7 +1,4 @@
-"""`dkvctl list`: print keys in order, page after page.
-
-Owns: its arguments, the token that continues a list, and how each output format prints a list.
-"""
+"""`dkvctl list`: print keys in order, one page at a time."""
 
 import re
 from base64 import b64decode, urlsafe_b64encode
@@ -36,106 +33,115 @@ from dkv_cli.parameter_types import BYTES, REVISION
 @click.pass_obj
 def list_keys(
     global_options: GlobalOptions,
-    /,
     prefix: bytes | None,
     tree: bool,
     count_only: bool,
-    **options: Any,
+    start: bytes | None,
+    end: bytes | None,
+    limit: int | None,
+    token: str | None,
+    revision: int | None,
+    keys_only: bool,
 ) -> None:
     """List keys in order: all keys, those that begin with PREFIX, or a range.
 
     The list shows the data of one moment, even if the cluster is written to meanwhile. If --limit
     ends it, the token for --token is printed on stderr (with -o json: in the field `token`).
     """
-    if prefix is not None and (options["start"] or options["end"]):
+    output_format = global_options.output_format
+    if prefix is not None and (start or end):
         raise click.UsageError("PREFIX excludes --from and --to")
-    if options["end"] and options["end"] <= (options["start"] or b""):
+    if end and end <= (start or b""):
         raise click.UsageError("--to must come after --from in the order of keys")
     if tree and count_only:
         raise click.UsageError("--tree excludes --count-only; `dkvctl df` counts keys by level")
-    if tree and global_options.output_format != "table":
-        raise click.UsageError(
-            f"--tree excludes the output format {global_options.output_format}: use -o table"
-        )
-    area = {name: options[name] for name in ("start", "end", "revision")}
-    if not (options["start"] or options["end"]):
-        area["prefix"] = prefix or b""
-    with global_options.client() as kv:
+    if tree and output_format != "table":
+        raise click.UsageError(f"--tree excludes the output format {output_format}: use -o table")
+    query: dict[str, Any] = {"start": start, "end": end, "revision": revision}
+    if not (start or end):
+        query["prefix"] = prefix or b""
+    with global_options.client() as client:
         if count_only:
-            count = kv.count(**area)
-            print_result(global_options.output_format, {"count": count}, str(count))
+            count = client.count(**query)
+            print_result(output_format, {"count": count}, str(count))
             return
-        pages = _pages(kv, {**area, "keys_only": options["keys_only"]}, options)
-        token = (_print_tree if tree else _PRINTERS[global_options.output_format])(
-            pages, options["keys_only"]
-        )
-    if token and global_options.output_format != "json":
-        print_note(f"there are more keys: continue with --token {token}")
+        pages = _fetch_pages(client, {**query, "keys_only": keys_only}, limit, _parse_token(token))
+        print_pages = _print_tree if tree else _PRINTERS[output_format]
+        next_token = print_pages(pages, keys_only)
+    if next_token and output_format != "json":
+        print_note(f"there are more keys: continue with --token {next_token}")
 
 
-def _pages(kv: Client, ask: dict[str, Any], options: dict[str, Any]) -> Iterator[Page]:
-    """Ask for pages until the range or the limit ends."""
-    left = options["limit"]
-    token = _read_token(options["token"])
+def _fetch_pages(
+    client: Client, query: dict[str, Any], limit: int | None, token: bytes
+) -> Iterator[Page]:
+    """Call `Client.page` with the arguments in `query` until the range or limit is exhausted."""
+    remaining = limit
     while True:
-        limit = DEFAULT_LIST_LIMIT if left is None else min(left, DEFAULT_LIST_LIMIT)
-        page = kv.page(**ask, limit=limit, token=token)
-        if ask["revision"] not in (None, page.revision):
+        page_size = DEFAULT_LIST_LIMIT if remaining is None else min(remaining, DEFAULT_LIST_LIMIT)
+        page = client.page(**query, limit=page_size, token=token)
+        if query["revision"] not in (None, page.revision):
             message = f"--token continues a list of revision {page.revision}"
             raise click.UsageError(f"{message}: leave out --token or --revision")
         yield page
         token = page.token
-        if left is not None:
-            left -= len(page.items)
-        if not token or left == 0:
+        if remaining is not None:
+            remaining -= len(page.items)
+        if not token or remaining == 0:
             return
 
 
-def _read_token(text: str | None) -> bytes:
+def _parse_token(text: str | None) -> bytes:
     try:
         return b64decode(text or "", altchars=b"-_", validate=True)
     except ValueError:
         raise click.UsageError("--token: this is not a token that `dkvctl list` printed") from None
 
 
-def token_text(page: Page) -> str:
+def format_token(page: Page) -> str:
+    """Return the page's continuation token as `--token` accepts it, or "" for the last page."""
     return urlsafe_b64encode(page.token).decode()
 
 
-def _table(keys_only: bool) -> Table:
+def _create_table(keys_only: bool) -> Table:
     return Table(("key", "revision", *(() if keys_only else ("value",))))
 
 
 def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
-    table = _table(keys_only)
+    table = _create_table(keys_only)
     token = ""
     for page in pages:
         table.add(
-            [{**item_summary_to_json(i, keys_only), "revision": i.key_revision} for i in page.items]
+            [
+                {**item_summary_to_json(item, keys_only), "revision": item.key_revision}
+                for item in page.items
+            ]
         )
-        token = token_text(page)
+        token = format_token(page)
     return token
 
 
 def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
-    """The keys of a branch follow each other, so only the last key must be remembered. A row
-    without a revision is a branch that is no key itself."""
-    table = _table(keys_only)
+    """Print keys as an indented tree. An inner node that is not itself a key has no revision.
+
+    Keys arrive sorted, so comparing each path with the previous one finds the new inner nodes.
+    """
+    table = _create_table(keys_only)
     token = ""
-    last: list[bytes] = []
+    previous_segments: list[bytes] = []
     for page in pages:
         rows: list[JsonObject] = []
         for item in page.items:
-            levels = re.findall(rb"[^/]*/|[^/]+", item.key)
+            segments = re.findall(rb"[^/]*/|[^/]+", item.key)
             rows += [
                 {"key": b"  " * depth + name, "revision": None, "value": None}
-                for depth, name in enumerate(levels)
-                if levels[: depth + 1] != last[: depth + 1]
+                for depth, name in enumerate(segments)
+                if segments[: depth + 1] != previous_segments[: depth + 1]
             ]
             rows[-1] |= {"revision": item.key_revision, "value": item.value}
-            last = levels
+            previous_segments = segments
         table.add(rows)
-        token = token_text(page)
+        token = format_token(page)
     return token
 
 
@@ -144,8 +150,8 @@ def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
     token = ""
     revision = 0
     for page in pages:
-        items += [item_summary_to_json(i, keys_only) for i in page.items]
-        token = token_text(page)
+        items += [item_summary_to_json(item, keys_only) for item in page.items]
+        token = format_token(page)
         revision = page.revision
     document = {"items": items, "count": len(items), "revision": revision, "token": token or None}
     click.echo(dump_json(document, indent=2))
@@ -157,7 +163,7 @@ def _print_jsonl(pages: Iterator[Page], keys_only: bool) -> str:
     for page in pages:
         for item in page.items:
             click.echo(dump_json(item_summary_to_json(item, keys_only)))
-        token = token_text(page)
+        token = format_token(page)
     return token
 
 
@@ -166,10 +172,11 @@ def _print_raw(pages: Iterator[Page], keys_only: bool) -> str:
     for page in pages:
         for item in page.items:
             write_raw(item.key + (b"\n" if keys_only else b"\t" + (item.value or b"") + b"\n"))
-        token = token_text(page)
+        token = format_token(page)
     return token
 
 
+# Each function prints all pages and returns the continuation token of the last page.
 _PRINTERS = {
     "table": _print_table,
     "json": _print_json,

@@ -1,34 +1,41 @@
-"""`dkvctl lock` and `dkvctl elect`: their options. `run_command/` runs their commands."""
+"""`dkvctl lock` and `dkvctl elect`. The locking and supervision are in `dkv.supervisor`."""
 
 import asyncio
 import os
 import shutil
+import sys
 from itertools import islice
 from typing import Any
 
 import click
 
-from dkv.formatting.text import format_lease_id
+from dkv.formatting.text import escape, format_lease_id
+from dkv.supervisor.with_lock import (
+    TTL_SAFETY_MARGIN,
+    LockKind,
+    LockRequest,
+    LockRunner,
+)
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
-from dkv_cli.ctl.run_command.with_lock import MARGIN, Claim, Holder
 from dkv_cli.ctl.streaming_output import RowStream
+from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
 
-_TTL_S = 10.0
-_TTL = click.option(
+_DEFAULT_TTL_S = 10.0
+_ttl_option = click.option(
     "--ttl",
     type=TTL,
     metavar="TIME",
-    help=f"How long the others must wait if this holder dies.  [default: {_TTL_S:g}s]",
+    help=f"How long the others must wait if this holder dies.  [default: {_DEFAULT_TTL_S:g}s]",
 )
-_TIMEOUT = click.option(
+_timeout_option = click.option(
     "--timeout",
     type=DURATION,
     metavar="TIME",
     help="Exit with 4 after waiting so long; 0 tries once.  [default: wait for ever]",
 )
-_GRACE = click.option(
+_grace_option = click.option(
     "--grace",
     type=DURATION,
     metavar="TIME",
@@ -38,11 +45,11 @@ _GRACE = click.option(
 
 @click.command(cls=WrapperCommand)
 @click.argument("name", type=KEY)
-@_TTL
-@_TIMEOUT
-@_GRACE
+@_ttl_option
+@_timeout_option
+@_grace_option
 @click.pass_obj
-def lock(global_options: GlobalOptions, /, name: bytes, **how: Any) -> None:
+def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> None:
     """Wait for the lock NAME, and hold it while COMMAND runs, or until Ctrl-C.
 
     COMMAND gets the fencing token in DKV_LOCK_TOKEN, and the signals that dkvctl gets. dkvctl exits
@@ -53,15 +60,15 @@ def lock(global_options: GlobalOptions, /, name: bytes, **how: Any) -> None:
     reach another user's processes (sudo) or a service's (docker run), and comes too late if the
     machine was paused or the lease was revoked: a resource is safe only if it refuses older tokens.
     """
-    _hold(global_options, "lock", name, b"", how)
+    _hold(global_options, "lock", name, b"", **lock_options)
 
 
 @click.command(cls=WrapperCommand)
 @click.argument("name", type=KEY)
 @click.argument("value", type=BYTES, required=False)
-@_TTL
-@_TIMEOUT
-@_GRACE
+@_ttl_option
+@_timeout_option
+@_grace_option
 @click.option("--observe", is_flag=True, help="Do not campaign; print who leads, and each change.")
 @click.option("--limit", type=COUNT, metavar="N", help="With --observe: end after N rows.")
 @click.pass_obj
@@ -72,7 +79,7 @@ def elect(
     value: bytes | None,
     observe: bool,
     limit: int | None,
-    **how: Any,
+    **lock_options: Any,
 ) -> None:
     """Campaign in the election NAME, and lead while COMMAND runs, or until Ctrl-C.
 
@@ -81,44 +88,66 @@ def elect(
     dkvctl exits with 6.
     """
     if observe:
-        if any(given not in (None, []) for given in (value, *how.values())):
+        if any(argument not in (None, []) for argument in (value, *lock_options.values())):
             raise click.UsageError(
                 "--observe excludes VALUE, COMMAND, --ttl, --timeout and --grace"
             )
         _observe(global_options, name, limit)
     elif limit:
         raise click.UsageError("--limit is only for --observe")
-    elif value and not how["command"] and _is_program(value):
+    elif value and not lock_options["command"] and _looks_like_program(value):
         raise click.UsageError("VALUE names a program: to run it as the COMMAND, put -- before it")
     else:
         value = os.fsencode(os.uname().nodename) if value is None else value
-        _hold(global_options, "leadership", name, value, how)
+        _hold(global_options, "leadership", name, value, **lock_options)
 
 
-def _is_program(value: bytes) -> bool:
-    """Whether it was meant as a command, even a mistyped one: dkvctl would lead and run nothing."""
+def _looks_like_program(value: bytes) -> bool:
+    """Return whether VALUE looks like a command whose `--` was forgotten.
+
+    Without this check, dkvctl would win the election and then run nothing.
+    """
     return value.startswith((b"./", b"../")) or (b"/" in value and bool(shutil.which(value)))
 
 
 def _hold(
-    global_options: GlobalOptions, what: str, name: bytes, value: bytes, how: dict[str, Any]
+    global_options: GlobalOptions,
+    kind: LockKind,
+    name: bytes,
+    value: bytes,
+    *,
+    command: list[str],
+    ttl: float | None,
+    timeout: float | None,
+    grace: float | None,
 ) -> None:
-    ttl = how["ttl"] or _TTL_S
-    grace = MARGIN * ttl if how["grace"] is None else how["grace"]
+    """Hold the lock while the command runs, and exit with the command's exit code."""
+    ttl = ttl or _DEFAULT_TTL_S
+    if grace is None:
+        grace = TTL_SAFETY_MARGIN * ttl
     if 3 * grace > ttl:
         raise click.UsageError(f"--grace {grace:g}s needs at least --ttl {3 * grace:g}s")
-    claim = Claim(what, name, value, how["command"], ttl, how["timeout"], grace)
-    raise click.exceptions.Exit(
-        asyncio.run(
-            Holder(claim, global_options.output_format).run(global_options.client_options())
-        )
-    )
+    request = LockRequest(kind, name, value, command, ttl_s=ttl, timeout_s=timeout, grace_s=grace)
+
+    def print_waiting() -> None:
+        if sys.stderr.isatty():
+            print_note(f"waiting for {request.description}")
+
+    def print_token(token: int) -> None:
+        if command:  # Standard output belongs to the command.
+            return
+        is_raw = global_options.output_format == "raw"
+        message = str(token) if is_raw else f"{escape(name)}  {kind} held, token {token}"
+        print_result(global_options.output_format, {"name": name, "token": token}, message)
+
+    runner = LockRunner(request, on_waiting=print_waiting, on_acquired=print_token, log=print_note)
+    raise click.exceptions.Exit(asyncio.run(runner.run(global_options.client_options())))
 
 
 def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> None:
-    with global_options.client() as kv:
+    with global_options.client() as client:
         stream = RowStream(global_options.output_format, ("token", "value"))
-        for leader in islice(kv.election(name).observe(), limit):
+        for leader in islice(client.election(name).observe(), limit):
             record = {
                 "name": name,
                 "token": leader and leader.created,
@@ -126,5 +155,6 @@ def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> N
                 "author": leader and leader.author,
                 "lease": leader and format_lease_id(leader.lease),
             }
-            is_plain = leader or global_options.output_format == "raw"
-            stream.add(record, record if is_plain else record | {"value": "(nobody leads)"})
+            needs_placeholder = leader is None and global_options.output_format != "raw"
+            cells = record | {"value": "(nobody leads)"} if needs_placeholder else record
+            stream.add(record, cells)

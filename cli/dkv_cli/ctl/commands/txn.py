@@ -1,6 +1,6 @@
-"""`dkvctl txn`: where a transaction comes from, and how its results are printed.
+"""`dkvctl txn`: run a transaction from options or standard input, and print its results.
 
-The words of compares and operations are in `txn_parser`.
+The syntax of compares and operations is implemented in `dkv_cli.ctl.txn_parser`.
 """
 
 import sys
@@ -15,7 +15,7 @@ from dkv.client import Outcome, Rejected
 from dkv.formatting.items import item_to_json
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_count
-from dkv_cli.ctl.commands.list_keys import token_text
+from dkv_cli.ctl.commands.list_keys import format_token
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.txn_parser import ParsedOperation, parse_compare, parse_operation
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
@@ -25,7 +25,7 @@ from dkv_cli.parameter_types import BYTES
 T = TypeVar("T")
 Lines = Sequence[bytes]
 _PROMPTS = "Compares", "Operations if all compares hold", "Operations otherwise"
-_QUOTED_BYTES = 80  # of a line that is refused
+_MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
 
 
 @click.command(cls=CtlCommand)
@@ -81,96 +81,110 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
       dkvctl txn --if 'absent(lead)' --then 'put lead n1' --else 'get lead'
     """
     if not (when or then or otherwise):
-        when, then, otherwise = _paragraphs()
-    compares = _read(parse_compare, when)
-    branches = _read(parse_operation, then), _read(parse_operation, otherwise)
-    with global_options.client() as kv:
+        when, then, otherwise = _read_paragraphs()
+    compares = _parse_lines(parse_compare, when)
+    then_ops = _parse_lines(parse_operation, then)
+    else_ops = _parse_lines(parse_operation, otherwise)
+    with global_options.client() as client:
         try:
-            outcome = kv.txn(compares, *[[each.do for each in branch] for branch in branches])
+            outcome = client.txn(
+                compares, [op.operation for op in then_ops], [op.operation for op in else_ops]
+            )
         except Rejected as error:
             if error.at is None:
                 raise
-            raise _refusal(error, error.at, branches) from None
-    with suppress(BrokenPipeError):  # the exit code still tells the branch
-        _print(global_options.output_format, outcome, branches[not outcome])
-    if not outcome:
+            raise _make_rejection_error(error, error.at, (then_ops, else_ops)) from None
+    # Even if the pipe is closed, the exit code must report which branch ran.
+    with suppress(BrokenPipeError):
+        _print_outcome(
+            global_options.output_format, outcome, then_ops if outcome.succeeded else else_ops
+        )
+    if not outcome.succeeded:
         raise click.exceptions.Exit(Exit.UNMET)
 
 
-def _paragraphs() -> list[Lines]:
-    is_typed = sys.stdin.isatty()
+def _read_paragraphs() -> list[Lines]:
+    """Read the compares and the two branches from standard input, separated by empty lines."""
+    is_interactive = sys.stdin.isatty()
     lines = (line.strip() for line in sys.stdin.buffer)
-    found: list[Lines] = []
+    paragraphs: list[Lines] = []
     for prompt in _PROMPTS:
-        if is_typed:
+        if is_interactive:
             click.echo(f"{prompt}, one per line, then an empty line:", err=True)
-        found.append([*takewhile(bool, lines)])
-    if not is_typed and any(lines):
+        paragraphs.append([*takewhile(bool, lines)])
+    if not is_interactive and any(lines):
         raise click.UsageError("there are more than three paragraphs: each empty line ends one")
-    if not any(found):
+    if not any(paragraphs):
         raise click.UsageError("the transaction is empty: give --if, --then or --else")
-    return found
+    return paragraphs
 
 
-def _read(reader: Callable[[bytes], T], lines: Lines) -> list[T]:
-    found = []
+def _parse_lines(parse: Callable[[bytes], T], lines: Lines) -> list[T]:
+    results = []
     for line in lines:
         try:
-            found.append(reader(line))
+            results.append(parse(line))
         except click.UsageError as error:
-            quoted = line[:_QUOTED_BYTES].decode(errors="replace")
-            raise click.UsageError(f"`{quoted}`: {error.message}") from None
-    return found
+            excerpt = line[:_MAX_EXCERPT_BYTES].decode(errors="replace")
+            raise click.UsageError(f"`{excerpt}`: {error.message}") from None
+    return results
 
 
-def _refusal(error: Rejected, at: int, branches: Sequence[list[ParsedOperation]]) -> CommandError:
-    """The node names the place of the refused operation, but not its branch."""
-    which = " or ".join(f"`{_title(branch[at])}`" for branch in branches if at < len(branch))
+def _make_rejection_error(
+    error: Rejected, index: int, branches: Sequence[list[ParsedOperation]]
+) -> CommandError:
+    """Describe a rejected operation. The node reports its index, but not its branch."""
+    candidates = " or ".join(
+        f"`{_format_operation(branch[index])}`" for branch in branches if index < len(branch)
+    )
     code = exit_code_for(error)
     # Exit code 4 would tell a script that the operations of --else were done.
     return CommandError(
-        f"nothing was changed, because {which} was refused: {error}",
+        f"nothing was changed, because {candidates} was refused: {error}",
         Exit.USAGE if code is Exit.UNMET else code,
     )
 
 
 # -- results -------------------------------------------------------------------------------------
-def _print(form: str, outcome: Outcome, branch: list[ParsedOperation]) -> None:
+def _print_outcome(output_format: str, outcome: Outcome, branch: list[ParsedOperation]) -> None:
     pairs = [*zip(branch, outcome.results, strict=True)]
     record = {
         "succeeded": outcome.succeeded,
         "revision": outcome.revision,
-        "results": [_record(*pair) for pair in pairs],
+        "results": [_result_to_json(*pair) for pair in pairs],
     }
-    lines = [f"{_title(op)}  " + "\n  ".join(_words(op, result)) for op, result in pairs]
-    head = f"{'then' if outcome else 'else'}, revision {outcome.revision}"
-    print_result(form, record, "\n".join((head, *lines)))
+    lines = [
+        f"{_format_operation(op)}  " + "\n  ".join(_format_result(op, result))
+        for op, result in pairs
+    ]
+    header = f"{'then' if outcome else 'else'}, revision {outcome.revision}"
+    print_result(output_format, record, "\n".join((header, *lines)))
 
 
-def _title(op: ParsedOperation) -> str:
-    return f"{op.name} {escape(op.subject)}"
+def _format_operation(op: ParsedOperation) -> str:
+    return f"{op.name} {escape(op.target)}"
 
 
-def _record(op: ParsedOperation, result: Any) -> JsonObject:
-    head = {"op": op.name, "lease" if op.name == "revoke" else "key": op.subject}
+def _result_to_json(op: ParsedOperation, result: Any) -> JsonObject:
+    header = {"op": op.name, "lease" if op.name == "revoke" else "key": op.target}
     if op.name == "get":
-        return head | {"item": result and item_to_json(result)}
+        return header | {"item": result and item_to_json(result)}
     if op.name == "list":
-        return head | {
+        return header | {
             "items": [*map(item_to_json, result.items)],
-            "token": token_text(result) or None,
+            "token": format_token(result) or None,
         }
-    return head | {"sum" if op.name == "add" else "count": result}
+    return header | {"sum" if op.name == "add" else "count": result}
 
 
-def _words(op: ParsedOperation, result: Any) -> Iterator[str]:
+def _format_result(op: ParsedOperation, result: Any) -> Iterator[str]:
     if op.name == "get":
         yield escape(result.value) if result else "(no such key)"
     elif op.name == "list":
         yield format_count(result.count, "key")
         yield from (f"{escape(item.key)}  {escape(item.value)}" for item in result.items)
         if result.token:
-            yield f"there are more keys: dkvctl {_title(op)} --token {token_text(result)}"
+            yield f"there are more keys: dkvctl {_format_operation(op)} --token {format_token(result)}"
     elif op.name == "put":
         yield "done"
     else:

@@ -9,15 +9,16 @@ import click
 from dkv.client import AsyncClient, Compacted, Event
 from dkv.formatting.items import format_event_value, watch_event_to_json
 from dkv.formatting.text import escape
+from dkv.supervisor.on_change import WatchRunner
 from dkv_cli.ctl.argument_parsing import WrapperCommand
-from dkv_cli.ctl.options import GlobalOptions
-from dkv_cli.ctl.run_command.on_change import Reactor
+from dkv_cli.ctl.client_options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
 
-_SILENT_S = 15.0  # a node tells progress every 5 s
+# A node sends a progress event every 5 s, so this much silence means that it is unresponsive.
+_SILENCE_WARNING_S = 15.0
 
 
 @click.command(cls=WrapperCommand)
@@ -43,7 +44,7 @@ def watch(
     limit: int | None,
     batch: bool,
     command: list[str],
-    **how: Any,
+    **watch_options: Any,
 ) -> None:
     """Print each change of KEY, once and in order, until Ctrl-C.
 
@@ -65,58 +66,69 @@ def watch(
     """
     if not key and not prefix:
         raise click.UsageError("KEY is empty: to watch all keys, add --prefix")
-    if how["initial"] and how["revision"]:
+    if watch_options["initial"] and watch_options["revision"]:
         raise click.UsageError("--initial excludes --revision")
     if batch and not command:
         raise click.UsageError("--batch needs a COMMAND: type it after --")
-    if how["previous"] and command and not batch:
+    if watch_options["previous"] and command and not batch:
         raise click.UsageError("--previous excludes COMMAND, except with --batch")
     if key.endswith(b"/") and not prefix:
         print_note(
             f"only the key {escape(key)} is watched; for all that begin with it, add --prefix"
         )
-    how |= {"prefix" if prefix else "key": key, "revision": how["revision"] or 0}
-    events = _events(global_options.client_options(), how, limit)
+    watch_options |= {
+        "prefix" if prefix else "key": key,
+        "revision": watch_options["revision"] or 0,
+    }
+    events = _watch_events(global_options.client_options(), watch_options, limit)
     try:
         if command:
-            asyncio.run(Reactor(command).run(events, batch))
+            asyncio.run(WatchRunner(command, log=print_note).run(events, batch))
         else:
-            asyncio.run(_print(global_options.output_format, events, how["previous"]))
+            asyncio.run(
+                _print_events(global_options.output_format, events, watch_options["previous"])
+            )
     except Compacted as error:
-        advice = f"use --initial, or --revision {error.first} for what is left"
+        hint = f"use --initial, or --revision {error.first} for what is left"
         message = "the watched revision was compacted, or the cluster was restored or recreated"
-        raise CommandError(f"{message}: {advice}", Exit.UNMET) from None
+        raise CommandError(f"{message}: {hint}", Exit.UNMET) from None
 
 
-async def _events(
-    options: dict[str, Any], how: dict[str, Any], limit: int | None
+async def _watch_events(
+    client_options: dict[str, Any], watch_options: dict[str, Any], limit: int | None
 ) -> AsyncIterator[Event]:
-    """Yield up to `limit` events, and say when a silence is that of the cluster, not of the keys.
-    If there are no initial keys, one event `progress` stands for them."""
-    async with AsyncClient(**options) as kv, kv.watch(**how, progress=True) as watched:
+    """Yield up to `limit` events, and print a note while the cluster is unresponsive.
+
+    If --initial finds no keys, one progress event is yielded so that --batch still runs once.
+    """
+    async with (
+        AsyncClient(**client_options) as client,
+        client.watch(**watch_options, progress=True) as watcher,
+    ):
         count = 0
-        is_initial = how["initial"]
+        is_initial = watch_options["initial"]
         while count != limit:
-            event = await watched.next(_SILENT_S)
+            event = await watcher.next(_SILENCE_WARNING_S)
             if event is None:
                 print_note("the cluster does not answer; the watch waits for it")
-                event = await anext(watched)
+                event = await anext(watcher)
                 print_note("the cluster answers again")
             if event.kind != "progress" or is_initial:
                 yield event
-            count = count + (event.kind != "progress")
+            if event.kind != "progress":
+                count += 1
             is_initial = False
 
 
-async def _print(form: str, events: AsyncIterator[Event], previous: bool) -> None:
+async def _print_events(output_format: str, events: AsyncIterator[Event], previous: bool) -> None:
     stream = RowStream(
-        form, ("revision", "op", "key", *(["previous"] if previous else []), "value")
+        output_format, ("revision", "op", "key", *(["previous"] if previous else []), "value")
     )
     async for event in events:
         if event.kind == "progress":
             continue
         record = watch_event_to_json(event)
         cells = record | {"op": event.kind, "previous": event.previous and event.previous.value}
-        if form == "table":
+        if output_format == "table":
             cells |= {"op": f"{event.kind:6}", "value": format_event_value(record)}
         stream.add(record, cells)

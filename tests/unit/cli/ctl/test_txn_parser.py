@@ -40,7 +40,7 @@ def test_a_compare_is_read(text: bytes, meant: Compare) -> None:
     ],
 )
 def test_an_operation_is_read(text: bytes, meant: Do) -> None:
-    assert repr(parse_operation(text).do) == repr(meant)
+    assert repr(parse_operation(text).operation) == repr(meant)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,14 @@
+"""Run and supervise external commands for `dkvctl lock`, `elect` and `watch`.
+
+The process tree is:
+
+    dkvctl ──▶ guard ──▶ command ──▶ the command's children
+
+Modules:
+    with_lock: Holds a lock while the command runs.
+    on_change: Runs the command for the events of a watch.
+    guard: A watchdog process that kills the command and its children at a deadline.
+    guard_control: Starts the guard and extends its deadline.
+    signals: Receives signals, and detects whether the command has received them too.
+    programs: Checks that a program can be executed.
+"""

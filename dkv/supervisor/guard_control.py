@@ -1,0 +1,140 @@
+"""Start a command under the watchdog in `guard`, extend its deadline, and collect its result."""
+
+import asyncio
+import math
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+
+from dkv.host.memory_file import create_memory_file
+from dkv.supervisor import guard
+from dkv.supervisor.programs import make_start_error
+from dkv.supervisor.signals import GroupSignalDetector
+from dkv.tool_errors import OutcomeUnknownError
+
+# timeout(1) and systemd signal processes one by one. Wait this long before deciding whether a
+# signal went to the whole process group.
+_FORWARD_DELAY_S = 0.05
+
+
+class GuardedCommand:
+    """A running command that is terminated when its time runs out.
+
+    Args:
+        command: The program and its arguments.
+        variables: Additional environment variables.
+        get_remaining_s: Returns the seconds until the command must receive SIGTERM. If the result
+            is infinite, the command may leave processes running.
+        grace_s: The time between SIGTERM and SIGKILL.
+        stdin: The command's input, or None to inherit standard input.
+    """
+
+    def __init__(
+        self,
+        command: list[str],
+        variables: dict[str, str],
+        get_remaining_s: Callable[[], float],
+        grace_s: float,
+        stdin: bytes | None = None,
+    ) -> None:
+        self._program = command[0]
+        self._get_remaining_s = get_remaining_s
+        self._kills_orphans = get_remaining_s() < math.inf
+        self._unrelated_pids: list[int] = []
+        if self._kills_orphans:
+            # If a shell started this process with `exec`, the shell's children must be spared.
+            self._unrelated_pids = guard.list_descendants()
+            guard.adopt_orphans()
+
+        guard_control_fd, self._control_fd = os.pipe()
+        self._report_fd, guard_report_fd = os.pipe()
+        os.set_blocking(self._control_fd, False)
+        for fd in (guard_control_fd, guard_report_fd):
+            os.set_inheritable(fd, True)
+        guard_args = map(str, (guard_control_fd, guard_report_fd, grace_s, self._deadline()))
+        stdin_fd = None if stdin is None else create_memory_file(stdin)
+        environment = guard.read_original_environment()
+        for name, value in variables.items():
+            environment[os.fsencode(name)] = os.fsencode(value)
+        self._guard = subprocess.Popen(
+            [sys.executable, "-P", "-S", guard.__file__, *guard_args, *command],
+            stdin=stdin_fd,
+            env=environment,
+            close_fds=False,  # The arguments may refer to inherited descriptors, as with <(...).
+        )
+        for fd in filter(None, (guard_control_fd, guard_report_fd, stdin_fd)):
+            os.close(fd)
+
+        self._detector = GroupSignalDetector()
+        self._forward_timers: dict[int, asyncio.TimerHandle] = {}  # Keyed by signal number.
+        self._group_signals: set[int] = set()
+
+    def send_deadline(self) -> None:
+        """Send the current deadline to the guard."""
+        self._send_control(signum=0, sent_to_group=False)
+
+    def forward_signal(self, signum: int) -> None:
+        """Ensure that a signal which this process received reaches the command exactly once."""
+
+        def forward() -> None:
+            del self._forward_timers[signum]
+            old_detector = self._detector
+            self._detector = GroupSignalDetector()
+            self._group_signals |= old_detector.stop()
+            self._send_control(signum, sent_to_group=signum in self._group_signals)
+            self._group_signals.discard(signum)
+
+        if signum not in self._forward_timers and self._guard.returncode is None:
+            self.send_deadline()
+            loop = asyncio.get_running_loop()
+            self._forward_timers[signum] = loop.call_later(_FORWARD_DELAY_S, forward)
+
+    async def wait(self) -> guard.Report:
+        """Keep the guard's deadline up to date until the command finishes, and return the outcome.
+
+        Raises:
+            ProgramStartError: The command could not be started.
+            OutcomeUnknownError: The guard died, so the command was killed.
+        """
+        read_task = asyncio.create_task(
+            asyncio.to_thread(os.read, self._report_fd, guard.REPORT_FORMAT.size)
+        )
+        while not read_task.done():
+            self.send_deadline()
+            await asyncio.wait([read_task], timeout=guard.POLL_INTERVAL_S)
+        for timer in self._forward_timers.values():
+            timer.cancel()
+        self._detector.stop()
+        self._guard.wait()
+        os.close(self._control_fd)
+        os.close(self._report_fd)
+        if not read_task.result():
+            if self._kills_orphans:
+                await self._kill_orphans()
+            message = f"the process that guards {self._program} has died, so the command was killed"
+            raise OutcomeUnknownError(f"{message}: check what it has left undone")
+        report = guard.Report(*guard.REPORT_FORMAT.unpack(read_task.result()))
+        if report.exit_code < 0:
+            raise make_start_error(self._program, os.strerror(-report.exit_code))
+        return report
+
+    def _send_control(self, signum: int, *, sent_to_group: bool) -> None:
+        if self._guard.returncode is None:
+            message = guard.CONTROL_FORMAT.pack(self._deadline(), signum, sent_to_group)
+            with suppress(BrokenPipeError, BlockingIOError):
+                os.write(self._control_fd, message)
+
+    def _deadline(self) -> float:
+        # Read the clock first: a pause between the two calls then makes the deadline earlier.
+        return guard.now() + self._get_remaining_s()
+
+    async def _kill_orphans(self) -> None:
+        while pids := guard.list_descendants(exclude=self._unrelated_pids):
+            guard.send_signal(signal.SIGKILL, *pids)
+            await asyncio.sleep(guard.POLL_INTERVAL_S)
+            for pid in pids:
+                with suppress(ChildProcessError):
+                    os.waitpid(pid, os.WNOHANG)

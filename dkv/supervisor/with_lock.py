@@ -1,0 +1,156 @@
+"""Hold a lock while an external command runs, or until a signal arrives.
+
+A lock is an election with an empty value, so locks and elections both use `AsyncElection`.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+from dkv.client import AsyncClient, AsyncElection, LeaseLost
+from dkv.formatting.text import escape
+from dkv.supervisor.guard_control import GuardedCommand
+from dkv.supervisor.signals import receive_signals
+from dkv.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
+
+# The client considers a lock lost after 90 % of its TTL. Even if clock rates differ by 5 %, the
+# cluster keeps the lock for this further fraction of the TTL. SIGKILL is due by then.
+TTL_SAFETY_MARGIN = 0.05
+_LONG_WAIT_S = 1.0
+
+LockKind = Literal["lock", "leadership"]
+
+
+class LockRequest(NamedTuple):
+    """Which lock to acquire, and what to run while it is held.
+
+    Attributes:
+        kind: What messages call the lock.
+        name: The name of the lock or election.
+        value: The value that observers of the election see.
+        command: The program and its arguments. If empty, the lock is held until a signal arrives.
+        ttl_s: The TTL of the lock's lease.
+        timeout_s: How long to wait for the lock, or None for no limit.
+        grace_s: The time between SIGTERM and SIGKILL if the lock is lost.
+    """
+
+    kind: LockKind
+    name: bytes
+    value: bytes
+    command: list[str]
+    ttl_s: float
+    timeout_s: float | None
+    grace_s: float
+
+    @property
+    def description(self) -> str:
+        """The kind and name of the lock, for messages."""
+        return f"the {self.kind} `{escape(self.name)}`"
+
+
+class LockRunner:
+    """Acquires a lock, runs the command, and releases the lock.
+
+    Args:
+        request: The lock and the command.
+        on_waiting: Called once if the lock has not been acquired after a second.
+        on_acquired: Called with the fencing token.
+        log: Receives warnings.
+    """
+
+    def __init__(
+        self,
+        request: LockRequest,
+        *,
+        on_waiting: Callable[[], None],
+        on_acquired: Callable[[int], None],
+        log: Callable[[str], None],
+    ) -> None:
+        self._request = request
+        self._on_waiting = on_waiting
+        self._on_acquired = on_acquired
+        self._log = log
+        self._command: GuardedCommand | None = None
+        self._task: asyncio.Task[int] | None = None
+
+    async def run(self, client_options: dict[str, Any]) -> int:
+        """Run the command under the lock.
+
+        Args:
+            client_options: Keyword arguments for `AsyncClient`.
+
+        Returns:
+            The command's exit code.
+
+        Raises:
+            PreconditionError: The lock was not acquired in time.
+            OutcomeUnknownError: The lock was lost.
+            AbortedError: A signal arrived while no command was running.
+        """
+        receive_signals(self._handle_signal)
+        async with AsyncClient(**client_options) as client:
+            lock = client.election(
+                self._request.name, ttl=self._request.ttl_s, on_lost=self._handle_loss
+            )
+            self._task = asyncio.create_task(self._hold(lock))
+            try:
+                return await self._task
+            except asyncio.CancelledError:
+                raise AbortedError("interrupted") from None
+            finally:
+                await lock.resign()
+
+    async def _hold(self, lock: AsyncElection) -> int:
+        request = self._request
+        token = await self._acquire(lock)
+        self._on_acquired(token)
+        if not request.command:
+            await lock.lost.wait()
+            raise self._make_loss_error(lock)
+
+        # If the grace period exceeds the safety margin, SIGTERM must be sent that much earlier.
+        excess_grace_s = max(request.grace_s - TTL_SAFETY_MARGIN * request.ttl_s, 0)
+        self._command = GuardedCommand(
+            request.command,
+            variables={"DKV_LOCK_TOKEN": str(token)},
+            get_remaining_s=lambda: max(lock.remaining - excess_grace_s, 0),
+            grace_s=request.grace_s,
+        )
+        report = await self._command.wait()
+        if report.timed_out:
+            raise self._make_loss_error(lock)
+        if report.killed_processes:
+            self._log("the command has left processes behind; they were ended before the release")
+        return report.exit_code
+
+    async def _acquire(self, lock: AsyncElection) -> int:
+        timer = asyncio.get_running_loop().call_later(_LONG_WAIT_S, self._on_waiting)
+        try:
+            token = await lock.campaign(self._request.value, self._request.timeout_s)
+        finally:
+            timer.cancel()
+        if not token:
+            hint = "try again later, or allow a longer --timeout"
+            raise PreconditionError(f"{self._request.description} was not free in time: {hint}")
+        return token
+
+    def _handle_signal(self, signum: int) -> None:
+        if self._command is not None:
+            self._command.forward_signal(signum)
+        elif self._task is not None and not self._task.cancelling():
+            self._task.cancel()
+
+    def _handle_loss(self, _lock: AsyncElection) -> None:
+        if self._command is not None:
+            self._command.send_deadline()
+
+    def _make_loss_error(self, lock: AsyncElection) -> OutcomeUnknownError:
+        reason = "it was not renewed in time"
+        try:
+            lock.check()
+        except LeaseLost as error:
+            reason = str(error)
+        message = f"{self._request.description} was lost: {reason}"
+        if self._command is not None:
+            message += ". The command was ended: check what it has left undone"
+        return OutcomeUnknownError(message)
