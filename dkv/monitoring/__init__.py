@@ -1,0 +1,1 @@
+"""Observe a cluster through its client ports, for `dkvctl` and the dashboard."""

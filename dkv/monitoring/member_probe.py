@@ -1,4 +1,8 @@
-"""Asks the leader which members can persist a write now, for commands that decide by it."""
+"""Find out which members can persist a write right now.
+
+The leader's member list can be a few seconds out of date, which is too stale for deciding whether
+a member may be stopped or removed.
+"""
 
 import time
 from collections.abc import Callable
@@ -8,73 +12,98 @@ from typing import Any
 from dkv.admin.identity import load_caller_identity
 from dkv.client import Client, RequestError
 from dkv.health import REPLICATION, MemberHealth
+from dkv.monitoring.member_list import MemberList
 
-_POLL_S = 0.05  # between two questions to the leader
+_POLL_INTERVAL_S = 0.05
 
 
-def send_probe_write(kv: Client, options: dict[str, Any]) -> None:
+def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
     """Make every member write to its log, because an idle member does not notice a hung disk.
 
-    Opening and closing a session changes no key and no revision. Errors are ignored: the survey
-    that follows explains them.
+    The probe opens and closes a session, which changes no key and no revision. Errors are ignored,
+    because the member list that the caller fetches next explains them.
 
     Args:
-        kv: The client. If its role is reader, nothing is sent: it would be logged as denied.
-        options: The options with which the client was created.
+        client: The client. A read-only client sends nothing, to avoid a logged access denial.
+        client_options: The keyword arguments with which the client was created.
     """
-    identity = load_caller_identity(options)
+    identity = load_caller_identity(client_options)
     if identity is not None and identity.certificate.role == "reader":
         return
     with suppress(RequestError):
-        session = kv.execute("open_session")[0]
-        kv.execute("close_session", session=session)
+        session, *_ = client.execute("open_session")
+        client.execute("close_session", session=session)
 
 
-def probe_members(kv: Client, options: dict[str, Any]) -> dict[str, Any]:
-    """Return a `poll_member_list` that shows which members have stored the write of `send_probe_write`.
+def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
+    """Send a probe write, and return a member list that shows which members have persisted it.
+
+    Args:
+        client: The client.
+        client_options: The keyword arguments with which the client was created.
 
     Raises:
-        RequestError: No leader answered.
+        RequestError: No leader responded.
     """
-    kv.execute("member_list")  # without a leader, fail after one timeout instead of two
-    send_probe_write(kv, options)
-    return poll_member_list(lambda: kv.execute("member_list"), options["timeout"])
+    client.execute("member_list")  # Without a leader, fail after one timeout instead of two.
+    send_probe_write(client, client_options)
+    return poll_member_list(lambda: client.execute("member_list"), client_options["timeout"])
 
 
 def poll_member_list(
-    ask: Callable[[], dict[str, Any]],
+    fetch: Callable[[], MemberList],
     timeout_s: float,
     now_s: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], object] = time.sleep,
-) -> dict[str, Any]:
-    """The answer to `member_list`, in which only members that the leader has heard during this call
-    are alive.
+) -> MemberList:
+    """Poll the leader until the health of every member has been confirmed during this call.
 
-    A leader calls a member alive for a second after its last message, and a new leader begins as if
-    it had just heard everybody. So the leader is asked until it has heard each member again, which
-    takes a heartbeat, or has given it up, or `timeout_s` have passed. Likewise, a stall takes
-    seconds to show, so each member must store what is committed now, or be found unhealthy.
-    `now_s` and `sleep` are the clock."""
-    survey = ask()
-    commit = survey["commit"]
-    since_s = asked_s = now_s()
-    give_up_s = since_s + timeout_s
+    A leader reports a member as alive for a second after its last message, and a new leader
+    initially assumes that all members are alive. A stalled disk also takes seconds to show. So each
+    member must either be reported as unhealthy, or both respond to a new heartbeat and reach the
+    current commit index.
+
+    Args:
+        fetch: Requests the member list. Its exceptions propagate.
+        timeout_s: How long to poll. Members that are unconfirmed by then are marked as unhealthy.
+        now_s: The monotonic clock.
+        sleep: Waits for a number of seconds.
+
+    Returns:
+        The last member list.
+    """
+    member_list = fetch()
+    commit_index = member_list["commit"]
+    started_s = now_s()
+    requested_s = started_s
+    deadline_s = started_s + timeout_s
     while True:
-        passed_ms = int((asked_s - since_s) * 1_000)
-        others = (m for m in survey["members"] if m["alive"] and m["heard_ms"] is not None)
-        unheard = [m for m in others if m["heard_ms"] >= passed_ms]
-        healthy = (m for m in survey["members"] if MemberHealth.from_response(m).can_persist)
-        behind = [m for m in healthy if m["match"] is not None and m["match"] < commit]
-        if not (unheard or behind) or asked_s > give_up_s:
+        elapsed_ms = int((requested_s - started_s) * 1_000)
+        silent_members = [
+            member
+            for member in member_list["members"]
+            if member["alive"]
+            and member["heard_ms"] is not None
+            and member["heard_ms"] >= elapsed_ms
+        ]
+        lagging_members = [
+            member
+            for member in member_list["members"]
+            if MemberHealth.from_response(member).can_persist
+            and member["match"] is not None
+            and member["match"] < commit_index
+        ]
+        if not (silent_members or lagging_members) or requested_s > deadline_s:
             break
-        sleep(_POLL_S)
-        before = survey
-        asked_s = now_s()
-        survey = ask()
-        if (survey["leader"], survey["term"]) != (before["leader"], before["term"]):
-            since_s = asked_s = now_s()
-    for member in unheard:
+        sleep(_POLL_INTERVAL_S)
+        previous = member_list
+        requested_s = now_s()
+        member_list = fetch()
+        if member_list["leader"] != previous["leader"] or member_list["term"] != previous["term"]:
+            started_s = now_s()
+            requested_s = started_s
+    for member in silent_members:
         member["alive"] = False
-    for member in behind:
+    for member in lagging_members:
         member["stalled"] = REPLICATION
-    return survey
+    return member_list

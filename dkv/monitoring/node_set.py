@@ -1,6 +1,9 @@
-"""The nodes of the cluster, for commands that ask each of them separately.
+"""Send requests to each node of a cluster individually.
 
-`query_nodes` asks once. `NodeSet` is for commands that keep running while members join and leave.
+`query_nodes` does so once. `NodeSet` is for long-running tools, and follows membership changes.
+
+Throughout, `client_options` are keyword arguments for `AsyncClient`. Their `pin` flag restricts a
+client to the configured endpoints, instead of letting it discover the other members.
 """
 
 import asyncio
@@ -11,104 +14,148 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Self, TypeVar
 
-from dkv.client import AsyncClient, Denied, RequestError
+from dkv.client import AsyncClient, ClusterInfo, Denied, RequestError
+from dkv.client.results import MemberInfo
 from dkv.errors import Code, Misconfigured
 from dkv.host.resolver import LookUp, Resolver, look_up
 from dkv.ids import parse_address
+from dkv.monitoring.member_list import MemberList, MemberReport
 from dkv.tool_errors import NotFoundError
 
 logger = logging.getLogger(__name__)
 
-_REFRESH_S = 1.0
-_POLL_S = 0.01
+_REFRESH_INTERVAL_S = 1.0
+_POLL_INTERVAL_S = 0.01
 T = TypeVar("T")
 
 
-# -- asking once ---------------------------------------------------------------------------------
 def create_pinned_client(
-    options: dict[str, Any], address: str, timeout_s: float | None = None
+    client_options: dict[str, Any], address: str, timeout_s: float | None = None
 ) -> AsyncClient:
-    """A client that talks to one node only. `timeout_s` can only shorten the timeout of `options`,
-    so that a silent node is given up earlier."""
-    timeout = min(options["timeout"], timeout_s or options["timeout"])
-    return AsyncClient(**{**options, "endpoints": [address], "pin": True, "timeout": timeout})
+    """Create a client for one node. `timeout_s` can only shorten the configured timeout."""
+    timeout = min(client_options["timeout"], timeout_s or client_options["timeout"])
+    return AsyncClient(
+        **{**client_options, "endpoints": [address], "pin": True, "timeout": timeout}
+    )
 
 
 async def query_nodes(
-    options: dict[str, Any],
+    client_options: dict[str, Any],
     addresses: Iterable[str],
-    ask: Callable[[AsyncClient], Awaitable[T]],
+    query: Callable[[AsyncClient], Awaitable[T]],
     timeout_s: float | None = None,
 ) -> dict[str, T | RequestError]:
-    """Ask several nodes at the same time. Returns, by address, each node's answer, or the error if
-    it gave none. Raises `Denied` if a node refuses this client's rights."""
+    """Run a query on several nodes concurrently.
 
-    async def ask_one(address: str) -> T | RequestError:
-        async with create_pinned_client(options, address, timeout_s) as kv:
+    Args:
+        client_options: Keyword arguments for the clients.
+        addresses: The nodes' client addresses. Duplicates are ignored.
+        query: Called with a client for each node.
+        timeout_s: An upper bound on the configured timeout.
+
+    Returns:
+        Each node's result or error, by address.
+
+    Raises:
+        Denied: A node denied the client permission.
+    """
+
+    async def query_node(address: str) -> T | RequestError:
+        async with create_pinned_client(client_options, address, timeout_s) as client:
             try:
-                return await ask(kv)
+                return await query(client)
             except Denied as error:
-                if error.code is not Code.CERTIFICATE_EXPIRED:  # one node's clock may be wrong
+                # An "expired" certificate may only mean that this node's clock is wrong.
+                if error.code is not Code.CERTIFICATE_EXPIRED:
                     raise
                 return error
             except RequestError as error:
                 return error
 
-    found = list(dict.fromkeys(addresses))
-    return dict(zip(found, await asyncio.gather(*map(ask_one, found)), strict=True))
+    unique_addresses = list(dict.fromkeys(addresses))
+    results = await asyncio.gather(*map(query_node, unique_addresses))
+    return dict(zip(unique_addresses, results, strict=True))
 
 
 async def find_unreachable(
     addresses: Iterable[str], timeout_s: float, look_up: LookUp = look_up
 ) -> dict[str, str]:
-    """The addresses to which this machine gets no TCP connection, each with the reason. It tries
-    once, whereas a client tries until its deadline. `timeout_s` is that of the client, so that a
-    slow node is still asked about its problems."""
+    """Try one TCP connection to each address. This fails faster than a client, which retries.
+
+    Args:
+        addresses: The addresses to test.
+        timeout_s: How long to wait. Pass the client's timeout, so that a slow node is not mistaken
+            for an unreachable one.
+        look_up: Resolves a host name.
+
+    Returns:
+        The reason for each failure, by address.
+    """
     resolver = Resolver(look_up=look_up, timeout_s=timeout_s)
-    give_up_s = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     searches = {
-        a: resolver.search(parse_address(a), "", test=True, stay=False) for a in set(addresses)
+        address: resolver.search(parse_address(address), "", test=True, stay=False)
+        for address in set(addresses)
     }
-    while time.monotonic() < give_up_s and not all(s.has_ended for s in searches.values()):
-        await asyncio.sleep(_POLL_S)
-    found = {address: search.found for address, search in searches.items()}
-    reasons = {address: f.error if f else "no answer" for address, f in found.items()}
-    return {address: why for address, why in reasons.items() if why}
+    while time.monotonic() < deadline_s and not all(
+        search.has_ended for search in searches.values()
+    ):
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    reasons = {}
+    for address, search in searches.items():
+        result = search.found
+        if not result:
+            reasons[address] = "no answer"
+        elif result.error:
+            reasons[address] = result.error
+    return reasons
 
 
-async def survey_of(kv: AsyncClient) -> dict[str, dict[str, Any]]:
-    """The members by name, as the leader sees them; empty if no leader answers."""
-    with suppress(RequestError):
-        return {member["name"]: member for member in (await kv.execute("member_list"))["members"]}
-    return {}
+async def discover_nodes(client_options: dict[str, Any]) -> dict[str, str]:
+    """Return the members' names by client address.
+
+    If the client is pinned, or no member advertises an address, return the configured endpoints
+    with empty names.
+    """
+    endpoints = dict.fromkeys(client_options["endpoints"], "")
+    if client_options["pin"]:
+        return endpoints
+    async with AsyncClient(**client_options) as client:
+        return _names_by_address(await client.members()) or endpoints
 
 
-# -- where the nodes are -------------------------------------------------------------------------
-async def discover_nodes(options: dict[str, Any]) -> dict[str, str]:
-    """The members' names by client address. With --pin, or if no member has a known address, the
-    addresses are those of `options`, with empty names."""
-    if options["pin"]:
-        return dict.fromkeys(options["endpoints"], "")
-    async with AsyncClient(**options) as kv:
-        found = _addresses(await kv.members())
-    return found or dict.fromkeys(options["endpoints"], "")
+async def select_nodes(client_options: dict[str, Any], only: tuple[str, ...]) -> dict[str, str]:
+    """Like `discover_nodes`, but restricted to the names in `only` unless that is empty.
+
+    Raises:
+        NotFoundError: A name does not belong to a member with a client address.
+    """
+    if not only:
+        return await discover_nodes(client_options)
+    nodes = await discover_nodes({**client_options, "pin": False})
+    if unknown_names := sorted(set(only) - set(nodes.values())):
+        names = ", ".join(sorted(nodes.values()))
+        message = f"there is no node named {', '.join(unknown_names)} with a known client address"
+        raise NotFoundError(f"{message}; there are: {names}")
+    return {address: name for address, name in nodes.items() if name in only}
 
 
-def _addresses(known: dict[str, Any]) -> dict[str, str]:
-    found = {client_address(m): m["name"] for m in known["members"]}
-    found.pop("", None)
-    return found
+def _names_by_address(cluster: ClusterInfo) -> dict[str, str]:
+    names = {client_address(member): member["name"] for member in cluster["members"]}
+    names.pop("", None)
+    return names
 
 
-def client_address(member: dict[str, Any]) -> str:
-    """Where clients reach a member; empty if the cluster knows no valid address."""
-    return _readable(member["name"], member["client_address"]) if member["client_address"] else ""
+def client_address(member: MemberInfo) -> str:
+    """Return the member's normalized client address, or "" if it is missing or invalid."""
+    if not member["client_address"]:
+        return ""
+    return _normalize_address(member["name"], member["client_address"])
 
 
 @cache
-def _readable(name: str, text: str) -> str:
-    """The address in its usual form; empty if it is invalid, as earlier versions accepted some.
-    Then the member is left out with one warning, and the command continues."""
+def _normalize_address(name: str, text: str) -> str:
+    # Older versions accepted some invalid addresses. Caching limits the warning to one per address.
     try:
         return str(parse_address(text, f"client address of {name}"))
     except Misconfigured as error:
@@ -118,83 +165,81 @@ def _readable(name: str, text: str) -> str:
         return ""
 
 
-# -- while members come and go -------------------------------------------------------------------
-async def select_nodes(options: dict[str, Any], only: tuple[str, ...]) -> dict[str, str]:
-    """Like `discover_nodes`, but only the members with these names, if there are any. Raises `Ended` for
-    a name that no member has."""
-    if not only:
-        return await discover_nodes(options)
-    found = await discover_nodes({**options, "pin": False})
-    if strangers := sorted(set(only) - set(found.values())):
-        names = ", ".join(sorted(found.values()))
-        message = f"there is no node named {', '.join(strangers)} with a known client address"
-        raise NotFoundError(f"{message}; there are: {names}")
-    return {address: name for address, name in found.items() if name in only}
-
-
 class NodeSet:
-    """One client for each member, while members join, move and leave. A context.
+    """An async context manager that keeps one client per member as members join, move and leave.
 
-    `names` has the nodes' names by client address; a name is empty if it is not known. With --pin
-    the nodes never change. `survey` has the members by name as the leader reported them last; it is
-    empty if no leader answered."""
+    Args:
+        client_options: Keyword arguments for the clients. If pinned, the nodes never change.
+        names: The initial value of the attribute `names`.
+        timeout_s: An upper bound on the timeout of the per-node clients.
+        only: If not empty, ignore members with other names.
+
+    Attributes:
+        names: The nodes' names by client address. A name is empty until it is known.
+        member_reports: The leader's latest reports by name. Empty if no leader responded.
+    """
 
     def __init__(
         self,
-        options: dict[str, Any],
+        client_options: dict[str, Any],
         names: dict[str, str],
         timeout_s: float,
         only: tuple[str, ...] = (),
     ) -> None:
-        """Begin with the nodes in `names`. `timeout_s` is that of their clients. `only`: leave out
-        members with other names."""
         self.names = names
-        self.member_reports: dict[str, dict[str, Any]] = {}
-        self._options = {**options, "pin": bool(options["pin"] and not only)}
+        self.member_reports: dict[str, MemberReport] = {}
+        self._options = {**client_options, "pin": bool(client_options["pin"] and not only)}
         self._timeout_s = timeout_s
         self._only = only
-        self._preferred: dict[str, str] = {}  # names by endpoint
+        self._names_by_endpoint: dict[str, str] = {}
         self._clients: dict[str, AsyncClient] = {}
-        self._refreshed_s = 0.0
+        self._last_refresh_s = 0.0
 
     async def __aenter__(self) -> Self:
-        timeout = min(self._options["timeout"], _REFRESH_S)
-        self._cluster = AsyncClient(**{**self._options, "timeout": timeout})
+        timeout = min(self._options["timeout"], _REFRESH_INTERVAL_S)
+        self._cluster_client = AsyncClient(**{**self._options, "timeout": timeout})
         return self
 
     async def __aexit__(self, *_error: object) -> None:
-        await asyncio.gather(*(kv.close() for kv in (self._cluster, *self._clients.values())))
+        clients = [self._cluster_client, *self._clients.values()]
+        await asyncio.gather(*(client.close() for client in clients))
 
     async def follow(
         self,
-        work: Callable[[str, AsyncClient], Coroutine[Any, Any, None]],
-        refreshed: Callable[[], None],
+        worker: Callable[[str, AsyncClient], Coroutine[Any, Any, None]],
+        on_refresh: Callable[[], None],
     ) -> None:
-        """Run `work(address, client)` for each node, and cancel it when the node leaves, also if
-        another member takes its address. Call `refreshed` about once a second. Ends only if it is
-        cancelled, or with an exception of `work`."""
+        """Run one task per node, until this coroutine is cancelled or a task raises.
+
+        Args:
+            worker: Called with a node's address and client. The task is cancelled when the node
+                leaves, even if another member takes over its address.
+            on_refresh: Called about once a second, after `refresh`.
+        """
         tasks: dict[str, asyncio.Task[None]] = {}
         try:
             while True:
-                for address, kv in (await self.clients()).items():
+                for address, client in (await self.clients()).items():
                     if address not in tasks:
-                        tasks[address] = asyncio.create_task(work(address, kv))
-                ended, _ = await asyncio.wait(
-                    tasks.values(), timeout=_REFRESH_S, return_when=asyncio.FIRST_EXCEPTION
+                        tasks[address] = asyncio.create_task(worker(address, client))
+                done, _ = await asyncio.wait(
+                    tasks.values(), timeout=_REFRESH_INTERVAL_S, return_when=asyncio.FIRST_EXCEPTION
                 )
-                for task in ended:
+                for task in done:
                     task.result()
-                before = self.names
+                old_names = self.names
                 await self.refresh()
-                replaced = {a for a, n in before.items() if n and n != self.names.get(a)}
-                left = replaced | (tasks.keys() - self.names.keys())
-                await _cancel([tasks.pop(address) for address in left])
-                refreshed()
+                stale_addresses = tasks.keys() - self.names.keys()
+                for address, name in old_names.items():
+                    if name and name != self.names.get(address):
+                        stale_addresses.add(address)
+                await _cancel_and_wait([tasks.pop(address) for address in stale_addresses])
+                on_refresh()
         finally:
-            await _cancel(list(tasks.values()))
+            await _cancel_and_wait(list(tasks.values()))
 
     async def clients(self) -> dict[str, AsyncClient]:
-        """A client for each node, by address. Closes those of nodes that have left."""
+        """Return a client for each node, by address, and close the clients of former nodes."""
         for address in self._clients.keys() - self.names.keys():
             await self._clients.pop(address).close()
         for address in self.names.keys() - self._clients.keys():
@@ -202,41 +247,58 @@ class NodeSet:
         return self._clients
 
     def prefer(self, address: str, name: str) -> None:
-        """This member has answered at `address`. If the user gave that as an endpoint, go on asking
-        there: the address that the member advertises may be out of this machine's reach."""
+        """Keep using the address at which a member responded, if it is a configured endpoint.
+
+        The address that the member advertises may be unreachable from this machine.
+        """
         if address in self._options["endpoints"]:
-            self._preferred[address] = name
+            self._names_by_endpoint[address] = name
 
     async def refresh(self) -> None:
-        """Renew `names` and `survey`, at most once a second. If no node answers, `names` stays."""
-        if time.monotonic() < self._refreshed_s + _REFRESH_S:
+        """Update the attributes, at most once a second. If no node responds, `names` is kept."""
+        if time.monotonic() < self._last_refresh_s + _REFRESH_INTERVAL_S:
             return
-        known, self.member_reports = await asyncio.gather(
-            self._ask_members(), survey_of(self._cluster)
+        cluster, self.member_reports = await asyncio.gather(
+            self._fetch_cluster_info(), self._fetch_member_reports()
         )
-        self._refreshed_s = time.monotonic()  # only now: without a leader, asking takes a second
-        if known is None:
+        # Take the time after the requests, which last a whole interval if there is no leader.
+        self._last_refresh_s = time.monotonic()
+        if cluster is None:
             return
-        members = {member["name"] for member in known["members"]}
-        found = {a: n for a, n in self._preferred.items() if n in members}
-        found |= {a: n for a, n in _addresses(known).items() if n not in found.values()}
-        if (
-            not self.member_reports
-        ):  # the cluster may be starting: wait for endpoints that never answered
-            found = {a: n for a, n in self.names.items() if not n} | found
-        wanted = {a: n for a, n in found.items() if not self._only or n in self._only}
-        self.names = wanted or self.names
+        member_names = {member["name"] for member in cluster["members"]}
+        nodes = {
+            address: name
+            for address, name in self._names_by_endpoint.items()
+            if name in member_names
+        }
+        nodes |= {
+            address: name
+            for address, name in _names_by_address(cluster).items()
+            if name not in nodes.values()
+        }
+        if not self.member_reports:
+            # The cluster may still be starting, so keep the endpoints that have never responded.
+            nodes = {address: "" for address, name in self.names.items() if not name} | nodes
+        if self._only:
+            nodes = {address: name for address, name in nodes.items() if name in self._only}
+        self.names = nodes or self.names
 
-    async def _ask_members(self) -> dict[str, Any] | None:
-        """Any node knows the members, also without a leader."""
+    async def _fetch_cluster_info(self) -> ClusterInfo | None:
+        """Fetch the members from any node. This works without a leader."""
         if not self._options["pin"]:
             with suppress(RequestError):
-                return await self._cluster.members()
+                return await self._cluster_client.members()
         return None
 
+    async def _fetch_member_reports(self) -> dict[str, MemberReport]:
+        try:
+            member_list: MemberList = await self._cluster_client.execute("member_list")
+        except RequestError:
+            return {}
+        return {member["name"]: member for member in member_list["members"]}
 
-async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
-    """Cancel the tasks, and wait until they have ended."""
+
+async def _cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,79 +1,135 @@
-"""What a node has done between two of its statuses, for `top`, `bench` and the dashboard."""
+"""Compute a node's load from the counters in two successive status responses."""
 
+from collections.abc import Mapping
 from itertools import zip_longest
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from dkv.counters import percentile_us
-from dkv.formatting.json_values import JsonObject
 from dkv.messages.address import ACTOR_NAMES
 
-Status = dict[str, Any]
+# A `dkv.client.NodeStatus`, typed as a mapping because its sections are selected at run time.
+Status = Mapping[str, Any]
 
 
 class Sample(NamedTuple):
-    """A node's status, and the second of monotonic time in which it arrived."""
+    """A node's status at one point in time.
+
+    Attributes:
+        at_s: When the status arrived, in monotonic seconds.
+        status: The status.
+    """
 
     at_s: float
     status: Status
 
 
-def compute_rates(before: Sample | None, now: Sample) -> JsonObject:
-    """The node's load between two samples. Each figure is None if there is no earlier sample of the
-    same process, or if the node does not report it."""
-    if before is None or _was_restarted(before, now):
-        before = now
-    seconds = now.at_s - before.at_s
-    both = before.status, now.status
+class ActorRates(TypedDict):
+    """The load of one actor. In a turn, an actor handles one batch of messages.
 
-    def work(actor: str) -> JsonObject:
-        turns, letters, busy_us = (
-            counter_delta(*both, actor, "counters", name)
-            for name in ("turns", "letters", "busy_us")
-        )
+    Attributes:
+        busy: The fraction of the time that the actor was working.
+        turns_per_s: Turns per second.
+        turn_us: The mean duration of a turn.
+        letters_per_turn: The mean number of messages per turn. The JSON output fixes this name.
+        turn_us_max: The longest turn since the node started.
+    """
+
+    busy: float | None
+    turns_per_s: float | None
+    turn_us: float | None
+    letters_per_turn: float | None
+    turn_us_max: int
+
+
+class Rates(TypedDict):
+    """The load of a node during an interval. Unknown values are None.
+
+    Attributes:
+        commands_per_s: Commands applied per second.
+        commands_per_entry: The mean number of commands batched into a log entry.
+        write_p50_us: The median write latency.
+        write_p99_us: The 99th percentile of the write latency.
+        cpu: The CPU usage, as a fraction of one core.
+        sync_us: The mean duration of an fsync of the log.
+        actors: The load of each actor, by name.
+    """
+
+    commands_per_s: float | None
+    commands_per_entry: float | None
+    write_p50_us: float | None
+    write_p99_us: float | None
+    cpu: float | None
+    sync_us: float | None
+    actors: dict[str, ActorRates]
+
+
+def compute_rates(previous: Sample | None, current: Sample) -> Rates:
+    """Return the node's load between two samples.
+
+    The rates are unknown if there is no previous sample, or if the node has restarted since.
+    """
+    if previous is None or _was_restarted(previous, current):
+        previous = current
+    seconds = current.at_s - previous.at_s
+
+    def delta(*path: str) -> int | None:
+        return counter_delta(previous.status, current.status, *path)
+
+    def compute_actor_rates(actor: str) -> ActorRates:
+        turns = delta(actor, "counters", "turns")
+        messages = delta(actor, "counters", "letters")
+        busy_us = delta(actor, "counters", "busy_us")
         return {
             "busy": ratio(busy_us, seconds * 1e6),
             "turns_per_s": ratio(turns, seconds),
             "turn_us": ratio(busy_us, turns),
-            "letters_per_turn": ratio(letters, turns),
-            "turn_us_max": now.status[actor]["counters"].get("turn_us_max", 0),
+            "letters_per_turn": ratio(messages, turns),
+            "turn_us_max": current.status[actor]["counters"].get("turn_us_max", 0),
         }
 
-    commands = counter_delta(*both, "machine", "counters", "commands")
-    histograms = (status["gateway"].get("took", {}).get("write", ()) for status in both)
-    writes = [late - early for early, late in zip_longest(*histograms, fillvalue=0)]
+    commands = delta("machine", "counters", "commands")
+    old_buckets = previous.status["gateway"].get("took", {}).get("write", ())
+    new_buckets = current.status["gateway"].get("took", {}).get("write", ())
+    write_histogram = [new - old for old, new in zip_longest(old_buckets, new_buckets, fillvalue=0)]
     return {
         "commands_per_s": ratio(commands, seconds),
-        "commands_per_entry": ratio(
-            commands, counter_delta(*both, "machine", "counters", "entries")
-        ),
-        "write_p50_us": percentile_us(writes, 0.5),
-        "write_p99_us": percentile_us(writes, 0.99),
-        "cpu": ratio(counter_delta(*both, "node", "cpu", "process_us"), seconds * 1e6),
-        "sync_us": ratio(
-            counter_delta(*both, "log", "sync_us"), counter_delta(*both, "log", "syncs")
-        ),
-        "actors": {actor: work(actor) for actor in ACTOR_NAMES},
+        "commands_per_entry": ratio(commands, delta("machine", "counters", "entries")),
+        "write_p50_us": percentile_us(write_histogram, 0.5),
+        "write_p99_us": percentile_us(write_histogram, 0.99),
+        "cpu": ratio(delta("node", "cpu", "process_us"), seconds * 1e6),
+        "sync_us": ratio(delta("log", "sync_us"), delta("log", "syncs")),
+        "actors": {actor: compute_actor_rates(actor) for actor in ACTOR_NAMES},
     }
 
 
-def _was_restarted(before: Sample, now: Sample) -> bool:
-    """The pid alone does not tell: in a container it is the same after each start."""
-    node = now.status["node"]
-    is_younger: bool = node["up_us"] / 1e6 < now.at_s - before.at_s
-    return is_younger or node["pid"] != before.status["node"]["pid"]
+def _was_restarted(previous: Sample, current: Sample) -> bool:
+    # Check the uptime as well as the pid, because a container reuses the pid after a restart.
+    node = current.status["node"]
+    started_in_interval: bool = node["up_us"] / 1e6 < current.at_s - previous.at_s
+    return started_in_interval or node["pid"] != previous.status["node"]["pid"]
 
 
 def counter_delta(before: Status, after: Status, *path: str) -> int | None:
-    """By how much a count has grown. A missing counter is 0, another missing number None."""
-    *parts, name = path
-    for part in parts:
-        before = before.get(part) or {}
-        after = after.get(part) or {}
-    if name not in after and "counters" not in parts:
+    """Return the increase of a number between two status responses.
+
+    Args:
+        before: The earlier status.
+        after: The later status.
+        *path: The keys that lead to the number.
+
+    Returns:
+        The increase, or None if the node does not report the number. In a "counters" section, a
+        missing number counts as 0.
+    """
+    *sections, name = path
+    for section in sections:
+        before = before.get(section) or {}
+        after = after.get(section) or {}
+    if name not in after and "counters" not in sections:
         return None
     return int(after.get(name, 0) - before.get(name, 0))
 
 
 def ratio(amount: float | None, count: float | None) -> float | None:
-    """`amount` / `count`; None if one is not known, or `count` is 0."""
+    """Return `amount / count`, or None if either is unknown or `count` is 0."""
     return amount / count if amount is not None and count else None

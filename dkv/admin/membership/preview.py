@@ -1,177 +1,140 @@
-"""The preview of a membership change, for `--dry-run`. It computes only; nothing is changed.
+"""Predict the effect of a membership change, without making it.
 
-For each step it gives the voters, the majority and how many more failures the cluster survives. It
-also predicts whether the leader would refuse the change, as far as the survey of the members (the
-answer to `member_list`) tells.
+The `plan_*` functions list the voters at each step of a change, starting with the current state and
+assuming that new members will be healthy. The `*_problem` functions return the reason why the
+leader would reject a change, or "" if the member list shows none.
 """
 
 from collections.abc import Iterable
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dkv.errors import Code, request_error
-from dkv.formatting.json_values import JsonObject
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
+from dkv.monitoring.member_list import (
+    MemberList,
+    Quorum,
+    find_member,
+    get_voters,
+    is_voter,
+    unknown_member_problem,
+)
 
 
 class Step(NamedTuple):
-    """A step of a change, in words, and the voters after it, with their health at the survey."""
+    """One step of a membership change.
 
-    what: str
+    Attributes:
+        description: What happens, such as "n4 votes".
+        voters: The health of each voter after the step, by name.
+    """
+
+    description: str
     voters: dict[str, MemberHealth]
 
     @property
-    def alive(self) -> int:
-        """How many voters can persist a write."""
-        return sum(member.can_persist for member in self.voters.values())
-
-    @property
-    def majority(self) -> int:
-        return len(self.voters) // 2 + 1
-
-    @property
-    def spare(self) -> int:
-        """How many more voters may fail; negative: writes are impossible."""
-        return self.alive - self.majority
-
-    def record(self) -> JsonObject:
-        return {
-            "step": self.what,
-            "voters": len(self.voters),
-            "majority": self.majority,
-            "alive": self.alive,
-            "survives": max(self.spare, 0),
-            "writes": self.spare >= 0,
-        }
+    def quorum(self) -> Quorum:
+        """The voter counts after the step."""
+        return Quorum.from_voters(self.voters)
 
 
-def votes(survey: dict[str, Any]) -> dict[str, MemberHealth]:
-    """Return the health of each voter, by name."""
-    voting = ("leader", "voter")
-    return {
-        m["name"]: MemberHealth.from_response(m) for m in survey["members"] if m["role"] in voting
-    }
+def current_step(member_list: MemberList) -> Step:
+    """Return the state before any change."""
+    return Step("now", get_voters(member_list))
 
 
-def adding(survey: dict[str, Any], name: str, *, learner: bool) -> list[Step]:
-    known = votes(survey)
-    steps = [Step("now", known), Step(f"{name} is invited, joins and catches up", known)]
-    return steps if learner else [*steps, Step(f"{name} votes", {**known, name: MemberHealth()})]
+def plan_addition(member_list: MemberList, name: str, *, learner: bool) -> list[Step]:
+    """Return the steps of adding a member. With `learner`, the member is not promoted."""
+    current = current_step(member_list)
+    steps = [current, Step(f"{name} is invited, joins and catches up", current.voters)]
+    if not learner:
+        steps.append(Step(f"{name} votes", {**current.voters, name: MemberHealth()}))
+    return steps
 
 
-def promoting(survey: dict[str, Any], name: str) -> list[Step]:
-    known = votes(survey)
-    members = {m["name"]: MemberHealth.from_response(m) for m in survey["members"]}
-    learner = members.get(name, MemberHealth(alive=False))
-    return [Step("now", known), Step(f"{name} votes", {**known, name: learner})]
+def plan_promotion(member_list: MemberList, name: str) -> list[Step]:
+    """Return the steps of promoting a learner."""
+    current = current_step(member_list)
+    member = find_member(member_list, name)
+    health = MemberHealth.from_response(member) if member else MemberHealth(alive=False)
+    return [current, Step(f"{name} votes", {**current.voters, name: health})]
 
 
-def removing(survey: dict[str, Any], name: str) -> list[Step]:
-    known = votes(survey)
-    left = {n: health for n, health in known.items() if n != name}
-    return [Step("now", known), Step(f"{name} is removed", left)]
+def plan_removal(member_list: MemberList, name: str) -> list[Step]:
+    """Return the steps of removing a member."""
+    other_voters = get_voters(member_list)
+    other_voters.pop(name, None)
+    return [current_step(member_list), Step(f"{name} is removed", other_voters)]
 
 
-def replacing(survey: dict[str, Any], old: str, new: str) -> list[Step]:
-    """The steps of a replacement. A member with a new name votes before the old one is removed.
-    With the same name, an empty disk takes the place of a lost one."""
-    known = votes(survey)
-    left = {n: health for n, health in known.items() if n != old}
-    now = Step("now", known)
+def plan_replacement(member_list: MemberList, old: str, new: str) -> list[Step]:
+    """Return the steps of replacing the member named `old` by the member named `new`.
+
+    The new member becomes a voter before the old member is removed. If both names are the same,
+    the member has lost its disk and rejoins with an empty one.
+    """
+    current, removal = plan_removal(member_list, old)
+    final_voters = {**removal.voters, new: MemberHealth()}
     if old == new:
         return [
-            now,
-            Step(f"{new} starts with an empty disk and catches up", left),
-            Step(f"{new} votes", {**left, new: MemberHealth()}),
+            current,
+            Step(f"{new} starts with an empty disk and catches up", removal.voters),
+            Step(f"{new} votes", final_voters),
         ]
     return [
-        now,
-        Step(f"{new} is invited, joins and catches up", known),
-        Step(f"{new} votes", {**known, new: MemberHealth()}),
-        Step(f"{old} is removed", {**left, new: MemberHealth()}),
+        *plan_addition(member_list, new, learner=False),
+        Step(removal.description, final_voters),
     ]
 
 
-def worst(steps: Iterable[Step]) -> Step:
-    """The step at which the fewest failures are survived."""
-    return min(steps, key=lambda s: s.spare)
+def plan_problem(member_list: MemberList, steps: Iterable[Step], *, force: bool) -> str:
+    """Check that no change is pending, and that each step keeps a voter and a quorum.
 
-
-# -- would it be refused? ------------------------------------------------------------------------
-def objection(survey: dict[str, Any], steps: Iterable[Step], *, force: bool) -> str:
-    """Why the leader would refuse these steps because of the number of voters, or because another
-    change is under way; empty if it would not."""
-    if survey["pending"]:
-        return f"an earlier change, log entry {survey['index']}, is not committed yet"
+    `force` skips the quorum check.
+    """
+    if member_list["pending"]:
+        return f"an earlier change, log entry {member_list['index']}, is not committed yet"
     for before, after in pairwise(steps):
         if not after.voters:
-            return f"at the step '{after.what}' there would be no voter left"
+            return f"at the step '{after.description}' there would be no voter left"
         if not force and (problem := quorum_problem(before.voters, after.voters)):
-            return f"at the step '{after.what}' {problem}; --force allows it"
+            return f"at the step '{after.description}' {problem}; --force allows it"
     return ""
 
 
-def check_for_older_leader(survey: dict[str, Any], before: Step, after: Step) -> None:
-    """Check the quorum in place of a leader of version 0.4, which counts only heartbeats.
+def addition_problem(member_list: MemberList, name: str) -> str:
+    """Check that a member can be added. Repeating an unfinished addition is allowed."""
+    if is_voter(member_list, name):
+        return f"{name} is a member already"
+    if find_member(member_list, name) is None and len(member_list["members"]) >= MAX_MEMBERS:
+        return f"a cluster has at most {MAX_MEMBERS} members, and this one is full"
+    return growth_problem(member_list)
+
+
+def growth_problem(member_list: MemberList) -> str:
+    """Check that a single-node cluster accepts a second node. Version 0.4 does not report this."""
+    return member_list.get("cannot_grow", "")
+
+
+def promotion_problem(member_list: MemberList, name: str) -> str:
+    """Check that the member is a learner whose node has joined."""
+    member = find_member(member_list, name)
+    if member is None:
+        return unknown_member_problem(member_list, name)
+    if member["role"] == "invited":
+        return f"{name} has not joined yet"
+    return "" if member["role"] == "learner" else f"{name} votes already"
+
+
+def check_for_older_leader(member_list: MemberList, before: Step, after: Step) -> None:
+    """Check the quorum on behalf of a version 0.4 leader, which considers only heartbeats.
 
     Raises:
         RequestError: With the code `quorum_at_risk`, if the change would stop writes.
     """
-    is_older = "installing" not in survey["members"][0]
+    is_older = "installing" not in member_list["members"][0]  # The field is new in version 0.5.
     if is_older and after.voters and (problem := quorum_problem(before.voters, after.voters)):
-        raise request_error(Code.QUORUM_AT_RISK, f"afterwards {problem}", "no", survey["leader"])
-
-
-def role_of(survey: dict[str, Any], name: str) -> str:
-    """leader, voter, learner or invited; empty if there is no such member."""
-    return next((str(m["role"]) for m in survey["members"] if m["name"] == name), "")
-
-
-def votes_already(survey: dict[str, Any], name: str) -> bool:
-    return role_of(survey, name) in ("leader", "voter")
-
-
-def was_removed(survey: dict[str, Any], name: str) -> bool:
-    """Whether a member of this name was removed. An older leader does not report it."""
-    return name in survey.get("removed", ())
-
-
-def objection_to_adding(survey: dict[str, Any], name: str) -> str:
-    """Why this name cannot be invited. An invitation may be repeated until the node has joined."""
-    role = role_of(survey, name)
-    if role in ("leader", "voter"):
-        return f"{name} is a member already"
-    if not role and len(survey["members"]) >= MAX_MEMBERS:
-        return f"a cluster has at most {MAX_MEMBERS} members, and this one is full"
-    return growth_problem(survey)
-
-
-def growth_problem(survey: dict[str, Any]) -> str:
-    """Return why the leader accepts no second node, or "". A leader of 0.4 does not report it."""
-    return str(survey.get("cannot_grow", ""))
-
-
-def objection_to_promoting(survey: dict[str, Any], name: str) -> str:
-    """Why this member cannot become a voter; empty if it can."""
-    role = role_of(survey, name)
-    if role == "learner":
-        return ""
-    return f"{name} {_NO_LEARNER[role]}" if role else _stranger(survey, name)
-
-
-def objection_to_changing(survey: dict[str, Any], name: str) -> str:
-    """Why this member cannot be removed, updated or replaced; empty if it can."""
-    return "" if role_of(survey, name) else _stranger(survey, name)
-
-
-_NO_LEARNER = {
-    "leader": "votes already",
-    "voter": "votes already",
-    "invited": "has not joined yet",
-}
-
-
-def _stranger(survey: dict[str, Any], name: str) -> str:
-    known = ", ".join(m["name"] for m in survey["members"])
-    return f"{name} is not a member; the members are {known}"
+        raise request_error(
+            Code.QUORUM_AT_RISK, f"afterwards {problem}", "no", member_list["leader"]
+        )

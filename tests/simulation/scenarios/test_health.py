@@ -11,9 +11,10 @@ from dkv.health import STATE
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, StallChanged
+from dkv.monitoring.health_checks import check_may_stop
+from dkv.monitoring.member_list import get_voters
 from dkv.monitoring.member_probe import poll_member_list
 from dkv.raft.core import SPACE_CRITICAL
-from dkv_cli.ctl.commands.health import without
 from tests.support.world import World
 
 
@@ -52,10 +53,10 @@ def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int
     world = World(seed=size, names=[f"n{number}" for number in range(size)])
     leader = world.serve()
     for name in sorted(set(world.names) - {leader}):
-        _message, record, problems = without(world.manage(leader, "member_list"), {name})
+        quorum, problems = check_may_stop(world.manage(leader, "member_list"), {name})
         world.crash(name)
         is_written = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v").ok
-        assert (record["may_stop"], not problems) == (is_written, is_written)
+        assert (quorum.margin >= 0, not problems) == (is_written, is_written)
         if not is_written:
             return
         world.run(2 * SECOND)
@@ -94,18 +95,18 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
     world.run(200 * MS)
     survey = survey_of(world, leader)
     for name in (leader, other):
-        _message, record, problems = without(survey, {name})
-        assert not record["may_stop"]
+        quorum, problems = check_may_stop(survey, {name})
+        assert quorum.margin < 0
         assert sick in problems[-1]
-        steps = preview.removing(survey, name)
-        assert not steps[-1].record()["writes"]
-        assert sick in preview.objection(survey, steps, force=False)
+        steps = preview.plan_removal(survey, name)
+        assert steps[-1].quorum.margin < 0
+        assert sick in preview.plan_problem(survey, steps, force=False)
         refusal = world.answer(world.ask_leader(leader, "member_remove", name=name))
         assert refusal.code == Code.QUORUM_AT_RISK
         assert sick.encode() in refusal.result
     assert world.manage(leader, "leader_transfer", name=sick) == Code.SUCCESSOR_UNFIT
     assert world.manage(leader, "leader_transfer") == {"leader": other}
-    assert without(survey, {sick})[1]["may_stop"]
+    assert check_may_stop(survey, {sick}).problems == []
     assert world.manage(other, "member_remove", name=sick)["removed"] == [sick]
     assert world.put(other, b"k", b"v").ok
 
@@ -121,7 +122,7 @@ def test_an_unhealthy_leader_does_not_count_itself(fault: str) -> None:
     world.serve()
     inject(world, "n1", fault)
     world.run(SECOND)
-    assert not preview.votes(survey_of(world, "n1"))["n1"].can_persist
+    assert not get_voters(survey_of(world, "n1"))["n1"].can_persist
 
 
 @pytest.mark.parametrize("fault", ["low disk", "hung state"])
@@ -150,9 +151,9 @@ def test_dkvctl_checks_the_quorum_for_an_older_leader() -> None:
         for name in ("n1", "n2", "n3")
     ]
     survey = {"leader": "n1", "members": members}
-    preview.check_for_older_leader(survey, *preview.removing(survey, "n3"))
+    preview.check_for_older_leader(survey, *preview.plan_removal(survey, "n3"))
     with pytest.raises(RequestError, match="n3 has a disk"):
-        preview.check_for_older_leader(survey, *preview.removing(survey, "n2"))
+        preview.check_for_older_leader(survey, *preview.plan_removal(survey, "n2"))
 
 
 def test_a_slow_member_that_makes_progress_is_healthy() -> None:
@@ -163,7 +164,7 @@ def test_a_slow_member_that_makes_progress_is_healthy() -> None:
     for _ in range(40):
         assert world.put(leader, b"k", b"v").ok
         world.run(200 * MS)
-        assert preview.votes(world.manage(leader, "member_list"))[slow].can_persist
+        assert get_voters(world.manage(leader, "member_list"))[slow].can_persist
 
 
 def stalled_leader_hands_over(seed: int) -> None:

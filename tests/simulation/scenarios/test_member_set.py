@@ -9,11 +9,11 @@ from typing import Any
 import msgpack
 import pytest
 
+from dkv.admin.membership.reconciler import MembershipReconciler
 from dkv.errors import Code, request_error
 from dkv.limits import MAX_MEMBERS, MS, SECOND
 from dkv.raft.core import SPACE_CRITICAL
-from dkv_cli.ctl.member_set import MemberSetter
-from dkv_cli.exit_codes import CommandError, Exit
+from dkv.tool_errors import PreconditionError, UnreachableError
 from tests.support.seeds import seeds
 from tests.support.world import World
 
@@ -37,20 +37,22 @@ class Job:
         self.meanwhile: Callable[[], None] = lambda: None
         self.starts_nodes = True
 
-    def setter(self, wanted: list[str], *, waits: bool = True) -> MemberSetter:
-        return MemberSetter(
+    def reconciler(
+        self, wanted: list[str], *, wait_for_voters: bool = True
+    ) -> MembershipReconciler:
+        return MembershipReconciler(
             self._ask,
             set(wanted),
             60,
-            waits=waits,
-            say=print,
+            wait_for_voters=wait_for_voters,
+            log=print,
             now_s=lambda: self.world.now_us / SECOND,
             sleep=self._sleep,
         )
 
     def roles(self) -> dict[str, str]:
         """The role of each member. A leader is called a voter."""
-        members = self.setter([]).plan().survey["members"]
+        members = self.reconciler([]).plan().member_list["members"]
         return {m["name"]: m["role"].replace("leader", "voter") for m in members}
 
     def _ask(self, op: str, **fields: Any) -> Any:
@@ -92,13 +94,12 @@ def test_all_newcomers_are_invited_first_and_then_start_together(size: int) -> N
     job = Job(1, 3)
     job.world.serve()
     job.starts_nodes = False
-    job.setter(first(size), waits=False).carry_out()
+    job.reconciler(first(size), wait_for_voters=False).reconcile()
     assert job.roles() == dict.fromkeys(first(size), "invited") | voters(first(3))
-    with pytest.raises(CommandError, match="n4 has not joined yet") as ended:
-        job.setter(first(size)).carry_out()
-    assert ended.value.exit_code == Exit.UNMET
+    with pytest.raises(PreconditionError, match="n4 has not joined yet"):
+        job.reconciler(first(size)).reconcile()
     job.starts_nodes = True
-    job.setter(first(size)).carry_out()
+    job.reconciler(first(size)).reconcile()
     assert job.world.voters() == first(size)
     assert job.changes == [("member_add", name) for name in first(size)[3:]]
 
@@ -107,8 +108,8 @@ def test_invitations_are_withdrawn_and_a_learner_is_promoted() -> None:
     job = Job(1, 3)
     job.world.join("n4", job.world.serve(), learner=True)
     job.starts_nodes = False
-    job.setter(first(6), waits=False).carry_out()
-    job.setter(first(4)).carry_out()
+    job.reconciler(first(6), wait_for_voters=False).reconcile()
+    job.reconciler(first(4)).reconcile()
     assert job.roles() == voters(first(4))
 
 
@@ -116,7 +117,7 @@ def test_the_leader_goes_last_and_hands_over_first() -> None:
     job = Job(1, 5)
     leader = job.world.serve()
     other, *kept = (name for name in first(5) if name != leader)
-    job.setter(kept, waits=False).carry_out()
+    job.reconciler(kept, wait_for_voters=False).reconcile()
     removals = [("member_remove", other), ("leader_transfer", ""), ("member_remove", leader)]
     assert job.changes == removals
     assert job.roles() == voters(kept)
@@ -126,11 +127,10 @@ def test_it_waits_for_a_cluster_that_has_not_formed() -> None:
     job = Job(1, 3)
     job.starts_nodes = False
     job.world.start("n1", "n2")
-    with pytest.raises(CommandError, match="no leader answers") as ended:
-        job.setter(first(3)).plan()
-    assert ended.value.exit_code == Exit.UNAVAILABLE
+    with pytest.raises(UnreachableError, match="no leader answers"):
+        job.reconciler(first(3)).plan()
     job.world.start("n3")
-    job.setter(first(4), waits=False).carry_out()
+    job.reconciler(first(4), wait_for_voters=False).reconcile()
     assert job.roles() == voters(first(3)) | {"n4": "invited"}
 
 
@@ -141,10 +141,10 @@ def test_a_voter_with_a_full_disk_does_not_count_for_the_quorum() -> None:
     full, other = sorted({*first(3)} - {leader})
     job.world.nodes[full].disk.space_level = SPACE_CRITICAL
     job.world.run(5 * SECOND)
-    with pytest.raises(CommandError, match=f"quorum would be lost.*Bring {full} back"):
-        job.setter([leader, full]).carry_out()
+    with pytest.raises(PreconditionError, match=f"quorum would be lost.*Bring {full} back"):
+        job.reconciler([leader, full]).reconcile()
     assert job.changes == []
-    job.setter([leader]).carry_out()
+    job.reconciler([leader]).reconcile()
     assert job.changes == [("member_remove", full), ("member_remove", other)]
 
 
@@ -159,14 +159,16 @@ def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:
     for size in (3, 2, 1, 4, 5):
         for kept in sorted(combinations(first(5), size), key=lambda c: -len({*c} & {*dead})):
             is_lost = 2 * len({*kept} - {*dead}) <= size
-            assert bool(job.setter([*kept], waits=False).plan().objection) == is_lost, kept
-    assert "no voter would be left" in job.setter(["n6"], waits=False).plan().objection
+            assert bool(job.reconciler([*kept], wait_for_voters=False).plan().problem) == is_lost, (
+                kept
+            )
+    assert "no voter would be left" in job.reconciler(["n6"], wait_for_voters=False).plan().problem
     with pytest.raises(
-        CommandError, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"
+        PreconditionError, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"
     ):
-        job.setter([leader, *dead]).carry_out()
+        job.reconciler([leader, *dead]).reconcile()
     assert job.changes == []
-    job.setter([leader]).carry_out()
+    job.reconciler([leader]).reconcile()
     assert job.world.put(leader, b"k", b"v").ok
 
 
@@ -174,7 +176,7 @@ def test_a_full_cluster_makes_room_for_a_newcomer() -> None:
     job = Job(1, MAX_MEMBERS)
     job.world.serve()
     wanted = [*first(MAX_MEMBERS)[2:], "x1", "x2"]
-    job.setter(wanted).carry_out()
+    job.reconciler(wanted).reconcile()
     assert job.world.voters() == wanted
 
 
@@ -198,7 +200,7 @@ def test_any_list_is_reached_although_leaders_and_the_command_are_killed(seed: i
         is_done = False
         while not is_done:
             with suppress(Killed):
-                job.setter(wanted).carry_out()
+                job.reconciler(wanted).reconcile()
                 is_done = True
         assert job.roles() == voters(wanted)
         for name in {*world.running()} - {*wanted}:

@@ -190,7 +190,7 @@ def test_work_begins_anew_for_another_member_at_the_same_address(node: Cluster) 
 
     async def follow() -> None:
         async with node_set, asyncio.timeout(WAIT_TIMEOUT_S), asyncio.TaskGroup() as tasks:
-            following = tasks.create_task(node_set.follow(work, refreshed=lambda: None))
+            following = tasks.create_task(node_set.follow(work, on_refresh=lambda: None))
             await replaced.wait()
             following.cancel()
 

@@ -1,39 +1,16 @@
-"""`dkvctl health`: check the cluster, for people, probes and load balancers.
+"""`dkvctl health`: run a check from `dkv.monitoring.health_checks`, and set the exit code."""
 
-Owns: which node is asked what, and the exit code. What counts as a problem is in `dkv.health` and
-`health_rules`.
-
-    --live     the named node answers and is not stalled: it does not need a restart
-    --ready    it can serve a read: clients may use it
-    (neither)  the whole cluster: there is a leader; every member is up, does not lag, can do its
-               work and votes if it should; and how many more members may fail
-    --may-stop a majority of the voters can persist a write, without the named members
-"""
-
-import asyncio
 from typing import Any
 
 import click
 
-from dkv.admin.membership import preview
-from dkv.client import Client, Denied, RequestError
-from dkv.health import (
-    PROBE_KEY,
-    MemberHealth,
-    liveness_problem,
-    read_problem,
-    stalled_parts,
-    write_problems,
-)
-from dkv.monitoring import health_rules
+from dkv.client import Client, RequestError
+from dkv.monitoring import health_checks
+from dkv.monitoring.member_list import MemberList
 from dkv.monitoring.member_probe import probe_members
-from dkv.monitoring.node_set import client_address, find_unreachable
-from dkv_cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
-
-_TIMEOUT_S = 2.0  # for each node's own status
 
 
 @click.command(cls=CtlCommand)
@@ -58,115 +35,79 @@ def health(
 
     Exits with 0 if it is, otherwise with 8 and the problems.
     """
+    checks_one_node = live or ready
     if live and ready:
         raise click.UsageError("--live excludes --ready: give one of them")
-    if may_stop and (live or ready):
+    if may_stop and checks_one_node:
         raise click.UsageError("--may-stop excludes --live and --ready: give one of them")
-    if live or ready:
+    if checks_one_node:
         global_options.pin = True
-    with global_options.client() as kv:
+    output_format = global_options.output_format
+    client_options = global_options.client_options()
+    problems: list[str] = []
+    with Client(**client_options) as client:
         try:
-            if live or ready:
-                message, record, problems = _live(kv) if live else _ready(kv)
+            if live:
+                name = health_checks.check_liveness(client)
+                print_result(output_format, {"node": name, "live": True}, f"{name} is alive")
+            elif ready:
+                health_checks.check_readiness(client)
+                print_result(output_format, {"ready": True}, "it serves")
+            elif may_stop:
+                member_list = probe_members(client, client_options)
+                problems = _report_may_stop(output_format, member_list, set(may_stop))
             else:
-                survey = probe_members(kv, global_options.client_options())
-                message, record, problems = (
-                    without(survey, set(may_stop)) if may_stop else _whole(global_options, survey)
-                )
+                member_list = probe_members(client, client_options)
+                problems = _report_cluster(output_format, member_list, client_options)
         except RequestError as error:
-            problems = [] if live or ready else _own_problems(global_options, [])
+            if not checks_one_node:
+                # The nodes themselves may be able to explain why there is no leader.
+                problems = health_checks.collect_node_problems(client_options)
             raise CommandError("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
-    print_result(global_options.output_format, record, message)
-    for warning in record.get("warnings", ()):
-        print_note(f"warning: {warning}")
     if problems:
         raise CommandError("; ".join(problems), Exit.UNHEALTHY)
 
 
-def _live(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
-    status = kv.status()
-    name = status["node"]["name"]
-    if problem := liveness_problem(stalled_parts(status)):
-        raise CommandError(f"{name} {problem}", Exit.UNHEALTHY)
-    return f"{name} is alive", {"node": name, "live": True}, []
-
-
-def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
-    status = kv.status()
-    if problem := read_problem(stalled_parts(status)):
-        raise CommandError(f"{status['node']['name']} {problem}", Exit.UNHEALTHY)
-    try:
-        kv.get(PROBE_KEY, consistency="linearizable")
-    except Denied:
-        kv.access(consistency="linearizable")  # a name with grants may read these, but not any key
-    return "it serves", {"ready": True}, []
-
-
-def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any], list[str]]:
-    """Judge whether these members may stop now. Raises `Ended` for a name that no member has."""
-    for name in sorted(names):
-        if objection := preview.objection_to_changing(survey, name):
-            raise CommandError(objection, Exit.NOT_FOUND)
-    votes = preview.votes(survey)
-    staying = {name: voter for name, voter in votes.items() if name not in names}
-    step = preview.Step("", dict.fromkeys(votes, MemberHealth(alive=False)) | staying)
-    who = ", ".join(sorted(names))
-    message = (
-        f"without {who}, {step.alive} of {len(votes)} voters can store new writes; "
-        f"{step.majority} are needed"
-    )
+def _report_may_stop(output_format: str, member_list: MemberList, names: set[str]) -> list[str]:
+    """Print the quorum without the named members, and return the problems."""
+    quorum, problems = health_checks.check_may_stop(member_list, names)
     record = {
-        "may_stop": step.spare >= 0,
-        "voters": len(votes),
-        "alive": step.alive,
-        "majority": step.majority,
+        "may_stop": quorum.margin >= 0,
+        "voters": quorum.voter_count,
+        "alive": quorum.healthy_count,
+        "majority": quorum.majority,
     }
-    problems = [f"{who} may not stop: writes would stand still", *write_problems(staying)]
-    return message, record, [] if step.spare >= 0 else problems
+    message = (
+        f"without {', '.join(sorted(names))}, {quorum.healthy_count} of {quorum.voter_count} "
+        f"voters can store new writes; {quorum.majority} are needed"
+    )
+    print_result(output_format, record, message)
+    return problems
 
 
-def _whole(
-    global_options: GlobalOptions, survey: dict[str, Any]
-) -> tuple[str, dict[str, Any], list[str]]:
-    """The leader's view of all members, and the own status of those that it sees as healthy."""
-    up = preview.votes(survey)
-    step = preview.Step("now", up)
-    seen = {m["name"]: health_rules.problem_seen_by_leader(m) for m in survey["members"]}
-    problems = [f"{name} {message}" for name, message in seen.items() if message]
-    problems += _own_problems(global_options, [m for m in survey["members"] if not seen[m["name"]]])
+def _report_cluster(
+    output_format: str, member_list: MemberList, client_options: dict[str, Any]
+) -> list[str]:
+    """Print a summary of the cluster's health, and return the problems."""
+    quorum, problems = health_checks.check_cluster(member_list, client_options)
+    tolerated_failures = max(quorum.margin, 0)
+    warnings = member_list.get("warnings", [])
     record = {
-        "leader": survey["leader"],
-        "voters": len(up),
-        "alive": step.alive,
-        "majority": step.majority,
-        "survives": max(step.spare, 0),
-        "level": survey.get("level"),
-        "versions": {m["name"]: m.get("version") for m in survey["members"]},
+        "leader": member_list["leader"],
+        "voters": quorum.voter_count,
+        "alive": quorum.healthy_count,
+        "majority": quorum.majority,
+        "survives": tolerated_failures,
+        "level": member_list.get("level"),
+        "versions": {member["name"]: member.get("version") for member in member_list["members"]},
         "problems": problems,
-        "warnings": survey.get("warnings", []),
+        "warnings": warnings,
     }
     message = (
-        f"{survey['leader']} leads; {step.alive} of {len(up)} voters are up; "
-        f"{max(step.spare, 0)} more may fail"
+        f"{member_list['leader']} leads; {quorum.healthy_count} of {quorum.voter_count} voters "
+        f"are up; {tolerated_failures} more may fail"
     )
-    return message, record, problems
-
-
-def _own_problems(global_options: GlobalOptions, well: list[dict[str, Any]]) -> list[str]:
-    """The problems that the `well` members report themselves, and clocks that are wrong. If there
-    are none, or with --pin, those of the nodes at the endpoints. A node that only this machine
-    cannot reach is not a problem of the cluster, because the leader hears it."""
-    options = global_options.client_options()
-    options["timeout"] = min(options["timeout"], _TIMEOUT_S)
-    names = set() if global_options.pin else {member["name"] for member in well}
-    advertised = [client_address(member) for member in well if member["name"] in names]
-    addresses = [*options["endpoints"], *filter(None, advertised)]
-    away = asyncio.run(find_unreachable(addresses, options["timeout"]))
-    found = asyncio.run(rows_of((a for a in addresses if a not in away), options))
-    rows = [
-        row
-        for row, _members in found
-        if row["error"].startswith(WRONG_CLOCK)
-        or (row["node"] and (row["node"] in names or not names))
-    ]
-    return list(dict.fromkeys(message for row in rows if (message := problem_of(row, ""))))
+    print_result(output_format, record, message)
+    for warning in warnings:
+        print_note(f"warning: {warning}")
+    return problems

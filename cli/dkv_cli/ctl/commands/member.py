@@ -1,28 +1,34 @@
-"""`dkvctl member`: list the members of the cluster, and add, replace or remove them.
+"""`dkvctl member`: list, add, replace and remove members, using `dkv.admin.membership`.
 
-Owns: the commands, what is shown at each step, and how long to wait for a change. `--dry-run` is in
-`preview`. Every command can be typed again after an interruption: it continues, or finds its
-work done.
+Every command is safe to rerun after an interruption: it resumes, or finds nothing left to do.
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
-from dkv.admin.membership import preview
+from dkv.admin.membership import changes, preview
+from dkv.admin.membership.changes import DiskReplacement
 from dkv.admin.membership.preview import Step
+from dkv.admin.membership.reconciler import MembershipReconciler
 from dkv.client import Client, RequestError
-from dkv.errors import Code
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_count
 from dkv.ids import check_name, parse_address
 from dkv.limits import MAX_MEMBERS
+from dkv.monitoring.member_list import (
+    MemberList,
+    MemberReport,
+    get_voters,
+    is_voter,
+    unknown_member_problem,
+    was_removed,
+)
 from dkv.monitoring.member_probe import probe_members, send_probe_write
 from dkv.security.files import read_file
-from dkv_cli.ctl.member_set import MemberSetter
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_rows
@@ -30,7 +36,7 @@ from dkv_cli.parameter_types import FILE, Duration
 from dkv_cli.progress import ProgressBar
 from dkv_cli.prompts import confirm
 
-_MEMBER = (
+_MEMBER_COLUMNS = (
     "name",
     "role",
     "alive",
@@ -41,7 +47,8 @@ _MEMBER = (
     "client_address",
     "since",
 )
-_KNOWN_BY_LEADER = (
+# The fields of a `MemberReport` that are printed as null if no leader responds.
+_LEADER_ONLY_FIELDS = (
     "role",
     "promote",
     "disk",
@@ -56,22 +63,19 @@ _KNOWN_BY_LEADER = (
     "installing",
     "version",
 )
-_STEP = ("step", "voters", "majority", "alive", "survives", "writes")
-_POLL_S = 0.3
-_DECIDED_S = 30.0  # until it is known whether a member needs a new disk; it takes a second
-_NO_LEADER = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.FORMING)
+_STEP_COLUMNS = ("step", "voters", "majority", "alive", "survives", "writes")
 
-_force = click.option(
+_force_option = click.option(
     "--force",
     is_flag=True,
     help="Make the change even if too few members are up to write afterwards.",
 )
-_dry_run = click.option(
+_dry_run_option = click.option(
     "--dry-run",
     is_flag=True,
     help="Show how many members may fail at each step, and change nothing.",
 )
-_wait = click.option(
+_wait_option = click.option(
     "--wait",
     "timeout_s",
     type=Duration(),
@@ -82,24 +86,23 @@ _wait = click.option(
 )
 
 
-def _address(_ctx: click.Context, param: click.Parameter, text: str) -> str:
-    """Check an address here, because nodes of an earlier version accept invalid ones. Returns it in
-    the form that all members use."""
+def _normalize_address(_ctx: click.Context, param: click.Parameter, text: str) -> str:
+    """Validate and normalize an address here, because older nodes accept invalid addresses."""
     return str(parse_address(text, param.opts[0])) if text.strip() else ""
 
 
-_peer = click.option(
+_peer_address_option = click.option(
     "--peer-address",
     default="",
     metavar="HOST:PORT",
-    callback=_address,
+    callback=_normalize_address,
     help="Where the other members reach the node.",
 )
-_client = click.option(
+_client_address_option = click.option(
     "--client-address",
     default="",
     metavar="HOST:PORT",
-    callback=_address,
+    callback=_normalize_address,
     help="Where clients reach the node.",
 )
 
@@ -117,51 +120,54 @@ def list_members(global_options: GlobalOptions) -> None:
     LAG is how many committed log entries a member lacks, and for how long; HEARD is when the leader
     last heard from it. Without a leader, the list shows what one node knows.
     """
-    with global_options.client() as kv:
+    with global_options.client() as client:
         try:
-            survey = kv.execute("member_list")
-            rows = [_record(m) for m in survey["members"]]
-            for warning in survey.get("warnings", ()):
+            member_list = client.execute("member_list")
+            rows = [_member_to_json(report) for report in member_list["members"]]
+            for warning in member_list.get("warnings", ()):
                 print_note(f"warning: {warning}")
         except RequestError as error:
-            if error.code not in _NO_LEADER:
+            if error.code not in changes.NO_LEADER_CODES:
                 raise
             print_note(f"no leader answers ({error}); this is what one node knows:")
-            rows = [_record(dict.fromkeys(_KNOWN_BY_LEADER) | m) for m in kv.members()["members"]]
-    print_rows(global_options.output_format, rows, _MEMBER, _cells)
+            rows = [
+                _member_to_json(dict.fromkeys(_LEADER_ONLY_FIELDS) | dict(report))
+                for report in client.members()["members"]
+            ]
+    print_rows(global_options.output_format, rows, _MEMBER_COLUMNS, _format_cells)
 
 
-def _record(found: dict[str, Any]) -> JsonObject:
-    """A member for programs. A disk id is text, because many of them read numbers as doubles."""
-    disk = found["disk"]
-    version = found["version"]
-    return {**found, "disk": f"{disk:016x}" if disk else None, "version": version or None}
+def _member_to_json(report: Mapping[str, Any]) -> JsonObject:
+    # The 64-bit id of the data directory is a string, because many JSON parsers would round it.
+    disk_id = f"{report['disk']:016x}" if report["disk"] else None
+    return {**report, "disk": disk_id, "version": report["version"] or None}
 
 
-def _cells(found: JsonObject) -> JsonObject:
-    lag, ms, heard, since = (found[f] for f in ("lag_entries", "lag_ms", "heard_ms", "since"))
-    return {
-        **found,
-        "lag": None
-        if lag is None
-        else f"{lag:,}" + (f" ({ms / 1000:.1f} s)" if lag and ms else ""),
-        "heard": None if heard is None else f"{heard / 1000:.1f} s ago",
-        "since": time.strftime("%Y-%m-%d %H:%M", time.localtime(since / 1000)) if since else None,
-    }
+def _format_cells(row: JsonObject) -> JsonObject:
+    cells = {**row, "lag": None, "heard": None, "since": None}
+    if row["lag_entries"] is not None:
+        cells["lag"] = f"{row['lag_entries']:,}"
+        if row["lag_entries"] and row["lag_ms"]:
+            cells["lag"] += f" ({row['lag_ms'] / 1000:.1f} s)"
+    if row["heard_ms"] is not None:
+        cells["heard"] = f"{row['heard_ms'] / 1000:.1f} s ago"
+    if row["since"]:
+        cells["since"] = time.strftime("%Y-%m-%d %H:%M", time.localtime(row["since"] / 1000))
+    return cells
 
 
 # -- adding --------------------------------------------------------------------------------------
 @member.command()
 @click.argument("name")
-@click.argument("peer_address", metavar="[HOST:PORT]", default="", callback=_address)
-@_client
+@click.argument("peer_address", metavar="[HOST:PORT]", default="", callback=_normalize_address)
+@_client_address_option
 @click.option(
     "--learner",
     is_flag=True,
     help="Add it as a learner: it gets all data, but votes only after `dkvctl member promote`.",
 )
-@_wait
-@_dry_run
+@_wait_option
+@_dry_run_option
 @click.pass_obj
 def add(
     global_options: GlobalOptions,
@@ -183,105 +189,77 @@ def add(
 
     If the command is interrupted, type it again to continue.
     """
-    with global_options.client() as kv:
-        survey = kv.execute("member_list")
-        if not learner and preview.votes_already(survey, name):
+    with global_options.client() as client:
+        member_list = client.execute("member_list")
+        if not learner and is_voter(member_list, name):
             print_note(f"{name} is a voter already: nothing was changed")
-            if not preview.votes(survey)[name].alive:
+            if not get_voters(member_list)[name].alive:
                 message = f"if its disk is lost, type `dkvctl member replace {name}`"
                 print_note(f"{name} does not answer: start it, or, {message}")
             return
         if dry_run:
-            steps = preview.adding(survey, name, learner=learner)
-            _show(global_options, survey, steps, preview.objection_to_adding(survey, name))
+            steps = preview.plan_addition(member_list, name, learner=learner)
+            _print_preview(
+                global_options, member_list, steps, preview.addition_problem(member_list, name)
+            )
             return
-        _invite(kv, survey, name, Place(peer_address, client_address), learner=learner)
-        _await(kv, name, "learner" if learner else "voter", timeout_s)
+        member_list = changes.invite_member(
+            client,
+            member_list,
+            name,
+            peer_address=peer_address,
+            client_address=client_address,
+            learner=learner,
+        )
+        _print_next_step(member_list, name, peer_address)
+        _wait_for_role(client, name, "learner" if learner else "voter", timeout_s)
 
 
-def _member(survey: dict[str, Any], name: str) -> dict[str, Any]:
-    found: dict[str, Any] | None = next((m for m in survey["members"] if m["name"] == name), None)
-    if found is None:
-        raise CommandError(f"{name} was removed meanwhile", Exit.UNMET)
-    return found
-
-
-class Place(NamedTuple):
-    """The addresses of a new node, as far as they were typed."""
-
-    peer: str
-    client: str
-
-
-def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool) -> None:
-    """Invite a node, unless it was invited before, and print how to start it."""
-    if objection := preview.growth_problem(survey):
-        raise CommandError(objection, Exit.UNMET)
-    if preview.role_of(survey, name) not in ("learner", "invited"):
-        fields = {"peer_address": place.peer, "client_address": place.client}
-        survey = kv.execute("member_add", name=name, learner=learner, **fields)
-    _say_how_to_start(survey, name, place)
-
-
-def _say_how_to_start(survey: dict[str, Any], name: str, place: Place) -> None:
-    found = _member(survey, name)
-    if found["role"] == "learner" and found["alive"]:
+def _print_next_step(member_list: MemberList, name: str, peer_address: str) -> None:
+    """Print how to start the member's node, unless it has already joined."""
+    report = changes.require_member(member_list, name)
+    if report["role"] == "learner" and report["alive"]:
         print_note(f"{name} has joined and is catching up")
         return
-    invited = found["role"] == "invited"
-    message = f"{name} is invited" if invited else f"A new disk may take the place of {name}'s disk"
-    others = [m for m in survey["members"] if m["client_address"] and m["name"] != name]
-    print_note(f"{message}. {how_to_start(name, [m['client_address'] for m in others], place)}")
+    if report["role"] == "invited":
+        message = f"{name} is invited"
+    else:
+        message = f"A new disk may take the place of {name}'s disk"
+    join_addresses = [
+        other["client_address"]
+        for other in member_list["members"]
+        if other["client_address"] and other["name"] != name
+    ]
+    print_note(f"{message}. {format_start_instructions(name, join_addresses, peer_address)}")
 
 
-def how_to_start(name: str, addresses: list[str], place: Place) -> str:
-    """What the new node needs, in words. `addresses`: client addresses of other members."""
-    host = parse_address(place.peer).host if place.peer else "HOST"
+def format_start_instructions(name: str, join_addresses: list[str], peer_address: str) -> str:
+    """Return instructions for starting a new node, given the other members' client addresses."""
+    host = parse_address(peer_address).host if peer_address else "HOST"
     return (
         "If it runs and waits, as a pod does, it joins now. Otherwise start it with an empty data "
         f"directory and the options of the other members, but with --name {name}.\n"
         f"  If these options do not give it an address, add --host {host}\n"
         "  If no node of --initial-cluster is a member any more, add "
-        f"--join {','.join(addresses) or 'HOST:PORT'}"
+        f"--join {','.join(join_addresses) or 'HOST:PORT'}"
     )
 
 
-def _watch(kv: Client, timeout_s: float) -> Iterator[dict[str, Any]]:
-    """Ask the leader for its view of the members, again and again for so long. Yields nothing while
-    there is no leader."""
-    until = time.monotonic() + timeout_s
-    while time.monotonic() < until:
-        try:
-            survey = kv.execute("member_list")
-        except RequestError as error:
-            if error.code not in _NO_LEADER:
-                raise
-        else:
-            yield survey
-        time.sleep(_POLL_S)
-
-
-def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
-    """Wait until the member has the role, with a progress bar. Raises `Ended` after the timeout."""
+def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> None:
+    """Show a progress bar until the member has the role. A timeout of 0 skips the wait."""
     if not timeout_s:
         return
     with ProgressBar() as bar:
+
+        def show_progress(report: MemberReport, commit_index: int) -> None:
+            label = f"{name}: {report['role']}"
+            if lag := report["lag_entries"]:
+                label += f", {format_count(lag, 'entry', 'entries')} behind"
+            bar.show(label, report["match"] or 0, commit_index or None)
+
         bar.show(f"{name}: invited")
-        for survey in _watch(kv, timeout_s):
-            found = _member(survey, name)
-            if found["role"] in (role, "leader") and not found["promote"]:
-                print_note(f"{name} is a {role}")
-                return
-            lag = found["lag_entries"]
-            behind = f", {format_count(lag, 'entry', 'entries')} behind" if lag else ""
-            message = f"{name}: {found['role']}{behind}"
-            bar.show(message, found["match"] or 0, survey["commit"] or None)
-    raise CommandError(
-        f"{name} is not a {role} after {timeout_s:.0f} s. Type the same command again to wait "
-        f"longer. `dkvctl member list` shows its progress, `dkvctl member remove {name}` withdraws "
-        "the invitation",
-        Exit.UNMET,
-    )
+        changes.wait_for_role(client, name, role, timeout_s, show_progress)
+        print_note(f"{name} is a {role}")
 
 
 # -- all members at once -------------------------------------------------------------------------
@@ -298,7 +276,7 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
     help="How long to wait for a leader, and then for the changes.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask before members are removed.")
-@_dry_run
+@_dry_run_option
 @click.pass_obj
 def set_members(
     global_options: GlobalOptions,
@@ -316,99 +294,79 @@ def set_members(
 
     If the command is interrupted, type it again to continue.
     """
-    wanted = {check_name(name) for name in names}
-    if len(wanted) > MAX_MEMBERS:
+    desired_names = {check_name(name) for name in names}
+    if len(desired_names) > MAX_MEMBERS:
         raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
-    with global_options.client() as kv:
-        send_probe_write(kv, global_options.client_options())
-        setter = MemberSetter(kv.execute, wanted, timeout_s, waits=not no_wait, say=print_note)
-        plan = setter.plan()
+    with global_options.client() as client:
+        send_probe_write(client, global_options.client_options())
+        reconciler = MembershipReconciler(
+            client.execute, desired_names, timeout_s, wait_for_voters=not no_wait, log=print_note
+        )
+        plan = reconciler.plan()
         if dry_run:
-            _show(global_options, plan.survey, plan.steps, plan.objection)
+            _print_preview(global_options, plan.member_list, plan.steps, plan.problem)
             return
-        if plan.objection:
-            raise CommandError(f"nothing was changed: {plan.objection}", Exit.UNMET)
-        if plan.leaving and not yes:
-            confirm(f"Remove {', '.join(plan.leaving)} for good?", "nothing was changed")
-        setter.carry_out()
+        if plan.problem:
+            raise CommandError(f"nothing was changed: {plan.problem}", Exit.UNMET)
+        if plan.names_to_remove and not yes:
+            confirm(f"Remove {', '.join(plan.names_to_remove)} for good?", "nothing was changed")
+        reconciler.reconcile()
 
 
 # -- other changes -------------------------------------------------------------------------------
-class OneStep(NamedTuple):
-    """A change that needs one request.
-
-    `op`: the request; `steps` and `objection`: its preview; `is_done`: whether it was made before;
-    `done`: the result, after the member's name."""
-
-    op: str
-    steps: Callable[[dict[str, Any], str], list[Step]]
-    objection: Callable[[dict[str, Any], str], str]
-    is_done: Callable[[dict[str, Any], str], bool]
-    done: str
-
-    def carry_out(
-        self, global_options: GlobalOptions, name: str, *, force: bool, dry_run: bool
-    ) -> None:
-        with global_options.client() as kv:
-            survey = probe_members(kv, global_options.client_options())
-            if self.is_done(survey, name):
-                print_note(f"{name} {self.done} already: nothing was changed")
-                return
-            if dry_run:
-                objection = self.objection(survey, name)
-                _show(global_options, survey, self.steps(survey, name), objection, force=force)
-                return
-            if not force and not self.objection(survey, name):
-                preview.check_for_older_leader(survey, *self.steps(survey, name))
-            kv.execute(self.op, name=name, force=force)
-            print_note(f"{name} {self.done}")
-
-
-_PROMOTION = OneStep(
-    "member_promote",
-    preview.promoting,
-    preview.objection_to_promoting,
-    preview.votes_already,
-    "votes",
-)
-_REMOVAL = OneStep(
-    "member_remove",
-    preview.removing,
-    preview.objection_to_changing,
-    preview.was_removed,
-    "is removed",
-)
-
-
 @member.command()
 @click.argument("name")
-@_force
-@_dry_run
+@_force_option
+@_dry_run_option
 @click.pass_obj
 def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool) -> None:
     """Make the learner NAME a voter."""
-    _PROMOTION.carry_out(global_options, name, force=force, dry_run=dry_run)
+    with global_options.client() as client:
+        member_list = probe_members(client, global_options.client_options())
+        if is_voter(member_list, name):
+            print_note(f"{name} votes already: nothing was changed")
+        elif dry_run:
+            steps = preview.plan_promotion(member_list, name)
+            problem = preview.promotion_problem(member_list, name)
+            _print_preview(global_options, member_list, steps, problem, force=force)
+        else:
+            changes.promote_member(client, member_list, name, force=force)
+            print_note(f"{name} votes")
 
 
 @member.command()
 @click.argument("name")
-@_force
-@_dry_run
+@_force_option
+@_dry_run_option
 @click.pass_obj
 def remove(global_options: GlobalOptions, name: str, force: bool, dry_run: bool) -> None:
     """Remove the member NAME from the cluster, for good.
 
     Its node ends, and can return only with an empty data directory and a new invitation.
     """
-    _REMOVAL.carry_out(global_options, name, force=force, dry_run=dry_run)
+    _remove(global_options, name, force=force, dry_run=dry_run)
+
+
+def _remove(global_options: GlobalOptions, name: str, *, force: bool, dry_run: bool) -> None:
+    with global_options.client() as client:
+        member_list = probe_members(client, global_options.client_options())
+        if was_removed(member_list, name):
+            print_note(f"{name} is removed already: nothing was changed")
+        elif dry_run:
+            steps = preview.plan_removal(member_list, name)
+            problem = unknown_member_problem(member_list, name)
+            _print_preview(global_options, member_list, steps, problem, force=force)
+        else:
+            changes.remove_member(client, member_list, name, force=force)
+            print_note(f"{name} is removed")
 
 
 @member.command()
 @click.argument("name")
-@_peer
-@_client
+@_peer_address_option
+@_client_address_option
 @click.option("--certificate", type=FILE, help="The node's new certificate, if its key changes.")
-@_dry_run
+@_dry_run_option
 @click.pass_obj
 def update(
     global_options: GlobalOptions,
@@ -423,28 +381,30 @@ def update(
     A member that starts with a new address reports it to the others. This command is for the case
     that it cannot reach them.
     """
-    text = read_file(certificate) if certificate else b""
-    if not (peer_address or client_address or text):
+    certificate_data = read_file(certificate) if certificate else b""
+    if not (peer_address or client_address or certificate_data):
         raise click.UsageError("give --peer-address, --client-address or --certificate")
-    with global_options.client() as kv:
+    with global_options.client() as client:
         if dry_run:
-            survey = kv.execute("member_list")
-            objection = preview.objection_to_changing(survey, name)
-            _show(global_options, survey, preview.removing(survey, name)[:1], objection)
+            member_list = client.execute("member_list")
+            problem = unknown_member_problem(member_list, name)
+            _print_preview(
+                global_options, member_list, [preview.current_step(member_list)], problem
+            )
             return
         fields = {"peer_address": peer_address, "client_address": client_address}
-        kv.execute("member_update", name=name, certificate=text, **fields)
+        client.execute("member_update", name=name, certificate=certificate_data, **fields)
         print_note(f"{name} is updated")
 
 
 @member.command()
 @click.argument("old")
 @click.argument("new", default="")
-@_peer
-@_client
-@_force
-@_wait
-@_dry_run
+@_peer_address_option
+@_client_address_option
+@_force_option
+@_wait_option
+@_dry_run_option
 @click.pass_obj
 def replace(
     global_options: GlobalOptions,
@@ -468,69 +428,86 @@ def replace(
     new = new or old
     if old != new and not timeout_s:
         raise click.UsageError(f"{old} is removed when {new} votes, so --wait cannot be 0")
-    place = Place(peer_address, client_address)
-    with global_options.client() as kv:
-        survey = probe_members(kv, global_options.client_options())
-        if preview.was_removed(survey, old) and preview.votes_already(survey, new):
+    with global_options.client() as client:
+        member_list = probe_members(client, global_options.client_options())
+        if was_removed(member_list, old) and is_voter(member_list, new):
             print_note(f"{new} votes and {old} is removed already: nothing was changed")
             return
-        objection = preview.objection_to_changing(survey, old)
+        problem = unknown_member_problem(member_list, old)
         if dry_run:
             if old != new:
-                objection = objection or preview.growth_problem(survey)
-            _show(
-                global_options, survey, preview.replacing(survey, old, new), objection, force=force
+                problem = problem or preview.growth_problem(member_list)
+            _print_preview(
+                global_options,
+                member_list,
+                preview.plan_replacement(member_list, old, new),
+                problem,
+                force=force,
             )
             return
-        if objection:
-            raise CommandError(objection, Exit.NOT_FOUND)
+        if problem:
+            raise CommandError(problem, Exit.NOT_FOUND)
         if old == new:
-            kv.execute("member_replace", name=old)
-            if _needs_disk(kv, new, _member(survey, old)["disk"], place):
-                _await(kv, new, "voter", timeout_s)
+            _replace_disk(client, member_list, old, peer_address, timeout_s)
             return
-        if not preview.votes_already(survey, new):
-            _invite(kv, survey, new, place, learner=False)
-            _await(kv, new, "voter", timeout_s)
-    _REMOVAL.carry_out(global_options, old, force=force, dry_run=False)
-
-
-def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:
-    """Whether the member needs another disk than `disk`, or has got one; prints what to do. Waits
-    for the answer, because a member that was killed a moment ago still counts as up."""
-    for survey in _watch(kv, _DECIDED_S):
-        found = _member(survey, name)
-        if found["disk"] != disk:  # a node that waited has joined already
-            return True
-        if found["role"] in ("leader", "voter") and not found["promote"]:
-            print_note(
-                f"{name} is up and keeps its disk: nothing was replaced. To replace a disk that "
-                f"works, stop {name} first"
+        if not is_voter(member_list, new):
+            member_list = changes.invite_member(
+                client,
+                member_list,
+                new,
+                peer_address=peer_address,
+                client_address=client_address,
+                learner=False,
             )
-            return False
-        if found["role"] in ("invited", "learner") or not found["alive"]:
-            _say_how_to_start(survey, name, place)
-            return True
-    message = f"no leader reports the state of {name}: type the same command again"
-    raise CommandError(message, Exit.UNAVAILABLE)
+            _print_next_step(member_list, new, peer_address)
+            _wait_for_role(client, new, "voter", timeout_s)
+    _remove(global_options, old, force=force, dry_run=False)
 
 
-def _show(
+def _replace_disk(
+    client: Client, member_list: MemberList, name: str, peer_address: str, timeout_s: float
+) -> None:
+    state, member_list = changes.replace_disk(client, member_list, name)
+    if state is DiskReplacement.NOT_NEEDED:
+        print_note(
+            f"{name} is up and keeps its disk: nothing was replaced. To replace a disk that "
+            f"works, stop {name} first"
+        )
+        return
+    if state is DiskReplacement.AWAITING_NODE:
+        _print_next_step(member_list, name, peer_address)
+    _wait_for_role(client, name, "voter", timeout_s)
+
+
+def _print_preview(
     global_options: GlobalOptions,
-    survey: dict[str, Any],
+    member_list: MemberList,
     steps: list[Step],
-    objection: str,
+    problem: str,
     *,
     force: bool = False,
 ) -> None:
-    """Print the preview of a change. Raises `Ended` if the leader would refuse it."""
-    objection = objection or preview.objection(survey, steps, force=force)
-    print_rows(global_options.output_format, [s.record() for s in steps], _STEP)
-    if objection:
-        raise CommandError(f"the change would be refused: {objection}", Exit.UNMET)
-    least = preview.worst(steps)
-    if least.spare < 0:
-        print_note(f"nothing was changed; at the step '{least.what}', writes would be impossible")
+    """Print the steps of a change, then fail if there is a `problem` or the steps are unsafe."""
+    problem = problem or preview.plan_problem(member_list, steps, force=force)
+    print_rows(global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS)
+    if problem:
+        raise CommandError(f"the change would be refused: {problem}", Exit.UNMET)
+    weakest = min(steps, key=lambda step: step.quorum.margin)
+    if weakest.quorum.margin < 0:
+        outlook = f"at the step '{weakest.description}', writes would be impossible"
     else:
-        more = format_count(least.spare, "more member")
-        print_note(f"nothing was changed; at the weakest step, '{least.what}', {more} may fail")
+        failures = format_count(weakest.quorum.margin, "more member")
+        outlook = f"at the weakest step, '{weakest.description}', {failures} may fail"
+    print_note(f"nothing was changed; {outlook}")
+
+
+def _step_to_json(step: Step) -> JsonObject:
+    quorum = step.quorum
+    return {
+        "step": step.description,
+        "voters": quorum.voter_count,
+        "majority": quorum.majority,
+        "alive": quorum.healthy_count,
+        "survives": max(quorum.margin, 0),
+        "writes": quorum.margin >= 0,
+    }

@@ -1,19 +1,17 @@
-"""The commands `dkvctl compact` and `dkvctl df`: delete old versions, and show used space."""
-
-from typing import Any
+"""`dkvctl compact` and `dkvctl df`: discard old revisions, and show space usage."""
 
 import click
+from dkv.client.revision_gaps import gaps_from_pairs
 from rich.filesize import decimal
 
+from dkv.client import NodeStatus
 from dkv.formatting.json_values import JsonObject
-from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
 
 _COLUMNS = ("prefix", "keys", "live", "history")
-_BYTES = ("state_bytes", "live_bytes", "free_bytes")
 
 
 @click.command(cls=CtlCommand)
@@ -36,35 +34,39 @@ def compact(
     """
     if revision is not None and keep is not None:
         raise click.UsageError("REVISION excludes --keep")
-    with global_options.client() as kv:
+    with global_options.client() as client:
         if dry_run:
-            record = _plan(kv.status()["machine"], revision, keep)
-            print_result(global_options.output_format, record, _words(record))
+            _print_compaction_preview(global_options.output_format, client.status(), revision, keep)
             return
-        end = kv.compact(revision, keep=keep)
+        compact_revision = client.compact(revision, keep=keep)
     print_result(
-        global_options.output_format, {"compacted": end}, f"history begins at revision {end}"
+        global_options.output_format,
+        {"compacted": compact_revision},
+        f"history begins at revision {compact_revision}",
     )
 
 
-def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> JsonObject:
-    newest = machine["revision"]
-    now = machine["compacted"]
-    asked = newest if revision is None else revision
-    if asked > newest:
-        raise click.UsageError(f"there is no revision {asked} yet: the newest is {newest}")
-    asked = gaps_from_pairs(machine.get("revision_gaps", ())).count_back(asked, keep or 0)
-    return {"revision": newest, "compacted": now, "compacted_after": max(asked, now)}
-
-
-def _words(plan: JsonObject) -> str:
-    now = plan["compacted"]
-    end = plan["compacted_after"]
-    if end == now:
-        return f"nothing would change: history begins at revision {now} already"
-    return (
-        f"history would begin at revision {end} instead of {now}; the newest is {plan['revision']}"
-    )
+def _print_compaction_preview(
+    output_format: str, status: NodeStatus, revision: int | None, keep: int | None
+) -> None:
+    state_machine = status["machine"]
+    latest = state_machine["revision"]
+    old_start = state_machine["compacted"]
+    target = latest if revision is None else revision
+    if target > latest:
+        raise click.UsageError(f"there is no revision {target} yet: the newest is {latest}")
+    # Revision numbers can jump, for example after a restore. --keep counts only real revisions.
+    gaps = gaps_from_pairs(state_machine.get("revision_gaps", ()))
+    new_start = max(gaps.count_back(target, keep or 0), old_start)
+    if new_start == old_start:
+        message = f"nothing would change: history begins at revision {old_start} already"
+    else:
+        message = (
+            f"history would begin at revision {new_start} instead of {old_start}; "
+            f"the newest is {latest}"
+        )
+    record = {"revision": latest, "compacted": old_start, "compacted_after": new_start}
+    print_result(output_format, record, message)
 
 
 @click.command(cls=CtlCommand)
@@ -85,9 +87,9 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
     last line has the file sizes of the node that answered. That node reads all of its data for this
     command.
     """
-    with global_options.client() as kv:
-        found = kv.space(prefix, depth=depth)
-        status = kv.status()
+    with global_options.client() as client:
+        usage = client.space(prefix, depth=depth)
+        status = client.status()
     rows = [
         {
             "prefix": row.name,
@@ -95,25 +97,27 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
             "live_bytes": row.live_bytes,
             "history_bytes": row.history_bytes,
         }
-        for row in found
+        for row in usage
     ]
-    print_rows(global_options.output_format, rows, _COLUMNS, _cells)
-    print_note(_files(status))
+    print_rows(global_options.output_format, rows, _COLUMNS, _format_cells)
+    print_note(_describe_file_sizes(status))
 
 
-def _cells(row: JsonObject) -> JsonObject:
+def _format_cells(row: JsonObject) -> JsonObject:
     live = decimal(row["live_bytes"])
     history = decimal(row["history_bytes"])
     return {**row, "live": live, "history": history}
 
 
-def _files(status: dict[str, Any]) -> str:
-    machine = status["machine"]
+def _describe_file_sizes(status: NodeStatus) -> str:
+    state_machine = status["machine"]
     log = status["log"]
-    state, live, free = (decimal(machine[field]) for field in _BYTES)
-    message = f"{status['node']['name']}: state.db {state}, in use {live}, free {free}"
+    total = decimal(state_machine["state_bytes"])
+    live = decimal(state_machine["live_bytes"])
+    free = decimal(state_machine["free_bytes"])
+    message = f"{status['node']['name']}: state.db {total}, in use {live}, free {free}"
     message += f"; log.db {decimal(log['log_bytes'])}"
-    if machine["quota"]:
-        message += f"; quota {decimal(machine['quota'])}"
-        message += ", reached: puts are refused" if machine["quota_reached"] else ""
-    return message + f"; history begins at revision {machine['compacted']}"
+    if state_machine["quota"]:
+        message += f"; quota {decimal(state_machine['quota'])}"
+        message += ", reached: puts are refused" if state_machine["quota_reached"] else ""
+    return message + f"; history begins at revision {state_machine['compacted']}"

@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from dkv_cli.ctl.commands.status import _actor_cells, _actors
+from dkv.monitoring.cluster_status import summarize_actors
+from dkv_cli.ctl.commands.status import _format_actor_cells
 
 COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500}
 
@@ -16,7 +17,7 @@ def facts(**node: Any) -> dict[str, Any]:
 def test_each_actor_has_a_row_and_the_log_its_last_sync() -> None:
     told = facts(up_us=1_000_000)
     told["log"] |= {"last_sync_us": 1_250, "last_sync_ago_ms": 2_300}
-    rows = {row["actor"]: row for row in _actors(told)}
+    rows = {row["actor"]: row for row in summarize_actors(told)}
     assert rows["log"] == {
         "node": "n1",
         "actor": "log",
@@ -31,13 +32,13 @@ def test_each_actor_has_a_row_and_the_log_its_last_sync() -> None:
 def test_the_table_of_actors_has_words_with_units() -> None:
     told = facts(up_us=1_000_000)
     told["log"] |= {"last_sync_us": 1_250, "last_sync_ago_ms": 2_300}
-    rows = {row["actor"]: _actor_cells(row) for row in _actors(told)}
+    rows = {row["actor"]: _format_actor_cells(dict(row)) for row in summarize_actors(told)}
     columns = ("busy", "longest_turn", "last_sync")
     assert [rows["log"][c] for c in columns] == ["25.0%", "1.5 ms", "1.2 ms, 2.3 s ago"]
     assert rows["machine"]["last_sync"] is None
 
 
 def test_facts_that_an_older_node_does_not_report_are_left_empty() -> None:
-    (gateway, *_others) = _actors(facts())
+    (gateway, *_others) = summarize_actors(facts())
     assert gateway["busy"] is None
     assert gateway["turn_us_max"] == 1_500

@@ -1,0 +1,209 @@
+"""Perform single membership changes, and wait for them to take effect.
+
+The `member_list` arguments are a recent response from the leader. Every function also raises
+`RequestError` if the leader rejects a request.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import Enum, auto
+
+from dkv.admin.membership import preview
+from dkv.client import Client, RequestError
+from dkv.errors import Code
+from dkv.monitoring.member_list import VOTING_ROLES, MemberList, MemberReport, find_member
+from dkv.tool_errors import PreconditionError, UnreachableError
+
+NO_LEADER_CODES = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.FORMING)
+
+_POLL_INTERVAL_S = 0.3
+_TRANSFER_POLL_INTERVAL_S = 0.05
+# The leader normally knows within a second whether a member's old disk is still in use.
+_REPLACEMENT_TIMEOUT_S = 30.0
+
+
+class DiskReplacement(Enum):
+    """The state of a member after `replace_disk`.
+
+    Attributes:
+        NOT_NEEDED: The member is up with its old disk, so nothing changes.
+        AWAITING_NODE: The member still has to rejoin or catch up.
+        JOINED: A node that was waiting with an empty disk has already joined.
+    """
+
+    NOT_NEEDED = auto()
+    AWAITING_NODE = auto()
+    JOINED = auto()
+
+
+def require_member(member_list: MemberList, name: str) -> MemberReport:
+    """Return a member that was known to exist.
+
+    Raises:
+        PreconditionError: The member has been removed in the meantime.
+    """
+    member = find_member(member_list, name)
+    if member is None:
+        raise PreconditionError(f"{name} was removed meanwhile")
+    return member
+
+
+def invite_member(
+    client: Client,
+    member_list: MemberList,
+    name: str,
+    *,
+    peer_address: str,
+    client_address: str,
+    learner: bool,
+) -> MemberList:
+    """Add a member so that its node may join, unless an earlier attempt has already done so.
+
+    Args:
+        client: A client with the admin role.
+        member_list: The current members.
+        name: The new member's name.
+        peer_address: Its address for other nodes. If empty, the node reports it when it joins.
+        client_address: Its address for clients. It may be empty too.
+        learner: Keep the member a learner, instead of promoting it once it has caught up.
+
+    Returns:
+        A member list that includes the member.
+
+    Raises:
+        PreconditionError: The cluster cannot grow.
+    """
+    if problem := preview.growth_problem(member_list):
+        raise PreconditionError(problem)
+    member = find_member(member_list, name)
+    if member is None or member["role"] not in ("learner", "invited"):
+        member_list = client.execute(
+            "member_add",
+            name=name,
+            learner=learner,
+            peer_address=peer_address,
+            client_address=client_address,
+        )
+    return member_list
+
+
+def promote_member(client: Client, member_list: MemberList, name: str, *, force: bool) -> None:
+    """Make a learner a voter. `force` allows this even if the quorum would be lost."""
+    if not force and not preview.promotion_problem(member_list, name):
+        preview.check_for_older_leader(member_list, *preview.plan_promotion(member_list, name))
+    client.execute("member_promote", name=name, force=force)
+
+
+def remove_member(client: Client, member_list: MemberList, name: str, *, force: bool) -> None:
+    """Remove a member. `force` allows this even if the quorum would be lost."""
+    if not force and find_member(member_list, name):
+        preview.check_for_older_leader(member_list, *preview.plan_removal(member_list, name))
+    client.execute("member_remove", name=name, force=force)
+
+
+def replace_disk(
+    client: Client, member_list: MemberList, name: str
+) -> tuple[DiskReplacement, MemberList]:
+    """Allow a member to rejoin with an empty disk, and wait to learn whether it needs to.
+
+    The wait is necessary because a member that has only just died is still reported as alive.
+
+    Returns:
+        The member's state, and the member list that showed it.
+
+    Raises:
+        UnreachableError: No leader reported the member's state in time.
+    """
+    old_disk_id = require_member(member_list, name)["disk"]
+    client.execute("member_replace", name=name)
+    for latest in _poll_members(client, _REPLACEMENT_TIMEOUT_S):
+        member = require_member(latest, name)
+        if member["disk"] != old_disk_id:
+            return DiskReplacement.JOINED, latest
+        # On a voter, "promote" marks the disk as replaceable until the old disk responds again.
+        if member["role"] in VOTING_ROLES and not member["promote"]:
+            return DiskReplacement.NOT_NEEDED, latest
+        if member["role"] in ("invited", "learner") or not member["alive"]:
+            return DiskReplacement.AWAITING_NODE, latest
+    raise UnreachableError(f"no leader reports the state of {name}: type the same command again")
+
+
+def wait_for_role(
+    client: Client,
+    name: str,
+    role: str,
+    timeout_s: float,
+    on_progress: Callable[[MemberReport, int], None],
+) -> None:
+    """Wait until a member has a role, with no promotion or disk replacement outstanding.
+
+    Args:
+        client: The client.
+        name: The member's name.
+        role: "learner" or "voter".
+        timeout_s: How long to wait.
+        on_progress: Called after each poll with the member and the leader's commit index.
+
+    Raises:
+        PreconditionError: The timeout expired, or the member was removed.
+    """
+    for member_list in _poll_members(client, timeout_s):
+        member = require_member(member_list, name)
+        if member["role"] in (role, "leader") and not member["promote"]:
+            return
+        on_progress(member, member_list["commit"])
+    raise PreconditionError(
+        f"{name} is not a {role} after {timeout_s:.0f} s. Type the same command again to wait "
+        f"longer. `dkvctl member list` shows its progress, `dkvctl member remove {name}` withdraws "
+        "the invitation"
+    )
+
+
+def transfer_leadership(client: Client, name: str, timeout_s: float) -> MemberList:
+    """Transfer leadership, and wait for the election.
+
+    Args:
+        client: A client with the admin role.
+        name: The new leader, or "" for the most up-to-date voter.
+        timeout_s: How long to wait for a new term.
+
+    Returns:
+        The new leader's member list.
+
+    Raises:
+        PreconditionError: A different member is the leader afterwards.
+    """
+    before: MemberList = client.execute("member_list")
+    transferee = client.execute("leader_transfer", name=name)["leader"]
+    if transferee != before["leader"]:
+        _wait_for_later_term(client, before["term"], timeout_s)
+    after: MemberList = client.execute("member_list")
+    if after["leader"] != transferee:
+        raise PreconditionError(
+            f"leadership was transferred to {transferee}, but now {after['leader']} leads"
+        )
+    return after
+
+
+def _wait_for_later_term(client: Client, term: int, timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        with suppress(RequestError):
+            if client.execute("member_list")["term"] > term:
+                return
+        time.sleep(_TRANSFER_POLL_INTERVAL_S)
+
+
+def _poll_members(client: Client, timeout_s: float) -> Iterator[MemberList]:
+    """Yield the member list repeatedly until the timeout, skipping periods without a leader."""
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        try:
+            member_list = client.execute("member_list")
+        except RequestError as error:
+            if error.code not in NO_LEADER_CODES:
+                raise
+        else:
+            yield member_list
+        time.sleep(_POLL_INTERVAL_S)

@@ -1,0 +1,143 @@
+"""The checks behind `dkvctl health`, for operators, probes and load balancers.
+
+What counts as a problem is defined in `dkv.health` and `dkv.monitoring.health_rules`.
+"""
+
+import asyncio
+from collections.abc import Sequence, Set
+from typing import Any, NamedTuple
+
+from dkv.client import Client, Denied
+from dkv.health import (
+    PROBE_KEY,
+    MemberHealth,
+    liveness_problem,
+    read_problem,
+    stalled_parts,
+    write_problems,
+)
+from dkv.monitoring.cluster_status import fetch_node_reports
+from dkv.monitoring.health_rules import problem_seen_by_leader
+from dkv.monitoring.member_list import (
+    MemberList,
+    MemberReport,
+    Quorum,
+    get_voters,
+    unknown_member_problem,
+)
+from dkv.monitoring.node_set import client_address, find_unreachable
+from dkv.tool_errors import NotFoundError, UnhealthyError
+
+_NODE_TIMEOUT_S = 2.0
+
+
+class ClusterHealth(NamedTuple):
+    """The result of a cluster-wide check.
+
+    Attributes:
+        quorum: How many voters are healthy, and how many are needed.
+        problems: One message per problem. The check has passed if there are none.
+    """
+
+    quorum: Quorum
+    problems: list[str]
+
+
+def check_liveness(client: Client) -> str:
+    """Check that the client's node responds and does not need a restart.
+
+    Returns:
+        The node's name.
+
+    Raises:
+        UnhealthyError: The node is stalled.
+        RequestError: The node did not respond.
+    """
+    status = client.status()
+    name: str = status["node"]["name"]
+    if problem := liveness_problem(stalled_parts(status)):
+        raise UnhealthyError(f"{name} {problem}")
+    return name
+
+
+def check_readiness(client: Client) -> None:
+    """Check that the client's node can serve a linearizable read.
+
+    Raises:
+        UnhealthyError: The node is stalled.
+        RequestError: The read failed.
+    """
+    status = client.status()
+    if problem := read_problem(stalled_parts(status)):
+        raise UnhealthyError(f"{status['node']['name']} {problem}")
+    try:
+        client.get(PROBE_KEY, consistency="linearizable")
+    except Denied:
+        # A client that is restricted to certain prefixes can still read its own grants.
+        client.access(consistency="linearizable")
+
+
+def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:
+    """Check that a majority of the voters could persist writes if the named members stopped.
+
+    Raises:
+        NotFoundError: A name does not belong to a member.
+    """
+    for name in sorted(names):
+        if problem := unknown_member_problem(member_list, name):
+            raise NotFoundError(problem)
+    voters = get_voters(member_list)
+    running_voters = {name: health for name, health in voters.items() if name not in names}
+    quorum = Quorum.from_voters(dict.fromkeys(voters, MemberHealth(alive=False)) | running_voters)
+    if quorum.margin >= 0:
+        return ClusterHealth(quorum, problems=[])
+    summary = f"{', '.join(sorted(names))} may not stop: writes would stand still"
+    return ClusterHealth(quorum, [summary, *write_problems(running_voters)])
+
+
+def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> ClusterHealth:
+    """Check the leader's report on every member, then the own status of the healthy members.
+
+    Args:
+        member_list: The leader's member list.
+        client_options: Keyword arguments for the clients that query the members.
+    """
+    problems = []
+    healthy_members = []
+    for member in member_list["members"]:
+        if problem := problem_seen_by_leader(member):
+            problems.append(f"{member['name']} {problem}")
+        else:
+            healthy_members.append(member)
+    problems += collect_node_problems(client_options, healthy_members)
+    return ClusterHealth(Quorum.from_voters(get_voters(member_list)), problems)
+
+
+def collect_node_problems(
+    client_options: dict[str, Any], members: Sequence[MemberReport] = ()
+) -> list[str]:
+    """Return the problems that nodes report about themselves, and any wrong clocks.
+
+    Nodes that this machine cannot connect to are ignored: whether they are up is the leader's
+    decision.
+
+    Args:
+        client_options: Keyword arguments for the clients.
+        members: The members to check. If there are none, or if the client is pinned to its
+            endpoints, the nodes at the endpoints are checked instead.
+    """
+    timeout_s = min(client_options["timeout"], _NODE_TIMEOUT_S)
+    if client_options["pin"]:
+        members = ()
+    names = {member["name"] for member in members}
+    addresses = [*client_options["endpoints"], *filter(None, map(client_address, members))]
+    unreachable = asyncio.run(find_unreachable(addresses, timeout_s))
+    addresses = [address for address in addresses if address not in unreachable]
+    reports = asyncio.run(fetch_node_reports(addresses, {**client_options, "timeout": timeout_s}))
+    problems = []
+    for report in reports:
+        is_selected = report.name in names if names else bool(report.name)
+        if report.problem and (is_selected or report.has_wrong_clock):
+            problems.append(report.problem)
+    # A node may have responded at both an endpoint and its advertised address.
+    return list(dict.fromkeys(problems))
