@@ -27,7 +27,7 @@ class Actor(Protocol):
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         """Handle all waiting letters, in order. Returns the letters to send."""
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         """What `status` and the metrics say about the actor. Any thread may call this, also during
         a turn. So it changes nothing, takes no lock, and copies a dict or deque before it goes
         through it; and one number may be a moment older than another."""

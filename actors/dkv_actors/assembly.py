@@ -7,8 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.cluster.key_rotation import SerialReader, no_serial
-from dkv.cluster.peer_filter import ClusterIdentity
+from dkv.cluster_id.key_rotation import SerialReader, no_serial
+from dkv.cluster_id.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed, generate_id
@@ -53,10 +53,10 @@ class Plan(NamedTuple):
     seed: ClusterSeed
     peer_list: PeerList
     joined: Configuration | None = None
-    facts: Callable[[], dict[str, Any]] = dict
+    process_status: Callable[[], dict[str, Any]] = dict
     verify: Verifier | None = None
     read_key: KeyReader = no_certificates
-    serial_of: SerialReader = no_serial
+    read_serial: SerialReader = no_serial
     sizes: StepSizes = STEP_SIZES
 
 
@@ -67,8 +67,8 @@ class Actors(NamedTuple):
     log: Log
     machine: StateMachine
     gateway: Gateway
-    boot: int
-    disk: int
+    boot_id: int
+    disk_id: int
     limits: ClusterLimits
     seed: ClusterSeed
 
@@ -100,31 +100,31 @@ def _assemble(
 ) -> Actors:
     settings = plan.settings
     peer_list = plan.peer_list
-    hard = open_log(plan, log_store, watermark_store, rng)
-    store = stores.state_store(hard.disk_id)
-    found = start_checks.verify(log_store, watermark_store, store.meta())
-    _compare(plan, found)
-    boot = generate_id(rng)
-    limits = found.limits
-    cluster = found.seed.cluster_id()
+    hard_state = open_log(plan, log_store, watermark_store, rng)
+    store = stores.state_store(hard_state.disk_id)
+    recovered = start_checks.verify(log_store, watermark_store, store.meta())
+    _check_settings_match(plan, recovered)
+    boot_id = generate_id(rng)
+    limits = recovered.limits
+    cluster_id = recovered.seed.cluster_id()
     directory = str(settings.data_dir)
-    identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_checksum, directory)
-    raft = Raft(found.start, boot, settings.raft, rng)
-    consensus = Consensus(raft, identity, peer_list, plan.serial_of, plan.joined)
+    identity = ClusterIdentity(recovered.seed, limits, cluster_id, hard_state.genesis_checksum, directory)
+    raft = Raft(recovered.start, boot_id, settings.raft, rng)
+    consensus = Consensus(raft, identity, peer_list, plan.read_serial, plan.joined)
     log = Log(
         log_store,
         watermark_store,
         disk_space,
-        found.hard_state,
-        found.watermark,
-        found.last,
-        found.recent,
-        found.config_indexes,
+        recovered.hard_state,
+        recovered.watermark,
+        recovered.last,
+        recovered.recent,
+        recovered.config_indexes,
         Counters(),
     )
-    state = State(store, limits, cluster, gaps=genesis_gaps(found.seed))
+    state = State(store, limits, cluster_id, gaps=genesis_gaps(recovered.seed))
     machine = StateMachine(
-        state, stores, settings.name, boot, Counters(), settings.policy, plan.sizes
+        state, stores, settings.name, boot_id, Counters(), settings.policy, plan.sizes
     )
     counters = Counters()
     gateway = Gateway(
@@ -132,28 +132,28 @@ def _assemble(
         limits,
         Admission(limits, plan.verify, counters),
         lambda: {
-            "node": {"name": settings.name, "disk": hard.disk_id, "boot": boot, **plan.facts()},
-            "consensus": consensus.facts(),
-            "log": log.facts(),
-            "machine": machine.facts(),
+            "node": {"name": settings.name, "disk": hard_state.disk_id, "boot": boot_id, **plan.process_status()},
+            "consensus": consensus.status(),
+            "log": log.status(),
+            "machine": machine.status(),
         },
         machine.applied_entries,
         machine.unsent,
         counters,
-        found.seed,
+        recovered.seed,
         plan.read_key,
-        settings.slow_us,
+        settings.slow_request_us,
     )
-    return Actors(consensus, log, machine, gateway, boot, hard.disk_id, limits, found.seed)
+    return Actors(consensus, log, machine, gateway, boot_id, hard_state.disk_id, limits, recovered.seed)
 
 
-def is_formed(log_store: LogStore) -> bool:
+def has_configuration(log_store: LogStore) -> bool:
     """Whether a directory's log has a configuration: then this node is a member, or was one."""
     try:
-        hard = log_store.hard_state()
-        if hard is None:
+        hard_state = log_store.hard_state()
+        if hard_state is None:
             return False
-        return hard.configuration().is_formed or any(
+        return hard_state.configuration().is_formed or any(
             entry.kind in CONFIGURATION_KINDS for entry in log_store.entries(1, INT_MAX)
         )
     except log_store.errors as error:
@@ -169,19 +169,19 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         Fault: The log cannot be read.
     """
     try:
-        hard = log_store.hard_state()
-        if hard is None:
+        hard_state = log_store.hard_state()
+        if hard_state is None:
             return True
-        config = hard.configuration()
-        checksum = hard.base.checksum
-        for entry in log_store.entries(hard.base.index + 1, INT_MAX):
-            if config.get_disk_id(hard.name) == hard.disk_id or not is_intact(entry, checksum):
+        config = hard_state.configuration()
+        checksum = hard_state.base.checksum
+        for entry in log_store.entries(hard_state.base.index + 1, INT_MAX):
+            if config.get_disk_id(hard_state.name) == hard_state.disk_id or not is_intact(entry, checksum):
                 return False
             config = apply_entry(entry, config)
             checksum = entry.checksum
     except log_store.errors as error:
         raise log_store.to_fatal_error(error) from error
-    return config.get_disk_id(hard.name) != hard.disk_id and not config.has_removed(hard.disk_id)
+    return config.get_disk_id(hard_state.name) != hard_state.disk_id and not config.has_removed(hard_state.disk_id)
 
 
 def open_log(
@@ -191,70 +191,70 @@ def open_log(
     if it is another node's, or if the disk fails."""
     settings = plan.settings
     try:
-        hard = log_store.hard_state() or _create(plan, log_store, watermark_store, rng)
+        hard_state = log_store.hard_state() or _create_log(plan, log_store, watermark_store, rng)
     except log_store.errors as error:
         raise log_store.to_fatal_error(error) from error
-    if hard.name != settings.name:
+    if hard_state.name != settings.name:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{settings.data_dir} is the data directory of {hard.name}, not of {settings.name}: "
+            f"{settings.data_dir} is the data directory of {hard_state.name}, not of {settings.name}: "
             "check --name and --data-dir",
         )
-    return hard
+    return hard_state
 
 
-def _create(
+def _create_log(
     plan: Plan, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
 ) -> HardState:
     settings = plan.settings
-    first = genesis(plan.seed, settings.limits)
-    hard = HardState(
+    genesis_entry = genesis(plan.seed, settings.limits)
+    hard_state = HardState(
         DIRECTORY_FORMAT,
         settings.name,
         generate_id(rng),
         settings.joining,
-        first.payload,
-        first.checksum,
+        genesis_entry.payload,
+        genesis_entry.checksum,
     )
-    start_checks.create(log_store, watermark_store, hard, first)
-    return hard
+    start_checks.create(log_store, watermark_store, hard_state, genesis_entry)
+    return hard_state
 
 
-def _compare(plan: Plan, found: start_checks.Recovered) -> None:
+def _check_settings_match(plan: Plan, recovered: start_checks.Recovered) -> None:
     """Compare the directory with this node's settings. The directory decides; settings that
     contradict it raise `Fault` or `Misconfigured`."""
     settings = plan.settings
     directory = plan.settings.data_dir
-    ours = plan.seed
-    theirs = found.seed
-    if ours.authority != theirs.authority:
+    configured_seed = plan.seed
+    stored_seed = recovered.seed
+    if configured_seed.authority != stored_seed.authority:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
             f"{directory} belongs to a cluster with another authority, or only one of the two uses "
             "--insecure: check --certs and --data-dir",
         )
-    if found.hard_state.joining:
+    if recovered.hard_state.joining:
         return  # a node that joins gets everything else from its cluster
-    if ours.token != theirs.token:
+    if configured_seed.token != stored_seed.token:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
             f"{directory} belongs to a cluster with another --initial-cluster-token "
-            f"({theirs.token!r}, not {ours.token!r})",
+            f"({stored_seed.token!r}, not {configured_seed.token!r})",
         )
-    members = set(found.start.config_history[-1].names)
-    if not found.start.config_history[-1].is_formed and set(ours.names) not in (
+    members = set(recovered.start.config_history[-1].names)
+    if not recovered.start.config_history[-1].is_formed and set(configured_seed.names) not in (
         members,
-        set(theirs.names),
+        set(stored_seed.names),
     ):
         raise Misconfigured(
-            f"--initial-cluster names {', '.join(sorted(ours.names))}, but the cluster in {directory} "
+            f"--initial-cluster names {', '.join(sorted(configured_seed.names))}, but the cluster in {directory} "
             f"has the members {', '.join(sorted(members))}: name these"
         )
-    for name, given, stored in zip(
-        ClusterLimits._fields, settings.limits, found.limits, strict=True
+    for name, configured, stored in zip(
+        ClusterLimits._fields, settings.limits, recovered.limits, strict=True
     ):
-        if given < stored:
+        if configured < stored:
             raise Misconfigured(
-                f"--{name.replace('_', '-')} is {given}, but the cluster was created with "
+                f"--{name.replace('_', '-')} is {configured}, but the cluster was created with "
                 f"{stored}: a member with a smaller limit could not store what the others accept"
             )

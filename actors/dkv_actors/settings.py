@@ -53,7 +53,7 @@ class Settings(NamedTuple):
     raft: RaftSettings = RaftSettings()
     contacts: tuple[Address, ...] = ()
     policy: RetentionPolicy = RetentionPolicy()
-    slow_us: int = 0
+    slow_request_us: int = 0
     metrics: Address | None = None
 
 
@@ -76,8 +76,8 @@ def check_settings(settings: Settings) -> None:
         )
     if min(settings.policy) < 0:
         raise Misconfigured("--compact-keep-revisions and --quota must not be negative")
-    strangers = sorted(set(settings.advertised) - set(settings.members or settings.advertised))
-    if strangers and not settings.joining:  # a node that joins need not name the other members
+    unknown_names = sorted(set(settings.advertised) - set(settings.members or settings.advertised))
+    if unknown_names and not settings.joining:  # a node that joins need not name the other members
         raise Misconfigured(
-            f"--advertise-nodes names {', '.join(strangers)}, which --initial-cluster does not name"
+            f"--advertise-nodes names {', '.join(unknown_names)}, which --initial-cluster does not name"
         )

@@ -129,7 +129,7 @@ class MemoryNode:
     def _facts(self) -> dict[str, Any]:
         indexes = dict.fromkeys(("last", "saved", "commit"), self._index)
         consensus = {"role": "leader", "leader": _NAME, "term": 1, **indexes}
-        machine = self._machine.facts()
+        machine = self._machine.status()
         return {"node": {"name": _NAME}, "consensus": consensus, "log": {}, "machine": machine}
 
     def _append(self, kind: EntryKind, payload: bytes) -> None:

@@ -27,7 +27,7 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.pending import ETCD_PORT, Principal
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 from tests.support.outcome import Outcome, outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
@@ -71,7 +71,7 @@ class GatewayHarness:
         *,
         secure: bool = False,
         limits: ClusterLimits | None = None,
-        unsent: Unsent | None = None,
+        unsent: UnsentResponses | None = None,
     ) -> None:
         self.limits = limits or ClusterLimits()
         self.counters = Counters()
@@ -83,7 +83,7 @@ class GatewayHarness:
             self.admission,
             other_facts,
             self.applied,
-            unsent or Unsent(),
+            unsent or UnsentResponses(),
             self.counters,
             FOUNDING,
             no_key,

@@ -115,10 +115,10 @@ class Invariants:
         if name in self.distrusted:
             return
         if part == "log":
-            self._never_back((name, node.actors.disk, "durable term"), node.disk.term)
+            self._never_back((name, node.actors.disk_id, "durable term"), node.disk.term)
         elif not node.disk.state.going:  # else the next commit has begun, and may still fail
             self._never_back(
-                (name, node.actors.disk, "durable applied"), node.disk.meta.applied_index
+                (name, node.actors.disk_id, "durable applied"), node.disk.meta.applied_index
             )
 
     def leads(self, node: Any) -> None:

@@ -129,7 +129,7 @@ class Members:
         assert actors is not None
         where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
         level = self.nodes[name].plan.settings.raft.release.level
-        return self.manage(by, "join", name=name, disk=actors.disk, level=level, **where)
+        return self.manage(by, "join", name=name, disk=actors.disk_id, level=level, **where)
 
     def install(self, name: str, release: Release) -> None:
         """Give a node that is down the code of this release or of the next one."""

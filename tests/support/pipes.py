@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 
 
 class Mark:
@@ -15,17 +15,17 @@ class Mark:
 class Pipe:
     """One connection, used as the client port uses `unsent`."""
 
-    def __init__(self, unsent: Unsent, client: bytes) -> None:
+    def __init__(self, unsent: UnsentResponses, client: bytes) -> None:
         self._unsent = unsent
         self._client = client
-        unsent.names.setdefault(client, "")
+        unsent.principals.setdefault(client, "")
         self._messages: deque[tuple[int, Mark]] = deque()
         self.size = 0
 
     def post(self, size: int) -> None:
         mark = Mark()
         if self._unsent.add(self._client, size):
-            self._unsent.mark(self._client, mark)
+            self._unsent.track(self._client, mark)
         self._messages.append((size, mark))
         self.size += size
 

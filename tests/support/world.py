@@ -183,7 +183,7 @@ class World(Members, Network):
                     Settings(name, Path("/data", name), limits=self.limits, raft=raft),
                     cluster_seed,
                     peer_list,
-                    serial_of=serial_of,
+                    read_serial=serial_of,
                     sizes=sizes,
                 )
             )
@@ -372,7 +372,7 @@ class World(Members, Network):
         replaces its consensus actor, which has heard nobody yet."""
         if node.actors is None or node.raft.config.is_formed:
             return True
-        disk = node.actors.disk
+        disk = node.actors.disk_id
         if node.plan.joined is not None and node.plan.joined.is_member(node.name, disk):
             return True
         for name in self.running():
@@ -381,7 +381,7 @@ class World(Members, Network):
                 plan = node.plan._replace(joined=joined)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity
-                consensus = type(old)(node.raft, identity, plan.peer_list, plan.serial_of, joined)
+                consensus = type(old)(node.raft, identity, plan.peer_list, plan.read_serial, joined)
                 node.plan = plan
                 node.actors = node.actors._replace(consensus=consensus)
                 node.hosted[_CONSENSUS].actor = consensus

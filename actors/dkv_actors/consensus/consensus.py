@@ -229,7 +229,7 @@ class Consensus:
         """Whether this is a founder whose log has no configuration yet. Any thread may ask."""
         return not (self._raft.joining or self._raft.config.is_formed)
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         raft = self._raft
         role = raft.role
         facts: dict[str, Any] = {

@@ -62,7 +62,7 @@ from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches, is_poll
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.net.connections import KeyHolder
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 
 # Clients need these to find another node, and operators to see why this one is not ready.
 _SERVED_WHILE_CATCHING_UP = frozenset(("present", "members", "status", "withdraw"))
@@ -107,7 +107,7 @@ class Gateway:
         admission: Admission,
         others: Callable[[], dict[str, Any]],
         applied: AppliedEntries,
-        unsent: Unsent,
+        unsent: UnsentResponses,
         counters: Counters,
         seed: ClusterSeed,
         read_key: KeyReader,
@@ -177,7 +177,7 @@ class Gateway:
             self._handlers[type(msg)](msg)
         due_us = NEVER_US
         # After the letters: a message may have been read just before its connection ended.
-        if self._ended or self.unsent.is_crowded:
+        if self._ended or self.unsent.is_congested:
             due_us = self._check_connections()
         if self._revoked:
             due_us = min(due_us, self._cut_off_revoked())
@@ -263,13 +263,13 @@ class Gateway:
             return self._serving.obstacle
         if not self._admission.is_access_current and _needs_local_permissions(pending):
             return Code.NOT_READY, _CATCHING_UP
-        message = shares.obstacle(pending.client, pending.account)
+        message = shares.rejection_reason(pending.client, pending.account)
         if not message:
             return None
         if operation.name == "renew":  # so that a user's own overload does not expire its leases
             is_full = not shares.fits_reserve(pending.client, pending.account, pending.cost)
         elif operation.name == "status":
-            is_full = shares.held_by(pending.client) >= MAX_REQUESTS_PER_CONNECTION
+            is_full = shares.connection_usage(pending.client) >= MAX_REQUESTS_PER_CONNECTION
         else:
             is_full = operation.route != "here" or operation.is_long_poll
         return (Code.BUSY, message) if is_full else None
@@ -292,7 +292,7 @@ class Gateway:
             for client in clients:
                 self.unsent.drop(client)
         self.unsent.refresh()
-        return self._check_us if self.unsent.is_crowded else NEVER_US
+        return self._check_us if self.unsent.is_congested else NEVER_US
 
     def _cut_off_revoked(self) -> int:
         """End the connections of revoked keys whose time is over. Returns when to do so again."""
@@ -382,9 +382,9 @@ class Gateway:
         self._turn.out += self.readiness.begin(msg, number, obstacle)
 
     def _status(self) -> dict[str, Any]:
-        return {**self._others(), "gateway": self.facts()}
+        return {**self._others(), "gateway": self.status()}
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         access = self._admission.access
         return {
             "now_us": self._turn.now.us,

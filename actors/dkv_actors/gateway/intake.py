@@ -28,8 +28,8 @@ from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.fair_queue import FairQueue
 from dkv_actors.gateway.pending import COST_BYTES, PendingRequest
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.shares import ClientLimiter
-from dkv_actors.unsent import Unsent
+from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.unsent import UnsentResponses
 
 TURN_COST = 256  # some milliseconds, here and in the state machine
 _MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
@@ -49,7 +49,7 @@ class Intake:
         turn: Turn,
         admission: Admission,
         answers: Answers,
-        unsent: Unsent,
+        unsent: UnsentResponses,
         accept: Callable[[PendingRequest], int],
     ) -> None:
         self.budget = 0
@@ -62,7 +62,7 @@ class Intake:
         self._room = ClientLimiter(
             "messages waiting",
             connection=CLIENT_WINDOW_BYTES + MAX_REQUESTS_PER_CONNECTION * _MESSAGE_BYTES,
-            name=MAX_WAITING_BYTES // 2,
+            principal=MAX_WAITING_BYTES // 2,
             node=MAX_WAITING_BYTES,
             admits_light_users=True,
         )
@@ -73,7 +73,7 @@ class Intake:
         connections."""
         client = msg.client
         frame = msg.frame
-        name = self._unsent.names[client] = self._admission.account_of(msg.user_id, frame)
+        name = self._unsent.principals[client] = self._admission.account_of(msg.user_id, frame)
         if self.budget > 0 and not self.queue.flows:
             self.budget -= self._read(msg)
             return
@@ -81,7 +81,7 @@ class Intake:
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
         flow = (client, first == "renew" and name != GUESTS)
         size = len(frame) + _MESSAGE_BYTES
-        if message := self._room.obstacle(client, name):
+        if message := self._room.rejection_reason(client, name):
             may_use_reserve = len(frame) <= _RENEWALS_BYTES and flow not in self.queue.flows
             if not (may_use_reserve and self._room.fits_reserve(client, name, size)):
                 self._refuse(msg, message)
@@ -113,7 +113,7 @@ class Intake:
         also their refusals could fill the memory if nobody reads them. A message with a refusal may
         have been full of transactions, up to its fault."""
         unsent = self._unsent
-        if unsent.is_crowded and unsent.takes_nothing(msg.client):
+        if unsent.is_congested and unsent.is_blocked(msg.client):
             self._refuse(msg, _TAKES_NOTHING)
             return 1
         cost = 0

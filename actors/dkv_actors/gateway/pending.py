@@ -32,7 +32,7 @@ from dkv.protocol.frames import RequestMessage
 from dkv.protocol.ops import OPERATIONS, UNKNOWN
 from dkv.protocol.schema import OperationKind, RawOp, Role
 from dkv.protocol.txn import WriteFlags
-from dkv_actors.shares import ClientLimiter
+from dkv_actors.client_limiter import ClientLimiter
 
 _pack = new_packer()
 COST_BYTES = 4 * KIB  # so many bytes of a request cost as much as one operation
@@ -260,7 +260,7 @@ class PendingRequests:
         self.shares = ClientLimiter(
             "requests under way",
             connection=MAX_REQUESTS_PER_CONNECTION,
-            name=MAX_REQUESTS_PER_PRINCIPAL,
+            principal=MAX_REQUESTS_PER_PRINCIPAL,
             node=MAX_REQUESTS_IN_FLIGHT,
             admits_light_users=True,
         )

@@ -10,7 +10,7 @@ between the request and its reply, whether it was read before the confirmation o
 
 So a leader reads a lone get while its round is under way, and again if the state proves too old.
 Everything else is read once, after the confirmation: an answer that waits here is memory that
-`Unsent` does not see, and a follower's state is often too old.
+`UnsentResponses` does not see, and a follower's state is often too old.
 """
 
 from collections.abc import Callable

@@ -19,7 +19,7 @@ from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 
 _OF_ALL_KEYS = {"state_hash": None, "keys": None}  # what a restricted name must not learn
 
@@ -35,7 +35,7 @@ class LocalRequests:
         pending_requests: PendingRequests,
         answers: Answers,
         admission: Admission,
-        unsent: Unsent,
+        unsent: UnsentResponses,
         applied: AppliedEntries,
         limits: ClusterLimits,
         seed: ClusterSeed,

@@ -28,8 +28,8 @@ from dkv.protocol.ops import named_arguments
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.shares import ClientLimiter
-from dkv_actors.unsent import Unsent
+from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.unsent import UnsentResponses
 
 _ENDED_TOGETHER = 256  # polls, in one turn
 _LEADERLESS = "this node has not kept up with a leader for seconds: watch at another node"
@@ -49,7 +49,7 @@ class ClientWatches:
         turn: Turn,
         pending_requests: PendingRequests,
         answers: Answers,
-        unsent: Unsent,
+        unsent: UnsentResponses,
         begin: Callable[[PendingRequest], None],
     ) -> None:
         self._turn = turn
@@ -63,7 +63,7 @@ class ClientWatches:
         self._shares = ClientLimiter(
             "watches",
             connection=MAX_WATCHES_PER_CONNECTION,
-            name=MAX_WATCHES_PER_PRINCIPAL,
+            principal=MAX_WATCHES_PER_PRINCIPAL,
             node=MAX_WATCHES,
         )
         self._ending: dict[int, tuple[Code, str] | None] = {}  # by batch: the refusal, if any
@@ -83,7 +83,7 @@ class ClientWatches:
         now_us = self._turn.now.us
         if now_us >= self._leaderless_us:
             self._answers.refuse(pending, Code.NO_LEADER, _LEADERLESS)
-        elif message := self._shares.obstacle(pending.client, pending.account):
+        elif message := self._shares.rejection_reason(pending.client, pending.account):
             self._answers.refuse(pending, Code.BUSY, message)
         else:
             batch = self._batches[pending.client, pending.reply_to.id] = self._draw()
@@ -118,7 +118,7 @@ class ClientWatches:
 
     def drop(self, clients: set[bytes]) -> None:
         """Begin to forget the polls of connections that have ended."""
-        if any(map(self._shares.held_by, clients)):
+        if any(map(self._shares.connection_usage, clients)):
             self._ending |= {b: None for b, poll in self.polls.items() if poll.client in clients}
             self.deadline = 0
 

@@ -323,7 +323,7 @@ class Log:
             self._space = space
             out.append((CONSENSUS, DiskSpaceChanged(DiskPressure(space))))
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         """`turn_began_us` (monotonic; 0 between turns) shows a turn that hangs on the disk."""
         return {
             "turn_began_us": self.busy_since_us,

@@ -31,7 +31,7 @@ from dkv_actors.gateway.pending import ETCD_PORT, Principal
 from dkv_actors.net.sockets import KeyPair
 from dkv_actors.settings import Settings
 
-_CLOCKS_DIFFER_S = 3_600
+_MAX_CLOCK_SKEW_S = 3_600
 
 
 class AllowedKeys(NamedTuple):
@@ -41,8 +41,8 @@ class AllowedKeys(NamedTuple):
     of nodes with a valid certificate, for the ZAP handler. `by_name` maps names to Curve keys, also
     of expired certificates, for links to members. `clients` checks clients' certificates.
 
-    `certificates` has the name and the text of each node's certificate. `ends` says when each
-    certificate ends (Unix seconds), and `made_s` when the newest one was made. `passed_over` says
+    `certificates` has the name and the text of each node's certificate. `expiries` says when each
+    certificate ends (Unix seconds), and `made_s` when the newest one was made. `ignored_files` says
     which files could not be used, and why."""
 
     peer: KeyPair | None
@@ -51,12 +51,12 @@ class AllowedKeys(NamedTuple):
     by_name: dict[str, bytes]
     authority: bytes
     clients: Trust | None
-    ends: dict[str, int]
+    expiries: dict[str, int]
     certificates: tuple[tuple[str, bytes], ...] = ()
-    made_s: int = 0
-    passed_over: tuple[str, ...] = ()
+    newest_issued_s: int = 0
+    ignored_files: tuple[str, ...] = ()
 
-    def admitted(self, peer_list: PeerList) -> dict[bytes, str]:
+    def allowed_peer_keys(self, peer_list: PeerList) -> dict[bytes, str]:
         """The keys that may connect to the peer port: those of members, and of other nodes with a
         valid certificate."""
         return {key: name for name, _peer, key, _client in peer_list.members if key} | self.peers
@@ -71,8 +71,8 @@ class NodeCredentials:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self.child = KeyPair(*zmq.curve_keypair())
-        self._seen = self._read_stamps = self._stamps()
+        self.etcd_port_keys = KeyPair(*zmq.curve_keypair())
+        self._polled_versions = self._loaded_versions = self._stat_files()
         self.keys = self._load()
 
     def reload(self) -> None:
@@ -82,21 +82,21 @@ class NodeCredentials:
     def have_files_changed(self) -> bool:
         """Whether the files are others than were last read, and the same as at the call before: a
         copy that is under way is not read. It opens no file, so it may be called every second."""
-        before = self._seen
-        self._seen = self._stamps()
-        return before == self._seen != self._read_stamps
+        before = self._polled_versions
+        self._polled_versions = self._stat_files()
+        return before == self._polled_versions != self._loaded_versions
 
-    def _stamps(self) -> dict[Path, tuple[int, ...]]:
+    def _stat_files(self) -> dict[Path, tuple[int, ...]]:
         """What changes if a file is written or replaced, or a link on the way to it is."""
         files = self._settings.files
-        stamps: dict[Path, tuple[int, ...]] = {}
+        versions: dict[Path, tuple[int, ...]] = {}
         if files is not None:
             with suppress(OSError):  # `_load` says what is wrong
                 for path in sorted({*files, *files.peer_cert.parent.glob("*.cert")}):
                     with suppress(OSError):
                         status = path.stat()
-                        stamps[path] = status.st_ino, status.st_size, status.st_ctime_ns
-        return stamps
+                        versions[path] = status.st_ino, status.st_size, status.st_ctime_ns
+        return versions
 
     def use_renewed(self) -> None:
         """Read the files again, and use certificates that were renewed for the same keys. Raises
@@ -119,17 +119,17 @@ class NodeCredentials:
         keys = self.keys
         if files is None:
             return ""
-        ends = ((what, end_in_words(at, now_s)) for what, at in keys.ends.items())
-        found = [f"the certificate {what} {message}" for what, message in ends if message]
+        expiries = ((what, end_in_words(at, now_s)) for what, at in keys.expiries.items())
+        found = [f"the certificate {what} {message}" for what, message in expiries if message]
         if found:
             found[-1] += f": {how_to_renew(files.peer_cert.parent)}"
-        late_s = keys.made_s - now_s
-        if late_s > _CLOCKS_DIFFER_S:
+        late_s = keys.newest_issued_s - now_s
+        if late_s > _MAX_CLOCK_SKEW_S:
             found.append(
                 f"this machine's clock is at least {late_s // 3_600} h late (a certificate here is "
                 "newer): set the clock; until then clients with expired certificates may get in"
             )
-        return "; ".join((*found, *(f"file ignored: {message}" for message in keys.passed_over)))
+        return "; ".join((*found, *(f"file ignored: {message}" for message in keys.ignored_files)))
 
     @property
     def is_secure(self) -> bool:
@@ -141,12 +141,12 @@ class NodeCredentials:
     def server_keys(self) -> KeyPair | None:
         return self.keys.server
 
-    def verify(self, text: bytes, user: str, wall_s: int) -> Principal:
+    def verify(self, text: bytes, user_id: str, wall_s: int) -> Principal:
         """See `dkv_actors.gateway.admission.Verifier`."""
-        if user == self.child.public.decode():
+        if user_id == self.etcd_port_keys.public.decode():
             return ETCD_PORT
-        certificate = self._read(text, "your certificate", wall_s, ROLES)
-        if z85.encode(certificate.curve_key).decode() != user:
+        certificate = self._read_certificate(text, "your certificate", wall_s, ROLES)
+        if z85.encode(certificate.curve_key).decode() != user_id:
             message = "your certificate is not for this connection's key"
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         if certificate.role == "node":
@@ -168,16 +168,16 @@ class NodeCredentials:
     def read_member(self, text: bytes, name: str, wall_s: int) -> bytes:
         """The Curve key in the certificate of member `name`. Raises `InvalidRequestError` if it is not
         valid."""
-        certificate = self._read(text, "the certificate", wall_s, ("node",))
+        certificate = self._read_certificate(text, "the certificate", wall_s, ("node",))
         if certificate.name != name:
             message = f"the certificate is {certificate.name}'s, not {name}'s"
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         return certificate.curve_key
 
-    def _read(self, text: bytes, where: str, wall_s: int, roles: tuple[str, ...]) -> Certificate:
+    def _read_certificate(self, text: bytes, description: str, wall_s: int, roles: tuple[str, ...]) -> Certificate:
         assert self.keys.clients is not None
         try:
-            return self.keys.clients.read(text, where, wall_s, roles)
+            return self.keys.clients.read(text, description, wall_s, roles)
         except CertificateError as error:
             raise InvalidRequestError(error.code, str(error)) from error
 
@@ -185,7 +185,7 @@ class NodeCredentials:
         files = self._settings.files
         if files is None:
             return _NO_KEYS
-        self._read_stamps = self._stamps()  # first, so that no later change is missed
+        self._loaded_versions = self._stat_files()  # first, so that no later change is missed
         node = load_identity(
             files.peer_cert, files.peer_key, files.peer_trust, None, roles=("node",)
         )
@@ -197,26 +197,26 @@ class NodeCredentials:
         server = load_identity(
             files.server_cert, files.server_key, files.trust, None, roles=("server",)
         )
-        known, passed_over = certificates_beside(files.peer_cert.parent, node.trust)
-        known[node.certificate.name] = node.certificate
-        ends = {str(files.peer_cert): node.certificate.not_after}
-        ends[str(files.server_cert)] = server.certificate.not_after
-        ends |= {f"of {name}": c.not_after for name, c in known.items()}
-        del ends[f"of {node.certificate.name}"]
-        ends["of the authority"] = server.trust.not_after
+        node_certs, ignored_files = certificates_beside(files.peer_cert.parent, node.trust)
+        node_certs[node.certificate.name] = node.certificate
+        expiries = {str(files.peer_cert): node.certificate.not_after}
+        expiries[str(files.server_cert)] = server.certificate.not_after
+        expiries |= {f"of {name}": cert.not_after for name, cert in node_certs.items()}
+        del expiries[f"of {node.certificate.name}"]
+        expiries["of the authority"] = server.trust.not_after
         return AllowedKeys(
-            _pair(node),
-            _pair(server),
-            {c.curve_key: name for name, c in known.items() if c.is_valid(int(time.time()))},
-            {name: c.curve_key for name, c in known.items()},
+            _encode_key_pair(node),
+            _encode_key_pair(server),
+            {cert.curve_key: name for name, cert in node_certs.items() if cert.is_valid(int(time.time()))},
+            {name: cert.curve_key for name, cert in node_certs.items()},
             node.trust.authority,
             server.trust,
-            ends,
-            tuple((name, c.text) for name, c in known.items()),
-            max(c.serial for c in (server.certificate, *known.values())) // 1_000,
-            tuple(passed_over),
+            expiries,
+            tuple((name, cert.text) for name, cert in node_certs.items()),
+            max(cert.serial for cert in (server.certificate, *node_certs.values())) // 1_000,
+            tuple(ignored_files),
         )
 
 
-def _pair(identity: Identity) -> KeyPair:
+def _encode_key_pair(identity: Identity) -> KeyPair:
     return KeyPair(z85.encode(identity.pair.public), z85.encode(identity.pair.secret))

@@ -16,10 +16,10 @@ from typing import NamedTuple
 from dkv.ids import Address
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 
-_OWN = 64  # files, sockets and threads of a node alone (57 were counted)
-_OF_MEMBERS = 32  # links to eight others: two each, of two descriptors
-_PEERS_LEAST = 16
-_CLIENTS_LEAST = 8
+_NODE_DESCRIPTORS = 64  # files, sockets and threads of a node alone (57 were counted)
+_LINK_DESCRIPTORS = 32  # links to eight others: two each, of two descriptors
+_MIN_PEER_CONNECTIONS = 16
+_MIN_CLIENT_CONNECTIONS = 8
 _SHARE = 8  # one part in eight
 _TcpInfo = ctypes.c_uint64 * 17  # Linux's tcp_info, up to tcpi_bytes_acked and tcpi_bytes_received
 # `PyDLL` keeps the interpreter's lock. To get it back from a busy thread would take up to 5 ms per
@@ -27,42 +27,42 @@ _TcpInfo = ctypes.c_uint64 * 17  # Linux's tcp_info, up to tcpi_bytes_acked and 
 _getsockopt = ctypes.PyDLL(None).getsockopt
 
 
-class Places(NamedTuple):
+class ConnectionLimits(NamedTuple):
     """How many connections a port accepts (`taken`). `margin` more may be open for a moment, during
     handshakes and until connections that must leave have ended."""
 
-    taken: int
+    capacity: int
     margin: int
 
 
 def raise_limit() -> int:
     """Raise the soft limit of open files, as far as it is allowed and useful. Returns the limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    useful = _OWN + _OF_MEMBERS + MAX_PEER_CONNECTIONS + MAX_CONNECTIONS
-    wanted = useful if hard == resource.RLIM_INFINITY else min(hard, useful)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        return wanted
-    return useful if soft == resource.RLIM_INFINITY else soft
+    max_needed = _NODE_DESCRIPTORS + _LINK_DESCRIPTORS + MAX_PEER_CONNECTIONS + MAX_CONNECTIONS
+    new_limit = max_needed if hard == resource.RLIM_INFINITY else min(hard, max_needed)
+    if soft != resource.RLIM_INFINITY and soft < new_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
+        return new_limit
+    return max_needed if soft == resource.RLIM_INFINITY else soft
 
 
-def share_out(limit: int) -> tuple[Places, Places]:
+def compute_connection_limits(limit: int) -> tuple[ConnectionLimits, ConnectionLimits]:
     """How many connections the peer port and the client port may have, with so many files."""
-    peers = min(max(limit // _SHARE, _PEERS_LEAST), MAX_PEER_CONNECTIONS)
-    clients = min(max(limit - _OWN - _OF_MEMBERS - peers, _CLIENTS_LEAST), MAX_CONNECTIONS)
-    return _places(peers), _places(clients)
+    peers = min(max(limit // _SHARE, _MIN_PEER_CONNECTIONS), MAX_PEER_CONNECTIONS)
+    clients = min(max(limit - _NODE_DESCRIPTORS - _LINK_DESCRIPTORS - peers, _MIN_CLIENT_CONNECTIONS), MAX_CONNECTIONS)
+    return _split_margin(peers), _split_margin(clients)
 
 
-def advice(limit: int) -> str:
+def capacity_advice(limit: int) -> str:
     """What an operator can do if clients are refused for want of room."""
-    if share_out(limit)[1].taken < _places(MAX_CONNECTIONS).taken:
+    if compute_connection_limits(limit)[1].capacity < _split_margin(MAX_CONNECTIONS).capacity:
         return f"this process may open only {limit:,} files; allow more (ulimit -n, LimitNOFILE=)"
     return "this is the most that a node accepts; let clients share connections or use other nodes"
 
 
-def _places(count: int) -> Places:
+def _split_margin(count: int) -> ConnectionLimits:
     margin = count // _SHARE + 1
-    return Places(count - margin, margin)
+    return ConnectionLimits(count - margin, margin)
 
 
 class Traffic(NamedTuple):
@@ -73,12 +73,12 @@ class Traffic(NamedTuple):
     received: int
 
 
-def traffic_of(descriptor: int) -> Traffic:
+def read_traffic(descriptor: int) -> Traffic:
     """Nothing, if it is no TCP connection (any more)."""
-    facts = _TcpInfo()
+    info = _TcpInfo()
     size = ctypes.c_uint32(ctypes.sizeof(_TcpInfo))
-    _getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, facts, ctypes.byref(size))
-    return Traffic(facts[-2], facts[-1])
+    _getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
+    return Traffic(info[-2], info[-1])
 
 
 def is_traffic_counted() -> bool:
@@ -88,37 +88,37 @@ def is_traffic_counted() -> bool:
         with (
             socket.create_server(("127.0.0.1", 0)) as server,
             socket.create_connection(server.getsockname(), 1) as connection,
-            server.accept()[0] as other,
+            server.accept()[0] as server_side,
         ):
-            other.sendall(b"?")
-            return connection.recv(1) == b"?" and traffic_of(connection.fileno()).received > 0
+            server_side.sendall(b"?")
+            return connection.recv(1) == b"?" and read_traffic(connection.fileno()).received > 0
     except OSError:
         return False
 
 
-class Grip:
+class SocketHandle:
     """Holds a connection through a descriptor that was opened before, so that its own descriptor
     cannot be given to another connection meanwhile."""
 
     def __init__(self) -> None:
-        self._hand = socket.socket()
-        self._nothing = socket.socket()
+        self._socket = socket.socket()
+        self._placeholder = socket.socket()
 
-    def hold(self, descriptor: int) -> None:
+    def attach(self, descriptor: int) -> None:
         """Raises `OSError` if there is no such descriptor."""
-        os.dup2(descriptor, self._hand.fileno(), inheritable=False)
+        os.dup2(descriptor, self._socket.fileno(), inheritable=False)
 
-    def whose(self) -> str:
+    def peer_address(self) -> str:
         """The address of the other side."""
-        return str(Address(*self._hand.getpeername()[:2]))
+        return str(Address(*self._socket.getpeername()[:2]))
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         """End the connection that is held. Both sides are notified."""
-        self._hand.shutdown(socket.SHUT_RDWR)
+        self._socket.shutdown(socket.SHUT_RDWR)
 
-    def let_go(self) -> None:
-        os.dup2(self._nothing.fileno(), self._hand.fileno(), inheritable=False)
+    def detach(self) -> None:
+        os.dup2(self._placeholder.fileno(), self._socket.fileno(), inheritable=False)
 
     def close(self) -> None:
-        self._hand.close()
-        self._nothing.close()
+        self._socket.close()
+        self._placeholder.close()

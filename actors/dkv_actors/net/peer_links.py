@@ -20,7 +20,7 @@ from dkv.host.resolver import Resolver
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.messages import LogLine, PeerList
 from dkv_actors.net.mailbox import Context
-from dkv_actors.net.sockets import KeyPair, Keys, Link
+from dkv_actors.net.sockets import KeyPair, KeyProvider, Link
 
 _POLL_US = 10 * MS  # how often to check address look-ups under way
 _CHECK_US = 100 * MS  # how often to check whether the links are up
@@ -38,53 +38,53 @@ class PeerLinks:
         self,
         context: Context,
         node: str,
-        keys: Keys,
-        frame_bytes_max: int,
+        keys: KeyProvider,
+        max_frame_bytes: int,
         counters: Counters,
-        arrivals: dict[str, str],
+        incoming_peers: dict[str, str],
         resolver: Resolver,
-        say: Callable[[LogLine], None],
+        log: Callable[[LogLine], None],
     ) -> None:
-        """`arrivals` has the members that have just connected to this node, with their IP
+        """`incoming_peers` has the members that have just connected to this node, with their IP
         addresses; the ZAP handler's thread adds them. `say` takes log lines about members that
         cannot be reached."""
         self.counters = counters
         self.due_us = NEVER_US  # when to call `poll`
-        self._check_us = 0
+        self._next_check_us = 0
         self._keys = keys
         self._context = context
         self._node = node
-        self._frame_bytes_max = frame_bytes_max
-        self._arrivals = arrivals
+        self._max_frame_bytes = max_frame_bytes
+        self._incoming_peers = incoming_peers
         self._resolver = resolver
-        self._say = say
+        self._log = log
         self._logged: dict[str, str] = {}  # unreachable members and why, as last logged
         self._links: dict[str, Link] = {}
-        self._gone: tuple[str, ...] = ()  # former members, which may be switched off
+        self._removed: tuple[str, ...] = ()  # former members, which may be switched off
         self._trust_until_us: dict[str, int] = {}  # of those whose link is not distrusted yet
 
-    def introduce(self, peer_list: PeerList) -> None:
+    def update_members(self, peer_list: PeerList) -> None:
         """Have links to exactly these members, except those whose key is not known yet."""
-        own = self._keys()
-        self._gone = peer_list.removed
+        own_keys = self._keys()
+        self._removed = peer_list.removed
         members = {
             name: (peer, key)
             for name, peer, key, _client in peer_list.members
-            if name != self._node and (key or own is None)
+            if name != self._node and (key or own_keys is None)
         }
         for name in [n for n in self._links if n not in members]:
             self._links.pop(name).close()
         for name, (address, key) in members.items():
             link = self._links.get(name)
             server_key = z85.encode(key) if key else b""
-            target = address, server_key, own
-            if not link or link.target != target or (link.is_distrusted and name not in self._gone):
+            target = address, server_key, own_keys
+            if not link or link.target != target or (link.is_distrusted and name not in self._removed):
                 self._connect(name, *target)
         now_us = _now_us()
         self._trust_until_us = {
             name: self._trust_until_us.get(name, now_us + _TRUST_US)
             for name, link in self._links.items()
-            if name in self._gone and not link.is_distrusted
+            if name in self._removed and not link.is_distrusted
         }
         self.due_us = now_us
 
@@ -97,21 +97,21 @@ class PeerLinks:
             address,
             keys,
             server_key,
-            self._frame_bytes_max,
-            is_distrusted=name in self._gone,
+            self._max_frame_bytes,
+            is_distrusted=name in self._removed,
         )
 
-    def post(self, member: str, frame: bytes) -> None:
+    def send(self, member: str, frame: bytes) -> None:
         link = self._links.get(member)
         if link is None:
             self.counters.add("frames_dropped_member_unknown")
-        elif not link.post(frame):
+        elif not link.send(frame):
             self.counters.add("frames_dropped_pipe_full")
-            link.miss(_now_us())
-        elif link.down_us:
-            link.down_us = 0
+            link.note_send_failure(_now_us())
+        elif link.down_since_us:
+            link.down_since_us = 0
             if self._logged.pop(member, ""):
-                self._say(LogLine("info", "reached", f"{member} can be reached again"))
+                self._log(LogLine("info", "reached", f"{member} can be reached again"))
 
     def poll(self) -> None:
         """Find members again whose links are down, and distrust removed members. Those are sought
@@ -121,14 +121,14 @@ class PeerLinks:
             if now_us >= until_us:
                 del self._trust_until_us[name]
                 self._connect(name, *self._links[name].target)
-        is_due = now_us >= self._check_us
+        is_due = now_us >= self._next_check_us
         if is_due:
-            self._check_us = now_us + _CHECK_US
-        self.due_us = self._check_us
+            self._next_check_us = now_us + _CHECK_US
+        self.due_us = self._next_check_us
         for name, link in self._links.items():
-            if name in self._arrivals:
-                link.welcome(self._arrivals.pop(name), now_us)
-            elif is_due and (name not in self._gone or link.is_missed(now_us)):
+            if name in self._incoming_peers:
+                link.note_incoming_connection(self._incoming_peers.pop(name), now_us)
+            elif is_due and (name not in self._removed or link.is_failing(now_us)):
                 link.check(now_us)
             link.poll(now_us)
             if link.is_resolving:
@@ -139,16 +139,16 @@ class PeerLinks:
     def unreachable(self) -> dict[str, str]:
         """Members that this node cannot send to, each with its address and the reason."""
         now_us = _now_us()
-        troubles = {name: link.trouble(now_us) for name, link in self._links.items()}
-        return {name: why for name, why in troubles.items() if why and name not in self._gone}
+        reasons = {name: link.failure_reason(now_us) for name, link in self._links.items()}
+        return {name: reason for name, reason in reasons.items() if reason and name not in self._removed}
 
     def _log_unreachable(self) -> None:
         """Log the unreachable members if anything has changed."""
-        found = self.unreachable()
-        if not found.items() <= self._logged.items():
-            message = "; ".join(f"{name} at {why}" for name, why in found.items())
-            self._say(LogLine("warning", "unreachable", message))
-            self._logged |= found
+        unreachable = self.unreachable()
+        if not unreachable.items() <= self._logged.items():
+            message = "; ".join(f"{name} at {reason}" for name, reason in unreachable.items())
+            self._log(LogLine("warning", "unreachable", message))
+            self._logged |= unreachable
 
     def close(self) -> None:
         for link in self._links.values():

@@ -25,11 +25,11 @@ _FRAME_OVERHEAD_BYTES = 128  # in libzmq: a slot in a queue, and the header of a
 _SAMPLE_FRAMES = 4  # an estimate is renewed after so many frames,
 _SAMPLE_BYTES = 4 * KIB  # or so many bytes
 # The port never sees heartbeats: 42 bytes, one per second. libzmq answers each with 40 bytes.
-_HEARTBEATS_BYTES = 64  # per second, at most
-_SETTLE_US = 10 * SECOND  # heartbeats are deducted this seldom, so that many fall into one period
+_MAX_HEARTBEAT_BYTES_PER_S = 64  # per second, at most
+_OVERHEAD_INTERVAL_US = 10 * SECOND  # heartbeats are deducted this seldom, so that many fall into one period
 
 
-def overfull(
+def select_connections_to_close(
     connections: Connections, traffic: Callable[[int], Traffic], now_us: int
 ) -> list[Connection]:
     """Choose the connections of a port that must be closed.
@@ -43,32 +43,32 @@ def overfull(
         traffic: Returns the kernel's counts for a descriptor.
         now_us: Monotonic time.
     """
-    ending = []
+    to_close = []
     sizes: dict[Connection, int] = {}
-    for each in connections.all():
-        unread = _unread(each, traffic, now_us)
+    for connection in connections.all():
+        unread = _count_unread_bytes(connection, traffic, now_us)
         if unread > MAX_UNREAD_BYTES_PER_CONNECTION:
-            ending.append(each)
-        elif size := _estimate_memory(each, unread):
-            sizes[each] = size
+            to_close.append(connection)
+        elif size := _estimate_memory(connection, unread):
+            sizes[connection] = size
     if sum(sizes.values()) <= MAX_UNAUTHENTICATED_UNREAD_BYTES:
-        return ending
+        return to_close
 
-    of_user: Counter[KeyHolder | None] = Counter()
-    ranks: dict[Connection, int] = {}  # what its user holds with it and all smaller ones
-    for each in sorted(sizes, key=sizes.__getitem__):
-        holder: KeyHolder | None = connections.holder_of(each.user)
-        of_user[holder] += sizes[each]
-        if holder is None and of_user[None] > MAX_UNAUTHENTICATED_UNREAD_BYTES:
-            ending.append(each)
+    bytes_by_holder: Counter[KeyHolder | None] = Counter()
+    cumulative_bytes: dict[Connection, int] = {}  # what its user holds with it and all smaller ones
+    for connection in sorted(sizes, key=sizes.__getitem__):
+        holder: KeyHolder | None = connections.get_key_holder(connection.user_id)
+        bytes_by_holder[holder] += sizes[connection]
+        if holder is None and bytes_by_holder[None] > MAX_UNAUTHENTICATED_UNREAD_BYTES:
+            to_close.append(connection)
         else:
-            ranks[each] = of_user[holder]
+            cumulative_bytes[connection] = bytes_by_holder[holder]
     total = 0
-    for each in sorted(ranks, key=ranks.__getitem__):
-        total += sizes[each]
+    for connection in sorted(cumulative_bytes, key=cumulative_bytes.__getitem__):
+        total += sizes[connection]
         if total > MAX_UNREAD_BYTES:
-            ending.append(each)
-    return ending[::-1]
+            to_close.append(connection)
+    return to_close[::-1]
 
 
 def _estimate_memory(connection: Connection, unread: int) -> int:
@@ -78,31 +78,31 @@ def _estimate_memory(connection: Connection, unread: int) -> int:
     began says nothing: a client may send large values after many small requests.
     """
     sample = connection.sample
-    frames = connection.frames
-    read = connection.read
+    frames = connection.frames_read
+    bytes_read = connection.bytes_read
     if not unread:
         connection.sample = None
         return 0
     if sample is None:
-        connection.sample = BacklogSample(read, frames)
+        connection.sample = BacklogSample(bytes_read, frames)
         return unread
-    if frames - sample.frames >= _SAMPLE_FRAMES or read - sample.read >= _SAMPLE_BYTES:
-        frames_per_byte = (frames - sample.frames) / max(read - sample.read, 1)
-        sample = BacklogSample(read, frames, frames_per_byte)
+    if frames - sample.frames_read >= _SAMPLE_FRAMES or bytes_read - sample.bytes_read >= _SAMPLE_BYTES:
+        frames_per_byte = (frames - sample.frames_read) / max(bytes_read - sample.bytes_read, 1)
+        sample = BacklogSample(bytes_read, frames, frames_per_byte)
         connection.sample = sample
     return unread + int(unread * sample.frames_per_byte) * _FRAME_OVERHEAD_BYTES
 
 
-def _unread(connection: Connection, traffic: Callable[[int], Traffic], now_us: int) -> int:
+def _count_unread_bytes(connection: Connection, traffic: Callable[[int], Traffic], now_us: int) -> int:
     """How many bytes have arrived on a connection, and are neither read nor heartbeats."""
-    known = connection.read + connection.overhead
+    accounted = connection.bytes_read + connection.overhead_bytes
     acked, received = traffic(connection.descriptor)
-    period_us = now_us - connection.settled_us
-    if period_us >= _SETTLE_US:
-        answered = (acked - connection.acked) * 17 // 16
-        heartbeats = min(received - known, answered, _HEARTBEATS_BYTES * period_us // SECOND)
-        connection.overhead += heartbeats
-        connection.acked = acked
-        connection.settled_us = now_us
-        known += heartbeats
-    return max(received - known, 0)
+    period_us = now_us - connection.overhead_updated_us
+    if period_us >= _OVERHEAD_INTERVAL_US:
+        implied_by_pongs = (acked - connection.bytes_acked) * 17 // 16
+        heartbeats = min(received - accounted, implied_by_pongs, _MAX_HEARTBEAT_BYTES_PER_S * period_us // SECOND)
+        connection.overhead_bytes += heartbeats
+        connection.bytes_acked = acked
+        connection.overhead_updated_us = now_us
+        accounted += heartbeats
+    return max(received - accounted, 0)

@@ -101,7 +101,7 @@ class EventLoop:
         # The loop runs at least once a second, so a check that is long overdue means that it hangs.
         self.watchdog.watch(EVENT_LOOP, lambda: self._watchdog_due_us)
 
-    def post(self, to: Local, msg: Any) -> None:
+    def send(self, to: Local, msg: Any) -> None:
         """Send a letter to an actor. Any thread may call this."""
         self._mailbox.post((to, msg))
 
@@ -211,22 +211,22 @@ class EventLoop:
         for to, msg in outbox:
             if type(to) is PeerConnection:
                 if to.name != self._node:
-                    self._links.post(to.name, msg)
+                    self._links.send(to.name, msg)
                 else:
                     hosted[CONSENSUS].mailbox.post(FromPeer(b"", msg))
             elif type(to) is ClientConnection:
-                self._clients.post(to.routing_id, msg)
+                self._clients.send(to.routing_id, msg)
             elif type(to) is Local and to in hosted:
                 hosted[to].mailbox.post(msg)
             elif type(msg) is _TurnEnded:
                 hosted[LOG].is_away = False
             elif type(msg) is CloseConnections:
-                self._clients.end_connections(msg.user_ids)
+                self._clients.close_connections(msg.user_ids)
             else:
                 if type(msg) is PeerList:  # the node's own keys may have changed too
-                    self._links.introduce(msg)
-                    self._peers.renew()
-                    self._clients.renew()
+                    self._links.update_members(msg)
+                    self._peers.reload_keys()
+                    self._clients.reload_keys()
                 elif type(msg) is Stopped:  # but the gateway goes on, to refuse requests
                     hosted[Local(msg.actor)].has_ended = msg.actor != GATEWAY.value
                 self._report(msg)

@@ -54,14 +54,14 @@ class Network:
         self._context = context
         self.zap_handler = ZapHandler(
             context,
-            credentials.keys.admitted(members.peer_list(credentials.keys)),
+            credentials.keys.allowed_peer_keys(members.peer_list(credentials.keys)),
             insecure=not credentials.is_secure,
-            files=raise_limit(),
-            holder_of=actors.gateway.holder_of,
-            say=report,
+            max_open_files=raise_limit(),
+            get_key_holder=actors.gateway.holder_of,
+            log=report,
         )
         connections = self.zap_handler.connections
-        connections[CLIENT_DOMAIN].ended = actors.gateway.connection_ended
+        connections[CLIENT_DOMAIN].on_close = actors.gateway.connection_ended
         self.zap_handler.start()  # The ports reject all connections until the handler runs.
         frame_bytes_max = max_peer_frame_bytes(actors.limits)
         peer_port = PeerPort(
@@ -89,7 +89,7 @@ class Network:
             credentials.peer_keys,
             frame_bytes_max,
             actors.consensus.counters,
-            self.zap_handler.arrivals,
+            self.zap_handler.incoming_peers,
             members.resolver,
             report,
         )

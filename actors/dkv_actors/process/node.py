@@ -133,7 +133,7 @@ class Node:
             self._process_status,
             self._log_join_pending,
         )
-        self._disk_id = actors.disk
+        self._disk_id = actors.disk_id
         self._network = Network(settings, credentials, self._members, actors, report)
         self._watch_parts(actors)
         loop = threading.Thread(target=self._network.loop.run, name="event_loop", daemon=True)
@@ -236,7 +236,7 @@ class Node:
             "pid": os.getpid(),
             "secure": self._credentials.is_secure,
             "certificate_ends": {
-                name: expiry_s * 1_000 for name, expiry_s in self._credentials.keys.ends.items()
+                name: expiry_s * 1_000 for name, expiry_s in self._credentials.keys.expiries.items()
             },
             "up_us": time.monotonic_ns() // 1_000 - self._start_us,
             "cpu": {
@@ -246,7 +246,7 @@ class Node:
             "stalled": self._check_health(),
             "collector": self._gc.stats,
             "unreachable": self._network.links.unreachable(),
-            "connections": self._network.zap_handler.facts(),
+            "connections": self._network.zap_handler.status(),
         }
 
     def _serve_http(self) -> "HttpServer | None":
@@ -288,7 +288,7 @@ class Node:
             },
             requests=gateway.stats,
             handshakes=self._network.zap_handler.counters,
-            certificate_expiries=lambda: self._credentials.keys.ends,
+            certificate_expiries=lambda: self._credentials.keys.expiries,
             directory=directory.path,
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
             stalled=self._check_health,
@@ -353,15 +353,15 @@ class Node:
                 self._has_served = self._has_served or event.reason == "open"
                 log_event(event.severity, event.reason, event.message, event.request_id)
             case Probe():
-                self._network.loop.post(Local.GATEWAY, event)
+                self._network.loop.send(Local.GATEWAY, event)
             case CheckDisk():
-                self._network.loop.post(Local.LOG, event)
+                self._network.loop.send(Local.LOG, event)
             case StateCommitted():
-                self._network.loop.post(Local.MACHINE, event)
+                self._network.loop.send(Local.MACHINE, event)
             case ActorFailed():
                 self._fail(event)
             case PeerList():
-                self._network.zap_handler.peers = self._credentials.keys.admitted(event)
+                self._network.zap_handler.peers = self._credentials.keys.allowed_peer_keys(event)
                 self._members.update(event)
             case _:
                 pass
@@ -399,7 +399,7 @@ class Node:
         keys = self._credentials.keys
         zap_handler = self._network.zap_handler
         zap_handler.peers = {**zap_handler.peers, **keys.peers}
-        self._network.loop.post(Local.CONSENSUS, self._members.peer_list(keys))
+        self._network.loop.send(Local.CONSENSUS, self._members.peer_list(keys))
         if self._etcd is not None and self._child is not None:  # The child pins the server's key.
             self._child.configure(self._etcd.encode_config(self._credentials))
         log_event("info", "reload", "certificates and keys were read again")
@@ -407,7 +407,7 @@ class Node:
 
     def _load_renewed_certificates(self, severity: str) -> None:
         """Switch to renewed certificate files, or log why they cannot be used."""
-        old_expiries = self._credentials.keys.ends
+        old_expiries = self._credentials.keys.expiries
         try:
             self._credentials.use_renewed()
         except DkvError as error:
@@ -415,7 +415,7 @@ class Node:
             log_event(severity, "certificate", message)
         if any(
             expiry_s != old_expiries.get(name, expiry_s)
-            for name, expiry_s in self._credentials.keys.ends.items()
+            for name, expiry_s in self._credentials.keys.expiries.items()
         ):
             log_event("info", "certificate", "renewed certificates are in use")
 
@@ -432,7 +432,7 @@ class Node:
             self._child.configure(None)
             self._wait_until_stopped(CHILD_NAME)
         for actor in _STOP_ORDER:
-            self._network.loop.post(actor, Stop())
+            self._network.loop.send(actor, Stop())
             self._wait_until_stopped(actor.value)
 
     def _wait_until_stopped(self, actor: str) -> None:
@@ -456,6 +456,6 @@ class Node:
         """
         for actor in (Local.MACHINE, Local.LOG):
             if actor.value not in self._failed_actors:
-                self._network.loop.post(actor, Stop())
+                self._network.loop.send(actor, Stop())
                 with suppress(DkvError, ActorCrashError):  # Report only the original error.
                     self._wait_until_stopped(actor.value)

@@ -19,7 +19,7 @@ from dkv.messages.entries import genesis
 from dkv.messages.messages import LogLine, PeerList
 from dkv.raft.configuration import Configuration
 from dkv.security.certificate import serial_of
-from dkv_actors.assembly import Actors, Plan, assemble, is_formed, lacks_own_entry, open_log
+from dkv_actors.assembly import Actors, Plan, assemble, has_configuration, lacks_own_entry, open_log
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import ClusterInfo, JoinClient, JoinPendingError
 from dkv_actors.process.logger import log_event
@@ -71,7 +71,7 @@ def start(
         )
         log_event("warning", "set_aside", message)
     log_store = directory.log_store()
-    is_member = is_formed(log_store)
+    is_member = has_configuration(log_store)
     if (hard_state := log_store.hard_state()) is not None:
         settings = settings._replace(joining=hard_state.joining)
     elif settings.joining or archive.was_evicted(directory.path):
@@ -116,7 +116,7 @@ def start(
     )
     if credentials.is_secure:
         plan = plan._replace(
-            verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
+            verify=credentials.verify, read_key=credentials.read_member, read_serial=serial_of
         )
     actors = assemble(plan, log_store, watermark_store, disk_space, directory, SystemRandom())
     log_store.preallocate_wal(disk_space.limit_preallocation(WAL_BYTES))

@@ -1,14 +1,14 @@
 """The one place where reads wait: for their index, for their turn, and for a client that is slow.
 
 A request of 60 bytes may have an answer of a megabyte, and nobody knows before it is read. So a
-read begins only while its connection has few unsent bytes (`Unsent`), and an answer's size counts
+read begins only while its connection has few unsent bytes (`UnsentResponses`), and an answer's size counts
 as work of the turn.
 
 Each connection has a queue for each kind of read. Users take turns, and so do the queues of a user.
 So a read waits for one step of other users, and a get does not wait for a count of its own
 connection. Gets are answered here. Every other queue is a job of the runner while it can go on.
 
-A read that needs several steps collects its answer where `Unsent` does not see it. So only a few
+A read that needs several steps collects its answer where `UnsentResponses` does not see it. So only a few
 such reads go on at once. The others drop what their first step has found, and begin again later.
 """
 
@@ -28,7 +28,7 @@ from dkv.messages.entries import Caller
 from dkv.messages.messages import Read, ReadResponse
 from dkv.protocol.ops import Get
 from dkv_actors.state_machine.job_runner import Job, JobRunner
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 
 _SWEEP_US = 20 * MS  # how often to search for passed deadlines, and for clients that have read on
 _REQUEST_US = 10  # of work for each answer, mostly the gateway's
@@ -44,7 +44,7 @@ _Waiting = tuple[int, int, int, int, tuple[Any, ...], Caller]
 class ReadQueue:
     """`queues` is empty if no read waits. `keep_history` is called while a backup is being read."""
 
-    def __init__(self, runner: JobRunner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
+    def __init__(self, runner: JobRunner, unsent: UnsentResponses, keep_history: Callable[[], None]) -> None:
         self._runner = runner
         self._unsent = unsent
         self._keep_history = keep_history
@@ -97,7 +97,7 @@ class ReadQueue:
             elif queue[1] == _GETS:
                 ready.append(queue)
             else:
-                user = self._unsent.names.get(queue[0], "")
+                user = self._unsent.principals.get(queue[0], "")
                 runner.start(queue, partial(self._read_in_steps, queue), user)
         if ready:
             if self._last_served:
@@ -112,7 +112,7 @@ class ReadQueue:
         waited longest begins, because one large answer can use up a turn."""
         by_user: defaultdict[str, list[_Queue]] = defaultdict(list)
         for queue in ready:
-            by_user[self._unsent.names.get(queue[0], "")].append(queue)
+            by_user[self._unsent.principals.get(queue[0], "")].append(queue)
         users = sorted(by_user, key=lambda user: self._last_served.get(user, 0))
         rounds = zip_longest(*[by_user[user] for user in users])
         return deque(filter(None, chain.from_iterable(rounds)))
@@ -130,7 +130,7 @@ class ReadQueue:
             reads = awake.pop(queue)  # to be the last in the next turn
             index, deadline_us, batch, place, ops, caller = reads.popleft()
             state.budget.charge(_REQUEST_US)
-            self._last_served[self._unsent.names.get(queue[0], "")] = state.budget.spent_us
+            self._last_served[self._unsent.principals.get(queue[0], "")] = state.budget.spent_us
             answer, left = get(state, ops, caller, end_us)
             if left:
                 reads.appendleft((index, deadline_us, batch, place, ops[-left:], caller))
@@ -189,7 +189,7 @@ class ReadQueue:
     def _may_be_long(self, queue: _Queue) -> bool:
         """Whether this queue has a place among the long reads, or gets one now."""
         self._long = {each: name for each, name in self._long.items() if each in self._runner}
-        name = self._unsent.names.get(queue[0], "")
+        name = self._unsent.principals.get(queue[0], "")
         names = list(self._long.values())
         if len(names) < _LONG_READS_MAX and (not name or names.count(name) < _LONG_READS_MAX // 4):
             self._long[queue] = name

@@ -48,7 +48,7 @@ from dkv_actors.state_machine.snapshot_receiver import RECEIVING, SnapshotReceiv
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.state_machine.watches import Watches
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 
 
 class StateMachine:
@@ -67,7 +67,7 @@ class StateMachine:
         policy = policy or RetentionPolicy(0, 0)
         self.counters = counters
         self.deadline = 0  # of the chores
-        self.unsent = Unsent()  # the client port keeps it up to date
+        self.unsent = UnsentResponses()  # the client port keeps it up to date
         self._runner = runner = JobRunner(state)
         runner.start("check", self._check)
         self._commits = commits = CommitScheduler()
@@ -240,7 +240,7 @@ class StateMachine:
         )
         runner.out += [(Local.CONSENSUS, installed), (GATEWAY, installed)]
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         state = self._runner.state
         return {
             "applied": state.applied_index,

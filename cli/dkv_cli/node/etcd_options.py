@@ -46,7 +46,7 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildSpec:
 
     def first_line(credentials: NodeCredentials) -> bytes:
         server = credentials.keys.server
-        child = credentials.child
+        child = credentials.etcd_port_keys
         if server is None:
             return port_settings.to_line()
         keys = child.public.decode(), child.secret.decode(), server.public.decode()

@@ -466,7 +466,7 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         policy=RetentionPolicy(
             given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]
         ),
-        slow_us=given["slow_request_ms"] * MS,
+        slow_request_us=given["slow_request_ms"] * MS,
         metrics=_metrics(given["metrics_address"]),
     )
 

@@ -100,7 +100,7 @@ def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
     assert len(tail.commands) > len(ALONE) ** 2
     assert all(0 <= row[3] <= state.revision for row in tail.commands)
     gateway = world.nodes["n1"].actors.gateway  # type: ignore[union-attr]
-    assert gateway.facts()["in_flight"] == 0
+    assert gateway.status()["in_flight"] == 0
     assert {name for name, _code in gateway.stats.counts()} - OPERATIONS.keys() == {"unknown"}
 
 

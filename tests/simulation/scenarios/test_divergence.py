@@ -80,7 +80,7 @@ def found(world: World) -> list[str]:
     names = sorted(m["name"] for m in members if "Replicas differ" in problem_seen_by_leader(m))
     node = world.nodes[leader]
     assert node.actors is not None
-    assert len(node.actors.consensus.facts()["differing"]) == len(names)
+    assert len(node.actors.consensus.status()["differing"]) == len(names)
     assert [*world.call(leader, "status").result["consensus"]["differing"]] == names
     said = [line for line in node.said if line.reason.startswith("replicas_")]
     if names:

@@ -231,7 +231,7 @@ def renewals_leave_room_for_others(seed: int) -> None:
     front.present("anna", "writer", "a")
     for number in range(100):
         front.send(*[("renew", 7)] * dice.randint(1, 1_024), user="a", client=b"%d" % number)
-    held = front.gateway.facts()["in_flight"]
+    held = front.gateway.status()["in_flight"]
     assert held <= 1.5 * MAX_REQUESTS_PER_PRINCIPAL, (
         "renewals exceed their user's share and reserve"
     )

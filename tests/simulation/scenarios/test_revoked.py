@@ -227,7 +227,7 @@ def test_a_watch_ends_soon_after_its_grant_is_removed() -> None:
     world.wait(200 * MS)
     world.change("access_remove", name="web")
     assert world.reply(poll, 200 * MS).code == "denied"
-    assert world.nodes[world.follower].actors.gateway.facts()["in_flight"] == 0
+    assert world.nodes[world.follower].actors.gateway.status()["in_flight"] == 0
     assert len(world.said(world.follower, "denied")) == 1
 
 

@@ -325,7 +325,7 @@ class Interpreter:
             return
         fields: dict[str, Any] = {"name": name}
         if op == "join":
-            disk = self._world.nodes[name].actors.disk
+            disk = self._world.nodes[name].actors.disk_id
             address = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
             fields = {"name": name, "disk": disk, **address}
         fields |= {word: True for word in words if word in ("force", "learner")}

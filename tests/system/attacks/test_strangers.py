@@ -18,7 +18,7 @@ from dkv.protocol.ops import operation
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Budget, Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, wait_until
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
@@ -162,7 +162,7 @@ def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
     handler.start()
     connections = handler.connections[CLIENT_DOMAIN]
     here = Address("127.0.0.1", 0)
-    more = counters, connections, Unsent()
+    more = counters, connections, UnsentResponses()
     port = ClientPort(context, here, CLIENT_DOMAIN, lambda: keys, 1_000, *more)
     stranger = KeyPair(*zmq.curve_keypair())
     options = [

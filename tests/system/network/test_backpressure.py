@@ -13,7 +13,7 @@ SCRIPT = """
 import sys, time, zmq
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.sockets import PeerPort, ClientPort, CLIENT_DOMAIN, PEER_DOMAIN
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 from dkv.counters import Counters
 from dkv.ids import Address
 from tests.support.processes.ports import free_ports
@@ -23,7 +23,7 @@ handler = ZapHandler(context, {}, insecure=True)
 handler.start()
 [number] = free_ports(1)
 kind, domain, *more = {
-    "peer": (PeerPort, PEER_DOMAIN), "client": (ClientPort, CLIENT_DOMAIN, Unsent())
+    "peer": (PeerPort, PEER_DOMAIN), "client": (ClientPort, CLIENT_DOMAIN, UnsentResponses())
 }[sys.argv[1]]
 address, connections = Address("127.0.0.1", number), handler.connections[domain]
 port = kind(context, address, domain, lambda: None, 1 << 20, Counters(), connections, *more)
@@ -46,7 +46,7 @@ import resource, select, socket, struct, sys, time, zmq
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Budget
 from dkv_actors.net.sockets import ClientPort, PeerPort, CLIENT_DOMAIN, PEER_DOMAIN
-from dkv_actors.unsent import Unsent
+from dkv_actors.unsent import UnsentResponses
 from dkv.counters import Counters
 from dkv.ids import Address
 from tests.support.processes.attackers import greeting
@@ -55,7 +55,7 @@ context = zmq.Context(io_threads=2)
 handler = ZapHandler(context, {}, insecure=True)
 handler.start()
 kind, domain, *more = {
-    "peer": (PeerPort, PEER_DOMAIN), "client": (ClientPort, CLIENT_DOMAIN, Unsent())
+    "peer": (PeerPort, PEER_DOMAIN), "client": (ClientPort, CLIENT_DOMAIN, UnsentResponses())
 }[sys.argv[1]]
 here, connections = Address("127.0.0.1", 0), handler.connections[domain]
 port = kind(context, here, domain, lambda: None, 1 << 20, Counters(), connections, *more)

@@ -38,7 +38,7 @@ def context() -> Iterator[Context]:
 
 def to_n2(context: Context, port: int, came: dict[str, str]) -> PeerLinks:
     links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver(), print)
-    links.introduce(
+    links.update_members(
         PeerList((MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),))
     )
     return links
@@ -46,7 +46,7 @@ def to_n2(context: Context, port: int, came: dict[str, str]) -> PeerLinks:
 
 def test_the_zap_handler_reports_which_member_has_connected(context: Context) -> None:
     handler = ZapHandler(context, {z85.decode(OWN.public): "n1"}, insecure=False)
-    came = handler.arrivals
+    came = handler.incoming_peers
     handler.start()
     at = Address("127.0.0.1", 0)
     connections = handler.connections[PEER_DOMAIN]
@@ -54,7 +54,7 @@ def test_the_zap_handler_reports_which_member_has_connected(context: Context) ->
     with closing(made) as peer_port:
         port = int(peer_port.socket.last_endpoint.rpartition(b":")[2])
         with closing(to_n2(context, port, {})) as links:
-            links.post("n2", b"frame")
+            links.send("n2", b"frame")
             wait_until(lambda: came, "somebody came")
     assert came == {"n1": "127.0.0.1"}
 
@@ -69,13 +69,13 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
         with closing(
             PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), {}, Resolver(), print)
         ) as links:
-            links.introduce(PeerList((n2,)))
-            links.introduce(PeerList((n2,), removed=("n2",)))
+            links.update_members(PeerList((n2,)))
+            links.update_members(PeerList((n2,), removed=("n2",)))
 
             def is_told() -> bool:
                 links.poll()
                 if links._links["n2"].is_distrusted:
-                    links.post("n2", b"removed")
+                    links.send("n2", b"removed")
                 return bool(removed.poll(0))
 
             wait_until(is_told, "a letter on the new link")
@@ -101,7 +101,7 @@ def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Co
         away.settimeout(WAIT_TIMEOUT_S)
         with away.accept()[0]:  # it stays silent: the link waits for the handshake
             old = links._links["n2"]._socket
-            links.post("n2", b"nobody takes it")
+            links.send("n2", b"nobody takes it")
             links.poll()
             assert links._links["n2"]._socket is old
             came["n2"] = "127.0.0.1"
@@ -130,7 +130,7 @@ class Moving:
             context, "n1", lambda: OWN, 1_000, Counters(), self.came, resolver, print
         )
         n2 = ("n2", f"n2.test:{self.port}", z85.decode(OTHER.public), "")
-        self.links.introduce(PeerList((n2,)))
+        self.links.update_members(PeerList((n2,)))
         self.link = self.links._links["n2"]
 
     def _look_up(self, address: Address) -> tuple[str, ...]:
@@ -171,7 +171,7 @@ class Moving:
 
     def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
         self.idle_until(lambda: self.link._ip.startswith(host) and self.link.is_up)
-        self.links.post("n2", b"vote")
+        self.links.send("n2", b"vote")
         return bool(n2.poll(int(WAIT_TIMEOUT_S * 1_000)))
 
 
@@ -230,8 +230,8 @@ def test_a_link_that_refuses_every_other_frame_spares_the_name_server(context: C
     resolver = Resolver(look_up=look_up, start=lambda work: work())
     with closing(Link(context, resolver, f"n2.test:{port}", OWN, OTHER.public, 1_000)) as link:
         for now_us in range(10 * MS, SECOND, 10 * MS):
-            link.miss(now_us)
-            link.down_us = 0  # the next frame was taken
+            link.note_send_failure(now_us)
+            link.down_since_us = 0  # the next frame was taken
             if now_us % (100 * MS) == 0:
                 link.check(now_us)
             link.poll(now_us)

@@ -4,23 +4,23 @@ They are counted with marks: messages whose release ZeroMQ reports.
 """
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
-from dkv_actors.unsent import MARK_BYTES, Unsent
+from dkv_actors.unsent import TRACKING_INTERVAL_BYTES, UnsentResponses
 from tests.support.pipes import Mark, Pipe
 
 
 def test_one_message_per_64_kib_is_marked() -> None:
-    unsent = Unsent()
-    unsent.names[b"c"] = ""
+    unsent = UnsentResponses()
+    unsent.principals[b"c"] = ""
     marks = []
     for number in range(100):
         marks.append(unsent.add(b"c", 8 * KIB))
         if marks[-1]:
-            unsent.mark(b"c", Mark())
+            unsent.track(b"c", Mark())
         assert marks[-1] == (number % 8 == 7)
 
 
 def test_small_replies_to_many_connections_are_no_marks() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     pipes = [Pipe(unsent, b"%d" % number) for number in range(10_000)]
     for pipe in pipes:
         pipe.post(100)
@@ -29,7 +29,7 @@ def test_small_replies_to_many_connections_are_no_marks() -> None:
 
 
 def test_a_connection_is_full_until_it_has_taken_something() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     slow = Pipe(unsent, b"slow")
     quick = Pipe(unsent, b"quick")
     while not unsent.is_full(b"slow"):
@@ -37,25 +37,25 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
         quick.post(100 * KIB)
         quick.take(1)
     assert not unsent.is_full(b"quick")
-    assert abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= 2 * MARK_BYTES + 100 * KIB
+    assert abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= 2 * TRACKING_INTERVAL_BYTES + 100 * KIB
     slow.take(2)
     assert not unsent.is_full(b"slow")
 
 
 def test_small_replies_fill_a_connection_too() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     pipe = Pipe(unsent, b"c")
-    for _ in range(MAX_UNSENT_BYTES_PER_CONNECTION // 256 + MARK_BYTES // 256):
+    for _ in range(MAX_UNSENT_BYTES_PER_CONNECTION // 256 + TRACKING_INTERVAL_BYTES // 256):
         pipe.post(0)
     assert unsent.is_full(b"c")
 
 
-def crowd(unsent: Unsent, name: str) -> list[Pipe]:
+def crowd(unsent: UnsentResponses, name: str) -> list[Pipe]:
     """Connections of a name that get a MiB each, until they may get no more."""
     pipes: list[Pipe] = []
     while True:
         client = f"{name} {len(pipes)}".encode()
-        unsent.names[client] = name
+        unsent.principals[client] = name
         if unsent.is_full(client):
             return pipes
         pipes.append(Pipe(unsent, client))
@@ -63,13 +63,13 @@ def crowd(unsent: Unsent, name: str) -> list[Pipe]:
 
 
 def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     quarter = MAX_UNSENT_BYTES // 4 // MIB
     assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [quarter // 16]
 
 
 def test_a_user_far_beyond_its_limit_loses_the_connections_that_hold_most() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     pipes = crowd(unsent, "anna")
     crowd(unsent, "bert")[0].post(30 * MIB)
     pipes[3].post(20 * MIB)
@@ -80,24 +80,24 @@ def test_a_user_far_beyond_its_limit_loses_the_connections_that_hold_most() -> N
 
 
 def test_a_name_has_room_again_when_its_other_connections_have_taken_their_replies() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     for pipe in crowd(unsent, "anna"):
         pipe.take_all()
     unsent.refresh()
-    unsent.names[b"new"] = "anna"
+    unsent.principals[b"new"] = "anna"
     assert not unsent.is_full(b"new")
 
 
 def test_many_connections_of_a_full_name_get_fewer_small_replies() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     pipes = crowd(unsent, "anna")
-    assert not unsent.takes_nothing(b"anna 0")
+    assert not unsent.is_blocked(b"anna 0")
     pipes[0].post(MIB)
-    assert unsent.takes_nothing(b"anna 0")
+    assert unsent.is_blocked(b"anna 0")
 
 
 def test_a_closed_connection_is_not_full() -> None:
-    unsent = Unsent()
+    unsent = UnsentResponses()
     Pipe(unsent, b"c").post(MAX_UNSENT_BYTES_PER_CONNECTION)
     assert unsent.is_full(b"c")
     unsent.drop(b"c")

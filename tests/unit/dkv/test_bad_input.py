@@ -133,7 +133,7 @@ class Peering:
         self.actor = Consensus(Raft(start, 101, RaftSettings(timing), rng), CHARTER, peer_list)
         self.counters = self.actor.counters
         self.handle([])
-        self.before = self.facts()
+        self.before = self.status()
 
     def handle(self, batch: list[Any]) -> list[tuple[Any, Any]]:
         return self.actor.handle(batch, Instant(1_000_000, 0))
@@ -142,7 +142,7 @@ class Peering:
         """Handle these letters, sent over a connection with the key of `whose`."""
         return self.handle([FromPeer(key_of(whose), encode_frame(envelope, letters))])
 
-    def facts(self) -> tuple[int, ...]:
+    def status(self) -> tuple[int, ...]:
         raft = self.actor._raft
         return (
             raft.term,
@@ -154,7 +154,7 @@ class Peering:
 
     def only_counted(self, out: list[tuple[Any, Any]], counter: str) -> None:
         assert out == []
-        assert self.facts() == self.before
+        assert self.status() == self.before
         assert self.counters.as_dict() == {counter: 1}
 
 
@@ -183,7 +183,7 @@ def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None
     stranger = replace(LEADER, cluster_id=bytes(16))
     assert [type(x) for x in answers(peering.take(stranger, HUGE))] == [ClusterMismatched]
     assert answers(peering.take(stranger, HUGE)) == []
-    assert peering.facts() == peering.before
+    assert peering.status() == peering.before
     assert peering.counters.as_dict() == {"peer_of_another_cluster": 2}
 
 
@@ -198,7 +198,7 @@ def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter
     peering = Peering()
     changed: dict[str, Any] = {field: b"\1" * 8}
     peering.take(replace(LEADER, **changed), HUGE)
-    assert peering.facts() == peering.before
+    assert peering.status() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
 
 
@@ -211,7 +211,7 @@ def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter
     changed: dict[str, Any] = {field: 5}
     out = peering.take(replace(LEADER, **changed), HUGE)
     assert [type(msg) for msg in answers(out)] == [Hello]
-    assert peering.facts() == peering.before
+    assert peering.status() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
 
 
@@ -237,7 +237,7 @@ def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
 def test_row_17_a_foreign_disk_changes_no_term(formed: bytes, counter: str) -> None:
     peering = Peering()
     peering.take(replace(LEADER, disk_id=99, bootstrap_checksum=formed), HUGE)
-    assert peering.facts() == peering.before
+    assert peering.status() == peering.before
     assert peering.counters.as_dict() == {counter: 1}
 
 

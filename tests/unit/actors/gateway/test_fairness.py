@@ -153,7 +153,7 @@ def test_the_waiting_messages_of_an_ended_connection_are_dropped() -> None:
     front.handle(*messages(MEMBERS, count=5 * TURN_COST), *messages(("renew", 7)))
     front.wait(SECOND)
     assert (len(front.told), front.inside) == (TURN_COST, [])
-    assert (front.gateway._intake._room.total, front.gateway.unsent.names) == (0, {})
+    assert (front.gateway._intake._room.total, front.gateway.unsent.principals) == (0, {})
 
 
 def test_a_connection_that_reads_no_replies_is_refused_unread() -> None:

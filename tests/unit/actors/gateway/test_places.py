@@ -34,7 +34,7 @@ def secured() -> GatewayHarness:
 
 
 def in_flight(front: GatewayHarness) -> int:
-    return front.gateway.facts()["in_flight"]
+    return front.gateway.status()["in_flight"]
 
 
 def end(front: GatewayHarness, client: bytes) -> None:

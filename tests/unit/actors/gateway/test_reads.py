@@ -85,8 +85,8 @@ def test_thousands_of_unconfirmed_reads_that_expire_at_once_take_several_turns()
     for _ in range(2_000):
         front.send(GET, ttl_ms=100)
     front.now_us += 200 * MS
-    while before := front.gateway.facts()["in_flight"]:
+    while before := front.gateway.status()["in_flight"]:
         assert front.gateway.deadline <= front.now_us
         front.handle()
-        assert 0 < before - front.gateway.facts()["in_flight"] <= 500
+        assert 0 < before - front.gateway.status()["in_flight"] <= 500
     assert front.codes() == ["no_leader"] * 2_000

@@ -79,7 +79,7 @@ def test_a_long_answer_comes_in_pieces() -> None:
     assert [(told.place, told.outcome.result) for told in front.told] == [
         *enumerate([b"a", b"b", b"c", b"d", b"e"])
     ]
-    assert front.gateway.facts()["in_flight"] == 0
+    assert front.gateway.status()["in_flight"] == 0
     assert front.gateway.stats.counts() == {("get", "ok"): 5}
 
 

@@ -50,11 +50,11 @@ class Running:
 def test_the_watermark_follows_in_a_chore_and_then_the_log_rests() -> None:
     running = Running()
     running.turn(running.write())
-    assert (running.log.facts()["watermark"], running.log.deadline) == (2, MAINTENANCE_INTERVAL_US)
+    assert (running.log.status()["watermark"], running.log.deadline) == (2, MAINTENANCE_INTERVAL_US)
     for _ in range(2):
         running.now_us = running.log.deadline
         running.turn()
-    assert (running.log.facts()["watermark"], running.log.deadline) == (3, NEVER_US)
+    assert (running.log.status()["watermark"], running.log.deadline) == (3, NEVER_US)
 
 
 @pytest.mark.parametrize(("size", "writes"), [(0, 17), (128 * KIB, 1)])
@@ -89,7 +89,7 @@ def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
 
     class WatchedStore(MemoryLogStore):
         def commit(self) -> int:
-            seen.append(log.facts()["turn_began_us"])
+            seen.append(log.status()["turn_began_us"])
             return 0
 
     disk = SimDisk()
@@ -97,4 +97,4 @@ def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
     stores = WatchedStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
     log.handle([Persist(1, 0, (), 0, 0, 0, ())], Instant(77, 0))
-    assert (seen, log.facts()["turn_began_us"]) == ([77], 0)
+    assert (seen, log.status()["turn_began_us"]) == ([77], 0)

@@ -32,7 +32,7 @@ class Place:
 
     @property
     def ends(self) -> dict[str, int]:
-        return {Path(what).name: end for what, end in self.credentials.keys.ends.items()}
+        return {Path(what).name: end for what, end in self.credentials.keys.expiries.items()}
 
 
 @pytest.fixture

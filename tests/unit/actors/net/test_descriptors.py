@@ -6,35 +6,35 @@ import socket
 import pytest
 
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
-from dkv_actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
+from dkv_actors.net.descriptors import SocketHandle, capacity_advice, is_traffic_counted, compute_connection_limits, read_traffic
 
 
 @pytest.mark.parametrize("limit", [128, 256, 1_024, 4_096, 16_384])
 def test_descriptors_are_left_for_the_node_and_its_members(limit: int) -> None:
-    peers, clients = share_out(limit)
+    peers, clients = compute_connection_limits(limit)
     assert limit - sum((*peers, *clients)) >= 96
-    assert peers.taken >= 13
-    assert clients.taken >= limit // 10
-    assert "ulimit" in advice(limit)
+    assert peers.capacity >= 13
+    assert clients.capacity >= limit // 10
+    assert "ulimit" in capacity_advice(limit)
 
 
 def test_descriptors_beyond_the_nodes_need_are_not_used() -> None:
-    assert [sum(places) for places in share_out(2**20)] == [MAX_PEER_CONNECTIONS, MAX_CONNECTIONS]
-    assert "ulimit" not in advice(2**20)
+    assert [sum(places) for places in compute_connection_limits(2**20)] == [MAX_PEER_CONNECTIONS, MAX_CONNECTIONS]
+    assert "ulimit" not in capacity_advice(2**20)
 
 
 def test_a_grip_ends_a_connection_that_other_code_has_open() -> None:
     ours, theirs = socket.socketpair()
-    grip = Grip()
+    grip = SocketHandle()
     with ours, theirs:
-        grip.hold(ours.fileno())
-        grip.end()
-        grip.let_go()
+        grip.attach(ours.fileno())
+        grip.shutdown()
+        grip.detach()
         assert theirs.recv(1) == b""
         gone = os.dup(ours.fileno())
         os.close(gone)
         with pytest.raises(OSError, match="Bad file descriptor"):
-            grip.hold(gone)
+            grip.attach(gone)
     grip.close()
 
 
@@ -48,5 +48,5 @@ def test_the_kernel_counts_the_bytes_of_a_connection_and_of_nothing_else() -> No
         assert theirs.recv(4) == b"news"
         theirs.sendall(b"question")
         assert ours.recv(1) == b"q"
-        assert traffic_of(ours.fileno()) == (4, 8)
-    assert traffic_of(-1) == (0, 0)
+        assert read_traffic(ours.fileno()) == (4, 8)
+    assert read_traffic(-1) == (0, 0)

@@ -18,7 +18,7 @@ from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import WINDOW_BYTES
 from dkv_actors.net.connections import Connections, KeyHolder
 from dkv_actors.net.descriptors import Traffic
-from dkv_actors.net.unread_limit import overfull
+from dkv_actors.net.unread_limit import select_connections_to_close
 
 _DAY_S = 24 * 3_600
 
@@ -29,13 +29,13 @@ class Port:
 
     def __init__(self, *users: str) -> None:
         self.table = Connections(
-            holder_of=lambda user: KeyHolder(user) if user.startswith("app") else None
+            get_key_holder=lambda user: KeyHolder(user) if user.startswith("app") else None
         )
         for number in range(len(users)):
-            self.table.enter(number, 0)
+            self.table.add(number, 0)
         self.connections = list(self.table.all())
         for connection, user in zip(self.connections, users, strict=True):
-            connection.user = user
+            connection.user_id = user
         self.received = [0] * len(users)
         self.acked = [0] * len(users)
         self.now_us = 0
@@ -43,7 +43,7 @@ class Port:
     def look(self, after_us: int = 50 * MS) -> list[int]:
         """The descriptors of those to end."""
         self.now_us += after_us
-        found = overfull(
+        found = select_connections_to_close(
             self.table, lambda n: Traffic(self.acked[n], self.received[n]), self.now_us
         )
         return [connection.descriptor for connection in found]
@@ -55,7 +55,7 @@ def test_a_connection_ends_when_too_much_of_it_is_unread() -> None:
     assert port.look() == []
     port.received[0] += MIB
     assert port.look() == [0]
-    port.connections[0].read = MIB
+    port.connections[0].bytes_read = MIB
     assert port.look() == []
 
 
@@ -118,11 +118,11 @@ def test_a_key_that_leaves_many_remains_is_barred_and_guests_are_one_key(
 ) -> None:
     table = Port("app1", "app2", "guest", "").table
     for number in range(MAX_ORPHANED_FRAMES):
-        assert not table.count_remains(users[number % len(users)], 40)
-    assert not table.is_barred(users[0])
-    assert [each.descriptor for each in table.count_remains(users[0], 40)] == ended
-    assert not table.count_remains(users[0], 40)
-    assert [user for user in ("app1", "app2", "guest", "unseen") if table.is_barred(user)] == barred
+        assert not table.count_orphaned_frame(users[number % len(users)], 40)
+    assert not table.is_blocked(users[0])
+    assert [each.descriptor for each in table.count_orphaned_frame(users[0], 40)] == ended
+    assert not table.count_orphaned_frame(users[0], 40)
+    assert [user for user in ("app1", "app2", "guest", "unseen") if table.is_blocked(user)] == barred
 
 
 def test_a_flood_on_many_connections_closes_none_of_another_user() -> None:
@@ -135,8 +135,8 @@ def test_a_flood_on_many_connections_closes_none_of_another_user() -> None:
 
 def _read(port: Port, frames: int, size: int) -> None:
     for connection in port.connections:
-        connection.frames += frames
-        connection.read += frames * size
+        connection.frames_read += frames
+        connection.bytes_read += frames * size
 
 
 @pytest.mark.parametrize(("size", "kept"), [(64, 32), (4 * KIB, 80)])
@@ -161,11 +161,11 @@ def test_new_clients_do_not_wait_for_the_backlog_of_another_user() -> None:
     table = Port().table
     for _ in range(MAX_ORPHANED_FRAMES + 1):
         for user in ("guest", "app"):
-            table.note_turn(user.encode())
-            table.count_remains(user, 40)
-    assert table.is_barred("new admin")
+            table.note_read(user.encode())
+            table.count_orphaned_frame(user, 40)
+    assert table.is_blocked("new admin")
     for _ in range(3):
-        table.note_turn(b"app")
-        table.count_remains("app", 40)
-    assert not table.is_barred("new admin")
-    assert table.is_barred("app")
+        table.note_read(b"app")
+        table.count_orphaned_frame("app", 40)
+    assert not table.is_blocked("new admin")
+    assert table.is_blocked("app")

@@ -90,7 +90,7 @@ def running() -> Iterator[Running]:
     found = Running(context)
     yield found
     for which in (MACHINE, LOG):
-        found.loop.post(which, Stop())
+        found.loop.send(which, Stop())
     found.thread.join(WAIT_TIMEOUT_S)
     assert not found.thread.is_alive()
     for sockets in (found.loop, found.peers, found.clients):
@@ -131,7 +131,7 @@ def test_after_a_stalled_sync_the_peers_and_then_the_clock_are_read(running: Run
 
     running.on(LOG, "write", stall)
     running.on(GATEWAY, "second pass", lambda: [(GATEWAY, "end of the round")])
-    running.loop.post(LOG, "write")
+    running.loop.send(LOG, "write")
     assert running.next(5) == ["write", "second pass", "saved", "heartbeat", "end of the round"]
     assert running.actors[CONSENSUS].now_us >= ended_us[0]
 
@@ -141,10 +141,10 @@ def test_only_the_log_waits_for_its_slow_turn(running: Running) -> None:
     running.on(
         LOG, "slow", lambda: [(PeerConnection("n2"), "sealed")] * synced.wait(WAIT_TIMEOUT_S)
     )
-    running.loop.post(LOG, "slow")
+    running.loop.send(LOG, "slow")
     assert running.next(1) == ["slow"]
-    running.loop.post(LOG, "quick")
-    running.loop.post(GATEWAY, "get")
+    running.loop.send(LOG, "quick")
+    running.loop.send(GATEWAY, "get")
     assert running.next(1) == ["get"]
     synced.set()
     assert running.next(2) == ["sealed", "quick"]
@@ -159,8 +159,8 @@ def test_a_failed_actor_has_no_other_turn(running: Running, msg: str) -> None:
         raise error
 
     running.on(LOG, msg, fail)
-    running.loop.post(LOG, msg)
+    running.loop.send(LOG, msg)
     assert running.next(2) == [msg, ActorFailed("log", [msg], error)]
-    running.loop.post(LOG, "more")
-    running.loop.post(MACHINE, Stop())  # it can still close its file
+    running.loop.send(LOG, "more")
+    running.loop.send(MACHINE, Stop())  # it can still close its file
     assert running.next(1) == [Stopped("machine")]

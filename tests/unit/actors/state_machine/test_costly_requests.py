@@ -322,9 +322,9 @@ def test_a_turn_searches_a_full_table_of_sessions_only_a_few_times() -> None:
 def test_the_facts_show_no_hash_of_a_part_of_an_entry() -> None:
     replica, _store = filled(4_000, b"")
     machine, msg = applying(replica, *[operation("delete_range", limit=1_000)] * 4)
-    before = machine.facts()
+    before = machine.status()
     machine.handle([msg], Instant(1, 1))
-    assert machine.facts()["state_hash"] == before["state_hash"]
+    assert machine.status()["state_hash"] == before["state_hash"]
 
 
 def test_a_key_that_is_put_and_deleted_again_and_again_is_in_memory_once() -> None:

@@ -65,7 +65,7 @@ class House(GatewayHarness):
     def is_empty(self) -> bool:
         """Whether nothing is left of any read."""
         is_reading = self._machine._reads.queues or self.gateway._reads._reading
-        return not is_reading and self.gateway.facts()["in_flight"] == 0
+        return not is_reading and self.gateway.status()["in_flight"] == 0
 
     def ask(
         self, client: bytes, op: RawOp, count: int = 1, *, old: bool = False, ttl_ms: int = TTL_MS
@@ -140,7 +140,7 @@ def test_a_read_that_waits_for_its_client_ends_at_its_deadline() -> None:
     assert len(house.errors) >= 10
     assert {(e["code"], e["applied"]) for e in house.errors} == {("busy", "no")}
     assert "other large or long replies" in house.errors[0]["words"]
-    assert house.gateway.facts()["in_flight"] == 0
+    assert house.gateway.status()["in_flight"] == 0
 
 
 @pytest.mark.slow
@@ -348,7 +348,7 @@ def test_pages_that_many_connections_ask_for_at_once_do_not_fill_the_memory() ->
     page, short = [pack_message(1, [operation("list", start=b"k", limit=n)]) for n in (100, 1)]
     house.handle(*[FromClient(b"%d" % number, "insecure", page) for number in range(200)])
     house.handle(FromClient(b"other", "insecure", short))
-    house.gateway.unsent.names.update(dict.fromkeys(house.gateway.unsent.names, "anna"))
+    house.gateway.unsent.principals.update(dict.fromkeys(house.gateway.unsent.principals, "anna"))
     house.run(30)
     assert house.answered[b"other"] == 1
     for _ in range(300):

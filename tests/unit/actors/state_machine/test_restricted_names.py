@@ -117,7 +117,7 @@ def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
     write(replica, WEB, ("put", b"web/a", bytes(MIB)))
     machine = machine_of(replica)
     clients = [b"%d" % number for number in range(50)]
-    machine.unsent.names.update(dict.fromkeys(clients, "web") | {b"other": "other"})
+    machine.unsent.principals.update(dict.fromkeys(clients, "web") | {b"other": "other"})
     turn(
         machine, [Read(1, 0, tuple(ClientRead(each, SECOND, pack([op]), WEB) for each in clients))]
     )

@@ -20,18 +20,18 @@ class ClientLimiter:
     """
 
     def __init__(
-        self, what: str, *, connection: int, name: int, node: int, admits_light_users: bool = False
+        self, what: str, *, connection: int, principal: int, node: int, admits_light_users: bool = False
     ) -> None:
-        self._light_max = name // _LIGHT_USER_DIVISOR if admits_light_users else 0
+        self._light_max = principal // _LIGHT_USER_DIVISOR if admits_light_users else 0
         self.total = 0
         self._what = what
         self._connection_max = connection
-        self._name_max = name
+        self._name_max = principal
         self._node_max = node
         self._by_connection: dict[bytes, int] = {}
         self._by_name: dict[str, int] = {}
 
-    def obstacle(self, client: bytes, name: str) -> str:
+    def rejection_reason(self, client: bytes, name: str) -> str:
         """Why this connection may take no more, as a sentence for it; empty if it may."""
         if self._by_connection.get(client, 0) >= self._connection_max:
             return f"this connection has too many {self._what}"
@@ -39,7 +39,7 @@ class ClientLimiter:
             return f"{name} has too many {self._what} at this node"
         if self.total < self._node_max:
             return ""
-        if name and self.held_by_name(name) < self._light_max and self.total < 2 * self._node_max:
+        if name and self.principal_usage(name) < self._light_max and self.total < 2 * self._node_max:
             return ""
         return f"this node has too many {self._what}"
 
@@ -52,11 +52,11 @@ class ClientLimiter:
         """
         of_name = self._name_max // 2
         left = min(
-            self._connection_max + of_name - self.held_by(client),
+            self._connection_max + of_name - self.connection_usage(client),
             self._node_max + self._node_max // 2 - self.total,
         )
         if name:
-            left = min(left, self._name_max + of_name - self.held_by_name(name))
+            left = min(left, self._name_max + of_name - self.principal_usage(name))
         return 2 * cost <= left
 
     def add(self, client: bytes, name: str, cost: int) -> None:
@@ -67,10 +67,10 @@ class ClientLimiter:
         if held := self._by_name.pop(name, 0) + cost:
             self._by_name[name] = held
 
-    def held_by_name(self, name: str) -> int:
+    def principal_usage(self, name: str) -> int:
         """What all connections of a name hold."""
         return self._by_name.get(name, 0)
 
-    def held_by(self, client: bytes) -> int:
+    def connection_usage(self, client: bytes) -> int:
         """What a connection holds."""
         return self._by_connection.get(client, 0)
