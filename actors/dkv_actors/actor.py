@@ -1,33 +1,55 @@
-"""The interface of an actor: it takes a batch of letters, and returns the letters to send.
+"""The interface of an actor, which takes a batch of messages and returns the messages to send.
 
-The event loop calls it in a node, and the simulator in tests. An actor has no socket, clock or
-thread: `now` and a seeded `Random` are passed in, so the same inputs give the same letters. These
-are sent only after `handle` has returned. So an actor that stores data makes it durable before it
-returns. An exception in `handle` ends the node.
-
-All actors share one thread, so a turn should take at most 10 ms. Letters pass by reference, so they
-hold only immutable values.
+One call of `handle` is a turn. In a node the event loop makes these calls, and in tests the
+simulator does. Actors have no sockets, clocks or threads of their own. The time and a seeded
+`Random` are passed in, so equal inputs produce equal outputs.
 """
 
 from typing import Any, Protocol
 
 from dkv.counters import Counters
 from dkv.messages.address import Instant, Local, Outbox
+from dkv.messages.messages import Message
 
 
 class Actor(Protocol):
+    """What the event loop requires of an actor.
+
+    Attributes:
+        name: The destination under which the actor receives messages.
+        counters: The actor's statistics, to which the event loop adds turn counts and durations.
+    """
+
     name: Local
     counters: Counters
 
     @property
     def deadline(self) -> int:
-        """When to call `handle` even if no letter has arrived (monotonic us). 0: at once; NEVER_US:
-        never. It may be early, and only a turn changes it."""
+        """When to call `handle` even if no message arrives, in monotonic microseconds.
 
-    def handle(self, batch: list[Any], now: Instant) -> Outbox:
-        """Handle all waiting letters, in order. Returns the letters to send."""
+        0 means immediately, and NEVER_US never. The deadline may be earlier than necessary, and
+        changes only during a turn.
+        """
+
+    def handle(self, batch: list[Message], now: Instant) -> Outbox:
+        """Process a batch of messages.
+
+        All actors share one thread, so a turn should take at most 10 ms. Any exception makes the
+        node exit.
+
+        Args:
+            batch: All waiting messages, in order. It may be empty if the deadline has passed.
+            now: The time at which the turn starts.
+
+        Returns:
+            The messages to send. They are sent only after the turn, so an actor can safely
+            acknowledge whatever it makes durable before returning.
+        """
 
     def status(self) -> dict[str, Any]:
-        """What `status` and the metrics say about the actor. Any thread may call this, also during
-        a turn. So it changes nothing, takes no lock, and copies a dict or deque before it goes
-        through it; and one number may be a moment older than another."""
+        """Return a snapshot of the actor's state for the `status` operation and the metrics.
+
+        Any thread may call this, even during a turn. An implementation must therefore change
+        nothing, take no locks, and copy a dict or deque before iterating over it. The values need
+        not be from exactly the same moment.
+        """

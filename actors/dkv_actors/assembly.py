@@ -1,7 +1,4 @@
-"""Builds the four actors from a data directory. The simulator uses this too.
-
-It creates a new directory or checks an existing one, and compares that with the node's settings.
-"""
+"""Builds a node's four actors from its data directory, for real nodes and for the simulator."""
 
 from collections.abc import Callable
 from random import Random
@@ -9,6 +6,7 @@ from typing import Any, NamedTuple
 
 from dkv.cluster_id.key_rotation import SerialReader, no_serial
 from dkv.cluster_id.peer_filter import ClusterIdentity
+
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed, generate_id
@@ -40,14 +38,24 @@ from dkv_actors.storage.interfaces import (
 
 
 def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
+    """Reject any certificate. This is the `KeyReader` of a node in insecure mode."""
     raise InvalidRequestError(Code.BAD_REQUEST, "this cluster runs without certificates")
 
 
 class Plan(NamedTuple):
-    """A node's settings, and what its process has found out.
+    """Everything besides storage that is needed to build a node's actors.
 
-    `joined` is the cluster's configuration when this node joined. `facts` returns what `status`
-    says about the process. `verify`, `read_key` and `serial_of` read certificates."""
+    Attributes:
+        settings: The node's settings.
+        seed: The identity of the cluster that a new data directory will belong to.
+        peer_list: The members' addresses and keys, as known at startup.
+        joined: The cluster's configuration, if this node has just joined it.
+        process_status: Returns the process's part of the response to `status`.
+        verify: Verifies a client's certificate. None in insecure mode.
+        read_key: Verifies a member's certificate and returns its key.
+        read_serial: Returns the serial number of a member's certificate.
+        sizes: How much work the state machine does in one step of a long job.
+    """
 
     settings: Settings
     seed: ClusterSeed
@@ -61,7 +69,18 @@ class Plan(NamedTuple):
 
 
 class Actors(NamedTuple):
-    """The four actors. `limits` and `seed` are the cluster's; this node's settings may differ."""
+    """The four actors, and the identity of their node.
+
+    Attributes:
+        consensus: Runs Raft.
+        log: Persists log entries.
+        machine: Applies committed entries and executes reads.
+        gateway: Serves clients.
+        boot_id: The random id of this run of the node.
+        disk_id: The random id of the data directory.
+        limits: The cluster's limits, which may differ from the node's settings.
+        seed: The cluster's identity, as stored in the data directory.
+    """
 
     consensus: Consensus
     log: Log
@@ -81,9 +100,23 @@ def assemble(
     stores: Stores,
     rng: Random,
 ) -> Actors:
-    """Check or create the data directory, and build the actors. Raises `Fault` if its files do not
-    fit together or belong to another node or cluster, `Misconfigured` if a setting contradicts
-    them."""
+    """Create or verify the data directory, and build the actors.
+
+    Args:
+        plan: The node's settings and startup information.
+        log_store: Stores log entries, term and vote.
+        watermark_store: Stores a separate record of what the log must at least contain.
+        disk_space: Measures free disk space.
+        stores: Opens the state machine's storage.
+        rng: The source of ids and election timeouts.
+
+    Returns:
+        The actors, ready for their first turn.
+
+    Raises:
+        FatalError: The files are unreadable, inconsistent, or belong to another node or cluster.
+        Misconfigured: A setting contradicts the data directory.
+    """
     try:
         return _assemble(plan, log_store, watermark_store, disk_space, stores, rng)
     except log_store.errors as error:
@@ -108,7 +141,9 @@ def _assemble(
     limits = recovered.limits
     cluster_id = recovered.seed.cluster_id()
     directory = str(settings.data_dir)
-    identity = ClusterIdentity(recovered.seed, limits, cluster_id, hard_state.genesis_checksum, directory)
+    identity = ClusterIdentity(
+        recovered.seed, limits, cluster_id, hard_state.genesis_checksum, directory
+    )
     raft = Raft(recovered.start, boot_id, settings.raft, rng)
     consensus = Consensus(raft, identity, peer_list, plan.read_serial, plan.joined)
     log = Log(
@@ -132,7 +167,12 @@ def _assemble(
         limits,
         Admission(limits, plan.verify, counters),
         lambda: {
-            "node": {"name": settings.name, "disk": hard_state.disk_id, "boot": boot_id, **plan.process_status()},
+            "node": {
+                "name": settings.name,
+                "disk": hard_state.disk_id,
+                "boot": boot_id,
+                **plan.process_status(),
+            },
             "consensus": consensus.status(),
             "log": log.status(),
             "machine": machine.status(),
@@ -144,11 +184,17 @@ def _assemble(
         plan.read_key,
         settings.slow_request_us,
     )
-    return Actors(consensus, log, machine, gateway, boot_id, hard_state.disk_id, limits, recovered.seed)
+    return Actors(
+        consensus, log, machine, gateway, boot_id, hard_state.disk_id, limits, recovered.seed
+    )
 
 
 def has_configuration(log_store: LogStore) -> bool:
-    """Whether a directory's log has a configuration: then this node is a member, or was one."""
+    """Return whether the log has a Raft configuration, meaning that this node is or was a member.
+
+    Raises:
+        FatalError: The log cannot be read.
+    """
     try:
         hard_state = log_store.hard_state()
         if hard_state is None:
@@ -161,12 +207,12 @@ def has_configuration(log_store: LogStore) -> bool:
 
 
 def lacks_own_entry(log_store: LogStore) -> bool:
-    """Return whether the log ends before the entry that made its disk a member.
+    """Return whether the log ends before the entry that made this node a member.
 
-    A damaged log gives False, so that the start goes on to the checks that report the damage.
+    A corrupt log gives False, so that startup continues to the checks that report the corruption.
 
     Raises:
-        Fault: The log cannot be read.
+        FatalError: The log cannot be read.
     """
     try:
         hard_state = log_store.hard_state()
@@ -175,20 +221,29 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         config = hard_state.configuration()
         checksum = hard_state.base.checksum
         for entry in log_store.entries(hard_state.base.index + 1, INT_MAX):
-            if config.get_disk_id(hard_state.name) == hard_state.disk_id or not is_intact(entry, checksum):
+            if config.get_disk_id(hard_state.name) == hard_state.disk_id or not is_intact(
+                entry, checksum
+            ):
                 return False
             config = apply_entry(entry, config)
             checksum = entry.checksum
     except log_store.errors as error:
         raise log_store.to_fatal_error(error) from error
-    return config.get_disk_id(hard_state.name) != hard_state.disk_id and not config.has_removed(hard_state.disk_id)
+    return config.get_disk_id(hard_state.name) != hard_state.disk_id and not config.has_removed(
+        hard_state.disk_id
+    )
 
 
 def open_log(
     plan: Plan, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
 ) -> HardState:
-    """The hard state of this node's log, which is created if the directory is new. Raises `Fault`
-    if it is another node's, or if the disk fails."""
+    """Return the log's hard state, first creating the log if the data directory is new.
+
+    The arguments are as for `assemble`.
+
+    Raises:
+        FatalError: The log belongs to another node, or the disk has failed.
+    """
     settings = plan.settings
     try:
         hard_state = log_store.hard_state() or _create_log(plan, log_store, watermark_store, rng)
@@ -221,8 +276,7 @@ def _create_log(
 
 
 def _check_settings_match(plan: Plan, recovered: start_checks.Recovered) -> None:
-    """Compare the directory with this node's settings. The directory decides; settings that
-    contradict it raise `Fault` or `Misconfigured`."""
+    """Raise `FatalError` or `Misconfigured` if the settings contradict the data directory."""
     settings = plan.settings
     directory = plan.settings.data_dir
     configured_seed = plan.seed
@@ -234,21 +288,19 @@ def _check_settings_match(plan: Plan, recovered: start_checks.Recovered) -> None
             "--insecure: check --certs and --data-dir",
         )
     if recovered.hard_state.joining:
-        return  # a node that joins gets everything else from its cluster
+        return  # A joining node takes all other settings from its cluster.
     if configured_seed.token != stored_seed.token:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
             f"{directory} belongs to a cluster with another --initial-cluster-token "
             f"({stored_seed.token!r}, not {configured_seed.token!r})",
         )
-    members = set(recovered.start.config_history[-1].names)
-    if not recovered.start.config_history[-1].is_formed and set(configured_seed.names) not in (
-        members,
-        set(stored_seed.names),
-    ):
+    config = recovered.start.config_history[-1]
+    members = set(config.names)
+    if not config.is_formed and set(configured_seed.names) not in (members, set(stored_seed.names)):
         raise Misconfigured(
-            f"--initial-cluster names {', '.join(sorted(configured_seed.names))}, but the cluster in {directory} "
-            f"has the members {', '.join(sorted(members))}: name these"
+            f"--initial-cluster names {', '.join(sorted(configured_seed.names))}, but the cluster "
+            f"in {directory} has the members {', '.join(sorted(members))}: name these"
         )
     for name, configured, stored in zip(
         ClusterLimits._fields, settings.limits, recovered.limits, strict=True

@@ -1,76 +1,100 @@
-"""ClientLimiter something that a node has little of between its clients.
+"""Limits how much of a scarce resource each client may use, so that none can starve the others.
 
-One connection, and all connections of one certificate name, may hold only a part of what the node
-has, so that others always find some.
+A client is identified by the routing id of its connection, and by its principal: the name in its
+certificate.
 """
 
-_LIGHT_USER_DIVISOR = 16  # a light user holds less than this fraction of a name's limit
+_LIGHT_USER_DIVISOR = 16  # A light user holds less than 1/16 of the limit per principal.
 
 
 class ClientLimiter:
-    """Counts what each connection, each name and all clients together hold.
+    """Tracks the use of one resource per connection, per principal, and for the whole node.
 
-    `what` names the thing in refusals, such as "watches". `connection`, `name` and `node` are the
-    limits, in the unit of the costs. A holder below its limit may take once more, whatever that
-    costs. The name "" has no limit: without security, all clients have it. `total` is what all
-    hold; any thread may read it.
+    The limits are soft: a client below its limits may make one more request, whatever it costs.
 
-    A few names at their limits fill the node. With `admits_light_users`, a name that holds little
-    is then still admitted, up to twice the node's limit.
+    Args:
+        resource: The resource's name in error messages, such as "watches".
+        connection: The limit per connection.
+        principal: The limit per principal. It does not apply to the principal "", which all
+            clients have in insecure mode.
+        node: The limit for all clients together.
+        admits_light_users: Whether principals that use very little are admitted up to twice the
+            node's limit. Otherwise a few principals at their own limits can lock everyone out.
+
+    Attributes:
+        total: The usage of all clients together. Any thread may read it.
     """
 
     def __init__(
-        self, what: str, *, connection: int, principal: int, node: int, admits_light_users: bool = False
+        self,
+        resource: str,
+        *,
+        connection: int,
+        principal: int,
+        node: int,
+        admits_light_users: bool = False,
     ) -> None:
-        self._light_max = principal // _LIGHT_USER_DIVISOR if admits_light_users else 0
         self.total = 0
-        self._what = what
-        self._connection_max = connection
-        self._name_max = principal
-        self._node_max = node
+        self._resource = resource
+        self._connection_limit = connection
+        self._principal_limit = principal
+        self._node_limit = node
+        self._light_user_limit = principal // _LIGHT_USER_DIVISOR if admits_light_users else 0
         self._by_connection: dict[bytes, int] = {}
-        self._by_name: dict[str, int] = {}
+        self._by_principal: dict[str, int] = {}
 
-    def rejection_reason(self, client: bytes, name: str) -> str:
-        """Why this connection may take no more, as a sentence for it; empty if it may."""
-        if self._by_connection.get(client, 0) >= self._connection_max:
-            return f"this connection has too many {self._what}"
-        if name and self._by_name.get(name, 0) >= self._name_max:
-            return f"{name} has too many {self._what} at this node"
-        if self.total < self._node_max:
+    def rejection_reason(self, client: bytes, principal: str) -> str:
+        """Return an error message if the client has reached a limit, and "" otherwise."""
+        if self._by_connection.get(client, 0) >= self._connection_limit:
+            return f"this connection has too many {self._resource}"
+        if principal and self._by_principal.get(principal, 0) >= self._principal_limit:
+            return f"{principal} has too many {self._resource} at this node"
+        if self.total < self._node_limit:
             return ""
-        if name and self.principal_usage(name) < self._light_max and self.total < 2 * self._node_max:
+        is_light_user = principal and self.principal_usage(principal) < self._light_user_limit
+        if is_light_user and not self.is_exhausted:
             return ""
-        return f"this node has too many {self._what}"
+        return f"this node has too many {self._resource}"
 
-    def fits_reserve(self, client: bytes, name: str, cost: int) -> bool:
-        """Whether something with priority may be taken in spite of an `obstacle`.
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether even light users are rejected."""
+        return self.total >= 2 * self._node_limit
 
-        A name and the node each have a reserve of half their limit, and a connection may use all of
-        its name's. A request gets at most half of what is left, so large ones never keep a small
-        one out.
+    def fits_reserve(self, client: bytes, principal: str, cost: int) -> bool:
+        """Return whether a priority request may proceed although the client has reached a limit.
+
+        Each principal and the node have a reserve of half their limit, and a connection may use
+        its principal's entire reserve. A request gets at most half of what remains, so that large
+        requests never lock out a small one.
         """
-        of_name = self._name_max // 2
-        left = min(
-            self._connection_max + of_name - self.connection_usage(client),
-            self._node_max + self._node_max // 2 - self.total,
+        principal_reserve = self._principal_limit // 2
+        node_reserve = self._node_limit // 2
+        available = min(
+            self._connection_limit + principal_reserve - self.connection_usage(client),
+            self._node_limit + node_reserve - self.total,
         )
-        if name:
-            left = min(left, self._name_max + of_name - self.principal_usage(name))
-        return 2 * cost <= left
+        if principal:
+            usage = self.principal_usage(principal)
+            available = min(available, self._principal_limit + principal_reserve - usage)
+        return 2 * cost <= available
 
-    def add(self, client: bytes, name: str, cost: int) -> None:
-        """Count `cost` more for a connection and its name. A negative cost gives some back."""
+    def add(self, client: bytes, principal: str, cost: int) -> None:
+        """Charge `cost` to a connection and its principal. A negative cost releases usage."""
         self.total += cost
-        if held := self._by_connection.pop(client, 0) + cost:
-            self._by_connection[client] = held
-        if held := self._by_name.pop(name, 0) + cost:
-            self._by_name[name] = held
+        if usage := self._by_connection.pop(client, 0) + cost:
+            self._by_connection[client] = usage
+        if usage := self._by_principal.pop(principal, 0) + cost:
+            self._by_principal[principal] = usage
 
-    def principal_usage(self, name: str) -> int:
-        """What all connections of a name hold."""
-        return self._by_name.get(name, 0)
+    def active_principals(self) -> list[str]:
+        """Return the principals that currently use the resource."""
+        return list(self._by_principal)
+
+    def principal_usage(self, principal: str) -> int:
+        """Return the usage of all of a principal's connections."""
+        return self._by_principal.get(principal, 0)
 
     def connection_usage(self, client: bytes) -> int:
-        """What a connection holds."""
+        """Return the usage of one connection."""
         return self._by_connection.get(client, 0)

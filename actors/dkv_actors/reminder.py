@@ -1,27 +1,31 @@
-"""When to repeat a message about a condition that lasts: soon at first, then at growing intervals.
-
-The first repetition comes after 5 seconds; each interval is twice the one before, up to 5 minutes.
-All times are microseconds.
-"""
+"""Exponential backoff for repeating a log message about an ongoing condition."""
 
 from dkv.limits import SECOND
 
-_FIRST_US = 5 * SECOND
-_MOST_US = 300 * SECOND
+_INITIAL_INTERVAL_US = 5 * SECOND
+_MAX_INTERVAL_US = 300 * SECOND
 
 
 class Reminder:
-    """`due_us` is the time of the next repetition, `most_us` the longest interval."""
+    """A timer that is first due after five seconds, and then doubles its interval each time.
 
-    def __init__(self, now_us: int, most_us: int = _MOST_US) -> None:
-        self.due_us = now_us + _FIRST_US
-        self._pause_us = _FIRST_US
-        self._most_us = most_us
+    Args:
+        now_us: When the condition started, on the monotonic clock.
+        max_interval_us: The limit on the interval.
+
+    Attributes:
+        due_us: When the message is next due.
+    """
+
+    def __init__(self, now_us: int, max_interval_us: int = _MAX_INTERVAL_US) -> None:
+        self.due_us = now_us + _INITIAL_INTERVAL_US
+        self._interval_us = _INITIAL_INTERVAL_US
+        self._max_interval_us = max_interval_us
 
     def is_due(self, now_us: int) -> bool:
-        """Whether to repeat the message now. If so, the next interval begins."""
+        """Return whether to repeat the message now, and if so start the next interval."""
         if now_us < self.due_us:
             return False
-        self._pause_us = min(2 * self._pause_us, self._most_us)
-        self.due_us = now_us + self._pause_us
+        self._interval_us = min(2 * self._interval_us, self._max_interval_us)
+        self.due_us = now_us + self._interval_us
         return True

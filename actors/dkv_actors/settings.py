@@ -1,6 +1,6 @@
-"""The settings of a node, and the rules that they must fulfil together.
+"""A node's settings and their validation.
 
-This module reads no files, flags or environment variables; `cli` passes their values in.
+This module reads no files, flags or environment variables. The CLI passes their values in.
 """
 
 from collections.abc import Mapping
@@ -30,14 +30,22 @@ class CertificateFiles(NamedTuple):
 class Settings(NamedTuple):
     """The settings of one node.
 
-    members      name → peer address, as given (empty: as saved in the local settings)
-    advertised   name → client address, for clients that ask for the members
-    joining      an empty data directory joins a cluster, and does not begin one
-    files        None: without security
-    contacts     client addresses of other nodes; this node may join their cluster through any
-    policy       how much history and how many bytes state.db may keep
-    slow_us      requests that take longer get a log line (0: none does)
-    metrics      the address where metrics are served
+    Attributes:
+        name: The node's member name.
+        data_dir: The data directory.
+        listen_peer: The address of the peer port.
+        listen_client: The address of the client port.
+        members: Peer addresses by member name. If empty, the node uses those that it has stored.
+        advertised: Client addresses by member name, as reported to clients.
+        token: The initial cluster token, which distinguishes otherwise identical clusters.
+        joining: Whether an empty data directory joins a cluster instead of bootstrapping one.
+        files: The certificates and keys, or None in insecure mode.
+        limits: The limits that all members of the cluster share.
+        raft: Raft's timing and log retention.
+        contacts: Client addresses of other nodes, through any of which this node may join.
+        policy: How much history and how many bytes state.db may keep.
+        slow_request_us: Requests that take longer are logged. 0 disables this.
+        metrics: The address of the HTTP server for metrics, if any.
     """
 
     name: str
@@ -58,7 +66,11 @@ class Settings(NamedTuple):
 
 
 def check_settings(settings: Settings) -> None:
-    """Raise `Misconfigured` with an explanation if the settings contradict each other."""
+    """Validate the settings.
+
+    Raises:
+        Misconfigured: A setting is invalid or contradicts another.
+    """
     check_name(settings.name, "--name")
     check_limits(settings.limits, settings.raft.timing)
     if settings.metrics in (settings.listen_peer, settings.listen_client):
@@ -77,7 +89,8 @@ def check_settings(settings: Settings) -> None:
     if min(settings.policy) < 0:
         raise Misconfigured("--compact-keep-revisions and --quota must not be negative")
     unknown_names = sorted(set(settings.advertised) - set(settings.members or settings.advertised))
-    if unknown_names and not settings.joining:  # a node that joins need not name the other members
+    # A joining node does not have to list the other members.
+    if unknown_names and not settings.joining:
         raise Misconfigured(
             f"--advertise-nodes names {', '.join(unknown_names)}, which --initial-cluster does not name"
         )

@@ -1,117 +1,136 @@
-"""Counts the bytes of replies that ZeroMQ has taken and not sent yet.
+"""Tracks the bytes of responses that are queued in ZeroMQ because clients read them too slowly.
 
-libzmq does not report this, and its high-water marks count messages, not bytes. But it reports when
-it has released a message, and the messages of a connection leave in order. So some messages are
-*marks*: when a mark has left, everything before it has left too. When a connection ends, all its
-messages are released.
+libzmq does not report this number, and its high-water marks count messages, not bytes. It can
+report when it has released a particular message, though, and each connection sends in order. So
+the client port tracks an occasional message: once that is released, so is everything before it.
+Closing a connection releases all its messages.
 """
 
 from collections import deque
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION
 from dkv_actors.client_limiter import ClientLimiter
 
-TRACKING_INTERVAL_BYTES = 64 * KIB  # between two marks; a mark costs several times as much as a plain message
-_NAME_BYTES_MAX = MAX_UNSENT_BYTES // 4
-_MESSAGE_BYTES = 256  # memory that a message takes beside its last frame
+TRACKING_INTERVAL_BYTES = 64 * KIB  # A tracked message costs several times as much as a plain one.
+_MAX_BYTES_PER_PRINCIPAL = MAX_UNSENT_BYTES // 4
+_MESSAGE_OVERHEAD_BYTES = 256
 
 
-class Mark(Protocol):
-    """A message that was given to ZeroMQ, as `zmq.MessageTracker` shows it."""
+class Tracker(Protocol):
+    """The part of `zmq.MessageTracker` that this module needs."""
 
     @property
     def done(self) -> bool:
         """Whether ZeroMQ has released the message."""
 
 
+class _Segment(NamedTuple):
+    """Consecutive responses on one connection, the last of which is tracked."""
+
+    tracker: Tracker
+    principal: str
+    size: int
+
+
 class UnsentResponses:
-    """The counts of all connections. The gateway writes the certificate name of each into `names`;
-    others are not counted. Unless `is_crowded`, no connection is full; while it is, call `refresh`
-    often."""
+    """The unsent bytes of all client connections, which are identified by their routing ids.
+
+    Attributes:
+        principals: The principal to charge for each connection. The gateway fills this in, and
+            connections without an entry are not counted.
+        is_congested: Whether any connection may be full. While it is set, call `refresh` often.
+    """
 
     def __init__(self) -> None:
         self.principals: dict[bytes, str] = {}
         self.is_congested = False
-        self._since_mark: dict[bytes, int] = {}
-        self._marks: dict[bytes, deque[tuple[Mark, str, int]]] = {}  # with name and bytes
-        self._shares = ClientLimiter(
+        self._untracked_bytes: dict[bytes, int] = {}
+        self._segments: dict[bytes, deque[_Segment]] = {}
+        self._limiter = ClientLimiter(
             "unread replies",
             connection=MAX_UNSENT_BYTES_PER_CONNECTION,
-            principal=_NAME_BYTES_MAX,
+            principal=_MAX_BYTES_PER_PRINCIPAL,
             node=MAX_UNSENT_BYTES,
             admits_light_users=True,
         )
 
     def add(self, client: bytes, size: int) -> bool:
-        """Count a message whose last frame has `size` bytes. Returns whether it must be a mark;
-        then call `mark` for it."""
+        """Count a message of `size` bytes, and return whether the caller must `track` it."""
         if client not in self.principals:
             return False
-        self._since_mark[client] = size = self._since_mark.get(client, 0) + size + _MESSAGE_BYTES
-        return size > TRACKING_INTERVAL_BYTES
+        untracked_bytes = self._untracked_bytes.get(client, 0) + size + _MESSAGE_OVERHEAD_BYTES
+        self._untracked_bytes[client] = untracked_bytes
+        return untracked_bytes > TRACKING_INTERVAL_BYTES
 
-    def track(self, client: bytes, mark: Mark) -> None:
-        """Register the message that `add` asked for as a mark."""
-        name = self.principals[client]
-        size = self._since_mark.pop(client)
-        self._marks.setdefault(client, deque()).append((mark, name, size))
-        self._shares.add(client, name, size)
-        self.is_congested = self._shares.total >= MAX_UNSENT_BYTES_PER_CONNECTION
+    def track(self, client: bytes, tracker: Tracker) -> None:
+        """Register the tracker of the message for which `add` has just returned True."""
+        principal = self.principals[client]
+        size = self._untracked_bytes.pop(client)
+        self._segments.setdefault(client, deque()).append(_Segment(tracker, principal, size))
+        self._limiter.add(client, principal, size)
+        self.is_congested = self._limiter.total >= MAX_UNSENT_BYTES_PER_CONNECTION
 
     def drop(self, client: bytes) -> None:
-        """Forget a connection that has ended."""
+        """Forget a closed connection."""
         self.principals.pop(client, "")
-        self._since_mark.pop(client, 0)
-        for _mark, name, size in self._marks.pop(client, ()):
-            self._shares.add(client, name, -size)
+        self._untracked_bytes.pop(client, 0)
+        for segment in self._segments.pop(client, ()):
+            self._limiter.add(client, segment.principal, -segment.size)
 
     def is_full(self, client: bytes) -> bool:
-        """Whether a connection must get nothing large now, because it has too much unsent, or its
-        name or the node has."""
+        """Return whether the connection, its principal or the node has reached its limit.
+
+        A full connection must not be sent large responses.
+        """
         if not self.is_congested:
             return False
         self._release(client)
-        return bool(self._shares.rejection_reason(client, self.principals.get(client, "")))
+        return bool(self._limiter.rejection_reason(client, self.principals.get(client, "")))
 
     def is_blocked(self, client: bytes) -> bool:
-        """Whether a connection must not even get small replies: it is full, and has twice its own
-        limit unsent, or an equal part of the node's."""
-        if not self.is_full(client) or client not in self._marks:
-            return False
-        most = min(2 * MAX_UNSENT_BYTES_PER_CONNECTION, MAX_UNSENT_BYTES // 2 // len(self._marks))
-        return self._shares.connection_usage(client) >= most
+        """Return whether the connection must not even be sent small responses.
 
-    def evict(self, name: str) -> list[bytes]:
-        """Forget and return the connections of a user that the caller must close.
-
-        Refusing requests does not bound the memory, because a refusal is a response too. So a user
-        that exceeds its limit by half loses the connections that hold most, down to the limit.
+        That is the case if it is full, and has reached either twice its own limit or an equal
+        share of half the node's limit.
         """
-        shares = self._shares
-        limit = _NAME_BYTES_MAX if name else MAX_UNSENT_BYTES
-        if shares.principal_usage(name) < limit + limit // 2:
+        if not self.is_full(client) or client not in self._segments:
+            return False
+        equal_share = MAX_UNSENT_BYTES // 2 // len(self._segments)
+        limit = min(2 * MAX_UNSENT_BYTES_PER_CONNECTION, equal_share)
+        return self._limiter.connection_usage(client) >= limit
+
+    def evict(self, principal: str) -> list[bytes]:
+        """Forget and return the connections of a principal that the caller must close.
+
+        Rejecting requests does not bound memory, because a rejection is a response too. So a
+        principal that exceeds its limit by half loses its most backlogged connections, until it
+        is back within the limit.
+        """
+        limiter = self._limiter
+        limit = _MAX_BYTES_PER_PRINCIPAL if principal else MAX_UNSENT_BYTES
+        if limiter.principal_usage(principal) < limit + limit // 2:
             return []
         self.refresh()
-        clients = [client for client in self._marks if self.principals[client] == name]
+        clients = [client for client in self._segments if self.principals[client] == principal]
         evicted = []
-        for client in sorted(clients, key=shares.connection_usage, reverse=True):
-            if shares.principal_usage(name) <= limit:
+        for client in sorted(clients, key=limiter.connection_usage, reverse=True):
+            if limiter.principal_usage(principal) <= limit:
                 break
             self.drop(client)
             evicted.append(client)
         return evicted
 
     def refresh(self) -> None:
-        """Note what all connections have taken."""
-        for client in list(self._marks):
+        """Deduct everything that ZeroMQ has sent in the meantime."""
+        for client in list(self._segments):
             self._release(client)
-        self.is_congested = self._shares.total >= MAX_UNSENT_BYTES_PER_CONNECTION
+        self.is_congested = self._limiter.total >= MAX_UNSENT_BYTES_PER_CONNECTION
 
     def _release(self, client: bytes) -> None:
-        marks = self._marks.get(client)
-        while marks and marks[0][0].done:
-            _mark, name, size = marks.popleft()
-            self._shares.add(client, name, -size)
-        if not marks:
-            self._marks.pop(client, None)
+        segments = self._segments.get(client)
+        while segments and segments[0].tracker.done:
+            segment = segments.popleft()
+            self._limiter.add(client, segment.principal, -segment.size)
+        if not segments:
+            self._segments.pop(client, None)

@@ -23,12 +23,12 @@ from dkv.messages.messages import FromClient
 from dkv.protocol.frames import peek_operations
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import estimate_part_count
+from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.admission import GUESTS, Admission
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.fair_queue import FairQueue
 from dkv_actors.gateway.pending import COST_BYTES, PendingRequest
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.unsent import UnsentResponses
 
 TURN_COST = 256  # some milliseconds, here and in the state machine

@@ -25,10 +25,10 @@ from dkv.limits import (
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
 from dkv.protocol.ops import named_arguments
+from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.answers import UNREAD, Answers
 from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.unsent import UnsentResponses
 
 _ENDED_TOGETHER = 256  # polls, in one turn

@@ -1,27 +1,23 @@
-"""The ZAP handler (ZeroMQ RFC 27): decides who may connect to the node's ports, and issues the
-routing id of each connection.
+"""Decides who may connect to the node's ports, using ZeroMQ's authentication protocol ZAP (RFC 27).
 
-It answers at inproc://zeromq.zap.01 and must run before any port is bound: without a handler, a
-port admits nobody (`ZAP_ENFORCE_DOMAIN`). It hears from the ports' monitors which connections open
-and close, records that in `connections`, and ends connections. No exception may leave its thread:
-all later handshakes would hang.
+The ZAP handler must run before any port is bound, because a port without a handler rejects all
+connections. Its thread also keeps the ports' connection tables up to date and closes unwanted
+connections. An exception must never escape the thread, or all later handshakes would hang.
 
-The handler sets each connection's routing id, as a property of its answer. libzmq alone would
-accept the id that the client chose, so a client could receive the replies of another one. Or it
-would take the next of its own numbers, and it aborts the process if a client has chosen that number
-before.
+- The peer port admits the keys of verified node certificates. The User-Id is the Z85-encoded key
+  and not the node's name, which may change during the connection. Other keys get status 300, so
+  that libzmq retries: the key may be admitted later, and after status 400 libzmq gives up for good.
+- The client port admits any key, and again the User-Id is the key. A client may do nothing else
+  until it has presented a certificate for that key.
+- In insecure mode both ports admit everyone, with the NULL mechanism and the User-Id "insecure".
 
-libzmq keeps the id that it reads last. So the handler answers only after the I/O thread has read
-the client's (`_Barrier`). Otherwise two connections could have the same id, and libzmq would
-neither deliver the messages of the second nor ever free them.
+The handler also assigns each connection's routing id, as a property of the ZAP reply. Otherwise
+libzmq would accept an id chosen by the client, who could then receive another client's responses.
+A client could also choose the id that libzmq will generate next, which aborts the process.
 
-    peer port     Admits the keys of verified node certificates. The User-Id is the key (Z85), not
-                  the node's name, because the name that a key stands for can change while the
-                  connection lasts. Other keys get status 300, after which libzmq tries again: the
-                  key may be admitted later. (After a 400 it would never try again.)
-    client port   Admits any key; the User-Id is the key. A client that has not shown a certificate
-                  for its key yet is a guest, and may do nothing but show one.
-    insecure      Both ports admit everybody, with the NULL mechanism and the User-Id "insecure".
+libzmq keeps whichever id it reads last, so the handler replies only after the I/O thread has read
+the client's id (see `_Barrier`). Otherwise two connections could share an id, and libzmq would
+neither deliver nor free the messages of the second.
 """
 
 import ctypes
@@ -32,6 +28,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 import zmq
 from zmq.utils import z85
@@ -42,48 +39,63 @@ from dkv.limits import MIB
 from dkv.messages.messages import LogLine
 from dkv.security.certificate import PUBLIC_KEY_BYTES
 from dkv_actors.net.connections import Connection, Connections, KeyHolder, trust_all
-from dkv_actors.net.descriptors import SocketHandle, capacity_advice, is_traffic_counted, compute_connection_limits, read_traffic
+from dkv_actors.net.descriptors import (
+    SocketHandle,
+    capacity_advice,
+    compute_connection_limits,
+    is_traffic_counted,
+    read_traffic,
+)
 from dkv_actors.net.mailbox import Context, has_more
 from dkv_actors.net.rejection_counter import RejectionCounter
 from dkv_actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
 from dkv_actors.net.unread_limit import select_connections_to_close
 
-# Unread messages are checked by the processor time of the process, because nothing arrives without
-# it. A check takes 3 µs per connection.
-_CHECK_PAUSE_FACTOR = 20  # checks take at most 1/20 of it,
-_CHECK_PAGES = 16 * MIB // resource.getpagesize()  # unless the process takes so much new memory
-# how long the thread sleeps: after a check, and otherwise
-_BUSY_POLL_MS = 10
+# Checks for unread messages are scheduled by the process's CPU time, because receiving data always
+# uses CPU. A check costs about 3 µs per connection, and is followed by a pause 20 times as long.
+_CHECK_PAUSE_FACTOR = 20
+# The pause ends early if the process touches this many new pages of memory.
+_CHECK_PAGES = 16 * MIB // resource.getpagesize()
+_BUSY_POLL_MS = 10  # The poll timeout directly after a check.
 _IDLE_POLL_MS = 50
 _NOT_COUNTED = (
     "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
     "reaches a port can fill this node's memory; run it on Linux 4.1 or later, without a sandbox"
 )
-_UNREACHABLE_ENDPOINT = "ipc:///dev/null"  # an attempt to connect fails at once
-_EVENT = struct.Struct("=HI")  # a monitor's message: the kind of event, and the descriptor
-_ID_PROPERTY = b"\x08Identity"  # a property's name after its length, as in ZMTP 3.1
+_UNREACHABLE_ENDPOINT = "ipc:///dev/null"  # Connecting to it fails immediately.
+_EVENT = struct.Struct("=HI")  # A socket monitor's message: event type and file descriptor.
+_ID_PROPERTY = b"\x08Identity"  # A length-prefixed property name, as in ZMTP 3.1.
+
+
+class _ZapReply(NamedTuple):
+    """The outcome of a handshake. `user_id` is only set on success."""
+
+    status: bytes
+    text: bytes
+    user_id: bytes = b""
 
 
 def seed_ids() -> None:
-    """Make the numbers that libzmq gives to connections start at a random value. Call this before
-    the first context is created."""
+    """Randomize libzmq's own routing ids. Call this before creating the first context."""
     ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), "big"))
 
 
 class _Barrier:
-    """Tells when an I/O thread has finished what it is doing now. The thread gets one more job, a
-    connection that fails, and reports that."""
+    """Waits until one of libzmq's I/O threads has finished its current work.
+
+    The barrier queues a connection attempt on that thread, and waits for the report of its failure.
+    """
 
     def __init__(self, context: Context) -> None:
         self._socket = context.socket(zmq.PUSH)
         self._socket.set(zmq.LINGER, 0)
         self._socket.set(zmq.IMMEDIATE, 1)
-        self._socket.set(zmq.RECONNECT_IVL, 2**30)  # one attempt, so one report
+        self._socket.set(zmq.RECONNECT_IVL, 2**30)  # Never retry, so there is exactly one report.
         self._socket.monitor("inproc://dkv/barrier", zmq.EVENT_CONNECT_RETRIED)
         self._reports = _connect_monitor(context, "inproc://dkv/barrier")
 
     def wait(self, affinity: int, while_waiting: Callable[[], None]) -> None:
-        """Wait for the I/O thread with this affinity. If that takes long, call `while_waiting`."""
+        """Wait for the I/O thread with this affinity, calling `while_waiting` periodically."""
         self._socket.set(zmq.AFFINITY, affinity)
         self._socket.connect(_UNREACHABLE_ENDPOINT)
         while not self._reports.poll(_BUSY_POLL_MS):
@@ -97,8 +109,22 @@ class _Barrier:
 
 
 class ZapHandler(threading.Thread):
-    """The handler and its thread. `peers` maps Curve public keys (32 bytes) to node names. To
-    change it, assign a new mapping; never modify the old one, which this thread reads."""
+    """The thread that authenticates and closes the connections of both ports.
+
+    Args:
+        context: The ZeroMQ context of the ports.
+        peers: The names of the nodes that may use the peer port, by 32-byte public key.
+        insecure: Whether to admit everyone, without encryption.
+        max_open_files: The process's open file limit.
+        get_key_holder: Returns who has authenticated with a client's User-Id, or None.
+        log: Receives log lines.
+
+    Attributes:
+        peers: To change it, assign a new mapping. This thread may be reading the old one.
+        connections: Each port's connection table, by ZAP domain.
+        rejections: Counts the connections that were rejected because a port was full.
+        incoming_peers: The source IPs of members that have just connected, for `PeerLinks`.
+    """
 
     def __init__(
         self,
@@ -110,8 +136,6 @@ class ZapHandler(threading.Thread):
         get_key_holder: Callable[[str], KeyHolder | None] = trust_all,
         log: Callable[[LogLine], None] | None = None,
     ) -> None:
-        """`files`: how many files this process may open. `holder_of` tells who has shown a key's
-        certificate. `say` takes lines for the node's log."""
         super().__init__(name="zap", daemon=True)
         self.peers = peers
         self.counters = Counters()
@@ -122,7 +146,10 @@ class ZapHandler(threading.Thread):
                 peer_limits, accepts_any_id=insecure, monitor_endpoint="inproc://dkv/peer/events"
             ),
             CLIENT_DOMAIN: Connections(
-                client_limits, get_key_holder, accepts_any_id=insecure, monitor_endpoint="inproc://dkv/client/events"
+                client_limits,
+                get_key_holder,
+                accepts_any_id=insecure,
+                monitor_endpoint="inproc://dkv/client/events",
             ),
         }
         self.rejections = RejectionCounter()
@@ -130,12 +157,14 @@ class ZapHandler(threading.Thread):
         self._log = log
         self._socket_handle = SocketHandle()
         self._backlog_closures = RejectionCounter()
-        self._next_check_cpu_s = 0.0  # processor time at which unread messages are checked next,
-        self._next_check_faults = 0  # or this count of `_count_page_faults`
-        self._deferred_requests: list[list[bytes]] = []  # requests of keys that are barred (`Connections`)
+        # Unread messages are next checked at this CPU time or page fault count.
+        self._next_check_cpu_s = 0.0
+        self._next_check_faults = 0
+        # ZAP requests for keys that are temporarily blocked; see `Connections.is_blocked`.
+        self._deferred_requests: list[list[bytes]] = []
         if log is not None and not is_traffic_counted():
             log(LogLine("warning", "unprotected", _NOT_COUNTED))
-        self.incoming_peers: dict[str, str] = {}  # see `PeerLinks`, which removes them
+        self.incoming_peers: dict[str, str] = {}
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
         self._socket.bind(ZAP_HANDLER)
@@ -146,7 +175,7 @@ class ZapHandler(threading.Thread):
         }
 
     def status(self) -> dict[str, int]:
-        """The numbers of connections, for `status` and metrics. Any thread may call this."""
+        """Return connection counts for monitoring. Any thread may call this."""
         clients = self.connections[CLIENT_DOMAIN]
         return {
             "peers": len(self.connections[PEER_DOMAIN]),
@@ -158,24 +187,29 @@ class ZapHandler(threading.Thread):
     def run(self) -> None:
         """Serve until the context is terminated."""
         poller = zmq.Poller()
-        for each in (self._socket, *self._monitors):
-            poller.register(each, zmq.POLLIN)
+        for socket in (self._socket, *self._monitors):
+            poller.register(socket, zmq.POLLIN)
         try:
             while True:
-                is_due = time.process_time() >= self._next_check_cpu_s or _count_page_faults() >= self._next_check_faults
+                is_due = (
+                    time.process_time() >= self._next_check_cpu_s
+                    or _count_page_faults() >= self._next_check_faults
+                )
                 if is_due:
                     self._enforce_unread_limits()
-                if poller.poll(_BUSY_POLL_MS if is_due else _IDLE_POLL_MS) or self._deferred_requests:
+                if (
+                    poller.poll(_BUSY_POLL_MS if is_due else _IDLE_POLL_MS)
+                    or self._deferred_requests
+                ):
                     self._serve()
         except zmq.ContextTerminated:
-            for each in (self._socket, *self._monitors):
-                each.close()
+            for socket in (self._socket, *self._monitors):
+                socket.close()
             self._barrier.close()
             self._socket_handle.close()
 
     def _serve(self) -> None:
-        """Handle all waiting requests and events. New connections must be recorded before ids are
-        issued (see `Connections`)."""
+        """Handle all pending ZAP requests, connection events and requests to close."""
         requests = self._deferred_requests
         self._deferred_requests = []
         while has_more(self._socket):
@@ -183,7 +217,7 @@ class ZapHandler(threading.Thread):
         for domain, affinity in AFFINITIES.items():
             if any(domain in frames for frames in requests):
                 self._barrier.wait(affinity, self._enforce_unread_limits)
-        self._read_events()
+        self._read_events()  # New connections must be recorded before their ids are issued.
         for frames in requests:
             self._handle_request(frames)
         for connections in self.connections.values():
@@ -191,8 +225,7 @@ class ZapHandler(threading.Thread):
                 self._close_connection(connections, connections.to_close.popleft())
 
     def _read_events(self) -> None:
-        """Record which connections have opened and closed. libzmq reports nothing of those that end
-        with their listener. (A listener that could not bind closes too, but has no endpoint.)"""
+        """Record which connections have opened and closed."""
         for monitor, connections in self._monitors.items():
             while has_more(monitor):
                 header, endpoint = monitor.recv_multipart()
@@ -203,17 +236,20 @@ class ZapHandler(threading.Thread):
                 elif event == zmq.EVENT_DISCONNECTED:
                     connections.remove(descriptor)
                 elif event == zmq.EVENT_CLOSED and endpoint:
-                    for each in connections.all():
-                        connections.remove(each.descriptor)
+                    # The listener has closed, and libzmq drops its connections without reporting
+                    # them. A listener that failed to bind also closes, but has no endpoint.
+                    for connection in connections.all():
+                        connections.remove(connection.descriptor)
 
     def _close_connection(self, connections: Connections, connection: Connection) -> str:
-        """End a connection, and return the address of its other side; empty if it had ended. This
-        never affects another connection that has got its descriptor since.
+        """Close a connection, and return its remote address, or "" if it was already closed.
 
-        While the descriptor is held, the system cannot reuse it. If it was reused before, the
-        events show it, because libzmq reports the end of a connection before it closes it."""
+        This never hits a newer connection that reuses the descriptor. Reuse after `attach` does not
+        affect the handle. Earlier reuse shows up in the events, because libzmq reports a disconnect
+        before it closes the descriptor.
+        """
         address = ""
-        with suppress(OSError):  # it has ended by itself
+        with suppress(OSError):  # The connection has already closed.
             self._socket_handle.attach(connection.descriptor)
             try:
                 self._read_events()
@@ -226,18 +262,18 @@ class ZapHandler(threading.Thread):
         return address
 
     def _enforce_unread_limits(self) -> None:
-        """End connections that have too much unread, so that they do not fill the memory."""
+        """Close connections whose unread messages use too much memory."""
         start_s = time.thread_time()
         self._next_check_faults = _count_page_faults() + _CHECK_PAGES
         to_close = [
-            (connections, each)
+            (connections, connection)
             for connections in self.connections.values()
-            for each in select_connections_to_close(connections, read_traffic, _now_us())
+            for connection in select_connections_to_close(connections, read_traffic, _now_us())
         ]
         pause_s = max(_BUSY_POLL_MS / 1_000, _CHECK_PAUSE_FACTOR * (time.thread_time() - start_s))
         self._next_check_cpu_s = time.process_time() + (0 if to_close else pause_s)
-        for connections, each in to_close:
-            if address := self._close_connection(connections, each):
+        for connections, connection in to_close:
+            if address := self._close_connection(connections, connection):
                 self.counters.add("connections_ended_unread")
                 if self._backlog_closures.add(_now_us()) and self._log is not None:
                     message = f"{address} has sent more than this node could read, and was cut off"
@@ -245,9 +281,9 @@ class ZapHandler(threading.Thread):
         if to_close:
             trim_heap()
 
-    # -- handshakes ------------------------------------------------------------------------------
+    # -- Handshakes ------------------------------------------------------------------------------
     def _handle_request(self, frames: list[bytes]) -> None:
-        if len(frames) == 2:  # not a request: a port woke this thread to end a connection
+        if len(frames) == 2:  # Not a ZAP request: a port woke this thread to close a connection.
             return
         try:
             *route, empty, version, request, domain, address, _identity, mechanism = frames[:8]
@@ -255,31 +291,32 @@ class ZapHandler(threading.Thread):
         except ValueError:
             self.counters.add("zap_malformed")
             return
-        status = b"400"
-        text = b"not admitted"
-        user_id = b""
+        reply = _ZapReply(b"400", b"not admitted")
         if version == b"1.0" and not empty:
-            status, text, user_id = self._authenticate(domain, address, mechanism, credentials)
-        if status == b"200" and self.connections[domain].is_blocked(user_id.decode()):
-            self._deferred_requests.append(frames)
-            return
-        is_client = status == b"200" and domain == CLIENT_DOMAIN
-        if is_client and not self._admit_client(user_id.decode()):
-            status = b"500"
-            text = b"full"
-            user_id = b""
-        properties = self._generate_id_property(domain) if status == b"200" else b""
-        self.counters.add(f"zap_{domain.decode('ascii', 'replace')}_{status.decode()}")
-        self._socket.send_multipart([*route, b"", b"1.0", request, status, text, user_id, properties])
+            reply = self._authenticate(domain, address, mechanism, credentials)
+        properties = b""
+        if reply.status == b"200":
+            user_id = reply.user_id.decode()
+            if self.connections[domain].is_blocked(user_id):
+                self._deferred_requests.append(frames)
+                return
+            if domain == CLIENT_DOMAIN and not self._admit_client(user_id):
+                reply = _ZapReply(b"500", b"full")
+            else:
+                properties = self._generate_id_property(domain)
+        self.counters.add(f"zap_{domain.decode('ascii', 'replace')}_{reply.status.decode()}")
+        self._socket.send_multipart(
+            [*route, b"", b"1.0", request, reply.status, reply.text, reply.user_id, properties]
+        )
 
     def _generate_id_property(self, domain: bytes) -> bytes:
-        """A new routing id, as a property in ZMTP's format."""
+        """Return a new routing id, encoded as a ZMTP property."""
         routing_id = self.connections[domain].generate_id()
         return _ID_PROPERTY + struct.pack(">I", len(routing_id)) + routing_id
 
     def _admit_client(self, user_id: str) -> bool:
-        """Whether one more client may connect. If not, this is logged."""
-        key = "" if self._insecure else user_id  # without security all clients have the same User-Id
+        """Return whether the client port has a slot for this client, and log it if not."""
+        key = "" if self._insecure else user_id  # In insecure mode all clients share one User-Id.
         is_admitted = self.connections[CLIENT_DOMAIN].admit(key, _now_us())
         if not is_admitted:
             self._record_rejection()
@@ -289,30 +326,34 @@ class ZapHandler(threading.Thread):
         if self.rejections.add(_now_us()) and self._log is not None:
             count = len(self.connections[CLIENT_DOMAIN])
             message = f"{count} clients are connected, new ones are refused"
-            self._log(LogLine("warning", "connections_full", f"{message}: {capacity_advice(self._max_open_files)}"))
+            self._log(
+                LogLine(
+                    "warning",
+                    "connections_full",
+                    f"{message}: {capacity_advice(self._max_open_files)}",
+                )
+            )
 
     def _authenticate(
         self, domain: bytes, address: bytes, mechanism: bytes, credentials: list[bytes]
-    ) -> tuple[bytes, bytes, bytes]:
+    ) -> _ZapReply:
         if self._insecure:
-            good = mechanism == b"NULL"
-            return (b"200", b"OK", b"insecure") if good else (b"400", b"no security here", b"")
-        if mechanism != b"CURVE" or [len(each) for each in credentials] != [PUBLIC_KEY_BYTES]:
-            return b"400", b"CURVE is required", b""
-        key = credentials[0]
-        user_id = bytes(z85.encode(key))
-        if domain == CLIENT_DOMAIN:
-            return b"200", b"OK", user_id
-        name = self.peers.get(key) if domain == PEER_DOMAIN else None
-        if name is None:
-            return b"300", b"not a member's key, for now", b""
-        self.incoming_peers[name] = address.decode("ascii", "replace").removeprefix("::ffff:")
-        return b"200", b"OK", user_id
+            if mechanism != b"NULL":
+                return _ZapReply(b"400", b"no security here")
+            return _ZapReply(b"200", b"OK", b"insecure")
+        if mechanism != b"CURVE" or [len(key) for key in credentials] != [PUBLIC_KEY_BYTES]:
+            return _ZapReply(b"400", b"CURVE is required")
+        [key] = credentials
+        if domain != CLIENT_DOMAIN:
+            name = self.peers.get(key) if domain == PEER_DOMAIN else None
+            if name is None:
+                return _ZapReply(b"300", b"not a member's key, for now")
+            self.incoming_peers[name] = address.decode("ascii", "replace").removeprefix("::ffff:")
+        return _ZapReply(b"200", b"OK", z85.encode(key))
 
 
 def _connect_monitor(context: Context, address: str) -> "zmq.Socket[bytes]":
-    """A socket for the events of a port's monitor. Its queue has no limit, because libzmq's I/O
-    thread would wait for room in it."""
+    """Subscribe to a socket monitor, with an unbounded queue so that the I/O thread never blocks."""
     monitor = context.socket(zmq.PAIR)
     monitor.set(zmq.LINGER, 0)
     monitor.set(zmq.RCVHWM, 0)
@@ -321,7 +362,7 @@ def _connect_monitor(context: Context, address: str) -> "zmq.Socket[bytes]":
 
 
 def _count_page_faults() -> int:
-    """How many pages of memory this process has begun to use since its start."""
+    """Return the process's minor page faults, a cheap measure of newly used memory."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 
 

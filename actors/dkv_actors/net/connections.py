@@ -1,29 +1,26 @@
-"""The open connections of one port: their ids, and which one must leave when there are too many.
+"""A port's connection table: issues routing ids, and chooses whom to evict when the port is full.
 
-Two threads use a `Connections` without locks. The ZAP handler's thread records which connections
-open and close; the event loop looks up the sender of each message. Each thread writes only its
-own part, in the order that the methods state.
+Two threads share a table without locks. The ZAP handler's thread records connections as they open
+and close, and the event loop looks up the sender of each message. Each thread writes only its own
+fields, so the order of the assignments in these methods matters.
 
-A connection's id is a number that only rises, and a proof (a keyed hash) that this node has issued
-it. So no id is used twice, no client can guess or choose one, and the node need not remember an id
-before the first message under it arrives.
+Routing ids. An id is an increasing number followed by a MAC of that number. Ids are therefore never
+reused and cannot be guessed, and the node need not store an id before it is first used. The number
+also resolves the reuse of file descriptors. Connections and ids are numbered by the same counter,
+and a connection is recorded before its id is issued, so an id never belongs to a connection with a
+higher number.
 
-The system reuses a descriptor as soon as its connection has ended. The order of events tells which
-connection a message belongs to: connections are recorded before an id is issued, and both take the
-next number. An id belongs to the connection that had the descriptor when the id was issued, so
-never to one that was recorded later.
+Eviction. An authenticated client reserves its connection slot. One principal can reserve half of
+the slots, and all principals together seven eighths. Admins are exempt, so they can always connect.
+Node certificates reserve nothing, because they are only used to join and the node may never have
+been invited. Connections without a reservation are evicted when a new client needs the slot. Silent
+connections, which have sent nothing, go first because they have no handshake to lose. After them
+the oldest goes, because it has had the most time to authenticate.
 
-A client that has shown a certificate keeps its place, within its name's share: half of the places.
-An eighth is nobody's share, so that an admin, who needs none, always gets in. A node's certificate
-has no share: it only joins, and may never have been invited. All other connections are guests, and
-stay until a newcomer needs the place. A guest that has sent nothing is *silent*, and must leave
-before the others: it has no handshake to lose. Otherwise the guest that connected first must leave
-first: it has had the most time to show a certificate.
-
-What an ended connection has sent stays in libzmq until the port has read it, and the kernel counts
-it no more. So a key could fill the memory with such *remains*, by one connection after another. A
-key that has left many is *barred*: its connections are ended, and new ones wait until the port has
-read its remains. Guests count as one key.
+Orphaned frames. Frames from a closed connection stay in libzmq's memory until the port reads them,
+but `unread_limit` no longer sees them. A client could exhaust memory by reconnecting repeatedly.
+So a key with too many orphaned frames is blocked: its connections are closed, and new ones wait
+until those frames have been read. All unauthenticated clients count as one key.
 """
 
 import os
@@ -35,44 +32,47 @@ from itertools import count
 from typing import NamedTuple
 
 from dkv.limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
-from dkv_actors.net.descriptors import ConnectionLimits, Traffic, read_traffic
 from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.net.descriptors import ConnectionLimits, Traffic, read_traffic
 
 _NUMBER_BYTES = 6
 _MAC_BYTES = 10
-# The time that a guest has before it may be made to leave. When strangers were ended sooner, they
-# reconnected at once, and their handshakes took a whole processor (measured); after a refused
-# handshake libzmq does not try again. It must be less than a port's HANDSHAKE_IVL (3 s). Otherwise
-# silent connections would end by themselves at that very moment, be replaced by other silent ones,
-# and no guest would ever be old enough to leave.
+# How long a client has to authenticate before it can be evicted. Evicted clients reconnect at once,
+# unlike those whose handshake is rejected, so evicting sooner can saturate a CPU with handshakes.
+# This must be shorter than the port's HANDSHAKE_IVL of 3 s. Otherwise stalled connections would
+# time out and be replaced by new ones before any became old enough to evict.
 _AUTHENTICATION_GRACE_US = 2 * SECOND
-# The time that a connection has to say something, before it may be made to leave as silent. A
-# ZeroMQ client sends the first bytes of its greeting at once. The rest waits for the node's
-# greeting: on a busy node, clients that had sent only those bytes were not silent but waiting.
+# How long a connection may send nothing before it can be evicted. A ZeroMQ client sends the start
+# of its greeting immediately, but then waits for the node's greeting. On a busy node that can take
+# a while, so a connection that has sent any bytes at all does not count as silent.
 _SILENCE_GRACE_US = 300 * MS
-# The least time between two guests that leave for newcomers. Otherwise strangers would take turns:
-# one that was ended reconnects and has another one ended. With 1 s, honest newcomers waited that
-# long; now they wait 20 ms.
+# Evictions are rate-limited, because each evicted client may reconnect and evict the next one. The
+# interval is short because legitimate new clients have to wait for it.
 _EVICTION_INTERVAL_US = 20 * MS
-_HANDSHAKE_BYTES = 1 * KIB  # at most
-_ORPHANED_FRAME_BYTES = 8 * KIB  # of remains: a larger frame counts as several
+_HANDSHAKE_BYTES = 1 * KIB  # An upper bound.
+_ORPHANED_FRAME_BYTES = 8 * KIB  # A larger orphaned frame counts as several.
 _UNLIMITED = ConnectionLimits(2**30, 2**30)
 
 
 class KeyHolder(NamedTuple):
-    """Who has shown a certificate for a key. The name "" needs no share."""
+    """The principal that has presented a certificate for a key.
+
+    Attributes:
+        name: The principal, or "" if it is exempt from the limits on reserved slots.
+        is_node: Whether the certificate is a node's.
+    """
 
     name: str
     is_node: bool = False
 
 
 def trust_all(user_id: str) -> KeyHolder | None:
-    """The holder of a key at a port whose handshake admits only trusted ones."""
+    """Treat every key as authenticated, for a port whose handshake admits only trusted keys."""
     return KeyHolder("") if user_id else None
 
 
 class BacklogSample(NamedTuple):
-    """A connection's `read` and `frames` at some time, and the frames per byte just before it."""
+    """A snapshot of a connection's read counters, and the frame density just before it."""
 
     bytes_read: int
     frames_read: int
@@ -80,12 +80,26 @@ class BacklogSample(NamedTuple):
 
 
 class Connection:
-    """One connection. `descriptor` is its file descriptor, which may belong to another connection
-    as soon as `is_open` is false. `id`, `user_id` and `address` are empty until its first message.
-    `guest_messages` counts its messages as a guest. `read` counts the bytes that the port has read
-    from it, as they were on the wire, or a few more. `overhead` counts those of handshake and
-    heartbeats up to `settled_us`, when the other side had `acked` bytes. `name` is set if it keeps
-    its place by that name's share."""
+    """An incoming TCP connection.
+
+    Attributes:
+        descriptor: The file descriptor, which may be reused as soon as `is_open` is false.
+        number: Orders the connection relative to other connections and to routing ids.
+        accepted_us: When the connection was accepted, on the monotonic clock.
+        is_open: False once the connection is known to be closed.
+        is_closing: Whether the connection has been queued for closing.
+        id: The routing id. Like `user_id` and `address`, it is empty until the first message.
+        user_id: The ZAP User-Id, which is the client's public key.
+        address: The client's IP address.
+        principal: The principal whose reserved slot the connection occupies, if any.
+        unauthenticated_messages: The number of messages sent before authenticating.
+        frames_read: The number of frames that the port has read.
+        bytes_read: The size of those frames on the wire, or slightly more.
+        sample: Used by the ZAP handler's thread to estimate the memory of unread frames.
+        overhead_bytes: The received bytes that the port never sees: handshake and heartbeats.
+        overhead_updated_us: When `overhead_bytes` was last updated.
+        bytes_acked: The bytes that the other side had acknowledged at that time.
+    """
 
     def __init__(self, descriptor: int, number: int, accepted_us: int) -> None:
         self.descriptor = descriptor
@@ -96,20 +110,32 @@ class Connection:
         self.id = b""
         self.user_id = ""
         self.unauthenticated_messages = 0
-        self.bytes_read = self.bytes_acked = 0
-        self.frames_read = 0  # that the port has read
-        self.sample: BacklogSample | None = None  # written by the ZAP handler's thread
-        self.principal = self.address = ""
+        self.address = ""
+        self.principal = ""
+        self.frames_read = 0
+        self.bytes_read = 0
+        self.bytes_acked = 0
+        self.sample: BacklogSample | None = None
         self.overhead_bytes = _HANDSHAKE_BYTES
         self.overhead_updated_us = accepted_us
 
 
 class Connections:
-    """The connections of one port. `holder_of` tells who has shown a certificate for a key (a
-    User-Id). `traffic` returns the kernel's counts for a descriptor.
-    `takes_any_id`: without security, clients may choose their ids. `events` is the endpoint where
-    the ZAP handler hears which connections open and close; empty if it does not listen. `ended`, if
-    set, is called with the id of each connection that has ended after a message of it was read."""
+    """The connections of one port.
+
+    Args:
+        limits: How many connections may be open.
+        get_key_holder: Returns who has authenticated with a User-Id, or None.
+        traffic: Returns the kernel's byte counters for a file descriptor.
+        accepts_any_id: Whether clients may choose their own routing ids, as in insecure mode.
+        monitor_endpoint: Where the ZAP handler receives the port's connection events, if anywhere.
+
+    Attributes:
+        on_close: Called with the routing id when a connection closes, if it has sent a message.
+        by_id: The authenticated connections, by routing id.
+        to_close: The connections that the ZAP handler must close.
+        orphaned_frames: The number of orphaned frames read, by User-Id ("" if unauthenticated).
+    """
 
     def __init__(
         self,
@@ -123,32 +149,34 @@ class Connections:
         self.monitor_endpoint = monitor_endpoint
         self.limits = limits
         self.on_close: Callable[[bytes], None] | None = None
-        self.by_id: dict[bytes, Connection] = {}  # those that have shown a certificate
-        self.to_close: deque[Connection] = deque()  # the ZAP handler must end these
-        self.orphaned_frames: dict[str, int] = {}  # frames that the port has read, by key; "": of guests
-        self._round = 0  # see `note_turn`
-        self._read_in_round: set[bytes] = set()  # routing ids
-        self._last_rounds: dict[str, int] = {}  # in which each key last had remains
-        self._open: dict[int, Connection] = {}  # by descriptor
-        # Those of `_open` that keep no place; this is checked only when the port is full.
+        self.by_id: dict[bytes, Connection] = {}
+        self.to_close: deque[Connection] = deque()
+        self.orphaned_frames: dict[str, int] = {}
+        self._round = 0  # Counts the socket's round-robin passes; see `note_read`.
+        self._read_in_round: set[bytes] = set()  # The routing ids seen in this round.
+        self._last_rounds: dict[str, int] = {}  # The round of each key's last orphaned frame.
+        self._open: dict[int, Connection] = {}  # By file descriptor.
+        # Open connections without a reserved slot. Slots are only reserved once the port is full.
         self._evictable: OrderedDict[int, Connection] = OrderedDict()
-        # Those of `_open` that were silent when last checked; some may have spoken since.
+        # Open connections that had sent nothing when they were last checked.
         self._silent: OrderedDict[int, Connection] = OrderedDict()
         self._get_key_holder = get_key_holder
         self._accepts_any_id = accepts_any_id
         self._traffic = traffic
-        half = (limits.capacity + 1) // 2
-        most = limits.capacity - (limits.capacity + 7) // 8
-        self._reservations = ClientLimiter("connections", connection=most, principal=half, node=most)
+        per_principal = (limits.capacity + 1) // 2
+        reservable = limits.capacity - (limits.capacity + 7) // 8
+        self._reservations = ClientLimiter(
+            "connections", connection=reservable, principal=per_principal, node=reservable
+        )
         self._secret = os.urandom(32)
         self._numbers = count(1)
-        self._last_eviction_us = 0  # when a guest last had to leave for a newcomer
+        self._last_eviction_us = 0
 
     def __len__(self) -> int:
         return len(self._open)
 
     def is_unauthenticated(self, user_id: str) -> bool:
-        """Whether this key has shown no certificate. Both threads may call this."""
+        """Return whether no certificate was presented for this key. Both threads may call this."""
         return self._get_key_holder(user_id) is None
 
     def get_key_holder(self, user_id: str) -> KeyHolder | None:
@@ -156,39 +184,55 @@ class Connections:
         return self._get_key_holder(user_id)
 
     def is_blocked(self, user_id: str) -> bool:
-        """Whether a new connection of this key must wait. Both threads may call this."""
-        return self.orphaned_frames.get("" if self.is_unauthenticated(user_id) else user_id, 0) > MAX_ORPHANED_FRAMES
+        """Return whether new connections with this key must wait. Both threads may call this."""
+        key = "" if self.is_unauthenticated(user_id) else user_id
+        return self.orphaned_frames.get(key, 0) > MAX_ORPHANED_FRAMES
 
-    # -- called by the ZAP handler's thread ------------------------------------------------------
+    # -- Called by the ZAP handler's thread ------------------------------------------------------
     def add(self, descriptor: int, now_us: int) -> bool:
-        """Record a connection that was accepted. Returns whether it may stay: if so many are open
-        that the process may run out of descriptors, a guest must leave, or else this one."""
+        """Record an accepted connection, and return whether it may stay open.
+
+        If the process is about to run out of file descriptors, an older connection is evicted or,
+        failing that, the new one.
+        """
         connection = Connection(descriptor, next(self._numbers), now_us)
         self._open[descriptor] = connection
-        self._evictable[descriptor] = self._silent[descriptor] = connection
+        self._evictable[descriptor] = connection
+        self._silent[descriptor] = connection
         if self._active_count > self.limits.capacity + self.limits.margin:
-            candidate = self._find_overdue_silent(now_us) or self._find_overdue_evictable(now_us) or connection
+            candidate = (
+                self._find_overdue_silent(now_us)
+                or self._find_overdue_evictable(now_us)
+                or connection
+            )
             self._evict(candidate)
             return candidate is not connection
         return True
 
     def admit(self, user_id: str, now_us: int) -> bool:
-        """Whether one more client may connect. If the port is full, a guest must leave for it. A
-        client that would keep its place need not wait until a guest's time is over."""
+        """Return whether a client may complete its handshake, evicting another if necessary.
+
+        A client that can reserve a slot does not have to wait for another's grace period to end.
+        """
         if self._active_count <= self.limits.capacity:
             return True
         candidate = self._find_overdue_silent(now_us)
         if candidate is None:
             candidate = self._find_oldest_evictable()
-            may_evict = now_us - self._last_eviction_us >= _EVICTION_INTERVAL_US and self._find_overdue_evictable(now_us)
-            if candidate is None or not (may_evict or self._can_reserve(self._get_key_holder(user_id))):
+            may_evict = (
+                now_us - self._last_eviction_us >= _EVICTION_INTERVAL_US
+                and self._find_overdue_evictable(now_us)
+            )
+            if candidate is None or not (
+                may_evict or self._can_reserve(self._get_key_holder(user_id))
+            ):
                 return False
             self._last_eviction_us = now_us
         self._evict(candidate)
         return True
 
     def all(self) -> list[Connection]:
-        """All open connections. Both threads may call this: the list is made in one step."""
+        """Return all open connections. Both threads may call this, because the copy is atomic."""
         return list(self._open.values())
 
     @property
@@ -201,8 +245,10 @@ class Connections:
         self.request_close(candidate)
 
     def _find_overdue_silent(self, now_us: int) -> Connection | None:
-        """The silent connection that came first, if its time is over. One that has spoken is
-        checked only once, so this takes constant time on average."""
+        """Return the oldest silent connection if its grace period is over.
+
+        A connection that has sent data is only checked once, so this takes amortized constant time.
+        """
         while self._silent:
             descriptor, oldest = next(iter(self._silent.items()))
             if now_us - oldest.accepted_us < _SILENCE_GRACE_US:
@@ -213,11 +259,16 @@ class Connections:
         return None
 
     def _find_overdue_evictable(self, now_us: int) -> Connection | None:
-        """The guest that connected first, if its time is over."""
+        """Return the oldest evictable connection if its grace period is over."""
         candidate = self._find_oldest_evictable()
-        return candidate if candidate and now_us - candidate.accepted_us >= _AUTHENTICATION_GRACE_US else None
+        return (
+            candidate
+            if candidate and now_us - candidate.accepted_us >= _AUTHENTICATION_GRACE_US
+            else None
+        )
 
     def _find_oldest_evictable(self) -> Connection | None:
+        """Return the oldest connection that cannot reserve a slot, reserving for all older ones."""
         while self._evictable:
             descriptor, candidate = next(iter(self._evictable.items()))
             holder = self._get_key_holder(candidate.user_id)
@@ -230,13 +281,13 @@ class Connections:
         return None
 
     def _can_reserve(self, holder: KeyHolder | None) -> bool:
-        """Whether one more connection of this holder would keep its place."""
+        """Return whether this holder may reserve another slot."""
         if holder is None or holder.is_node:
             return False
         return not holder.name or not self._reservations.rejection_reason(b"", holder.name)
 
     def remove(self, descriptor: int) -> None:
-        """Record that a connection has ended. Its messages may still be waiting at the port."""
+        """Record that a connection has closed. Its messages may still be queued at the port."""
         connection = self._open.pop(descriptor, None)
         if connection is not None:
             self._evictable.pop(descriptor, None)
@@ -245,24 +296,30 @@ class Connections:
             if connection.principal:
                 self._reservations.add(b"", connection.principal, -1)
             self.by_id.pop(connection.id, None)
-            if connection.id and self.on_close is not None:  # last: its messages are ignored by now
+            # Notify last, when the port already ignores the connection's remaining messages.
+            if connection.id and self.on_close is not None:
                 self.on_close(connection.id)
 
     def generate_id(self) -> bytes:
-        """A new id, for a connection that is being admitted. All connections that were accepted
-        before must have been recorded with `enter`."""
+        """Return a new routing id. Call `add` for all connections accepted so far first."""
         number = next(self._numbers).to_bytes(_NUMBER_BYTES, "big")
         return number + self._compute_mac(number)
 
-    # -- called by the event loop's thread -------------------------------------------------------
+    # -- Called by the event loop's thread -------------------------------------------------------
     def identify(self, routing_id: bytes, user_id: str, descriptor: int) -> Connection | None:
-        """The connection that sent a message under an id that is not in `by_id`: a guest, or a
-        client that has just shown its certificate. None if this node did not issue the id."""
+        """Find the sender of a message whose routing id is not in `by_id`.
+
+        The sender is added to `by_id` if it has authenticated in the meantime.
+
+        Returns:
+            The connection, or None if this node did not issue the routing id.
+        """
         number = self._verify_id(routing_id)
         if not number:
             return None
         connection = self._open.get(descriptor)
-        if connection is None or connection.number > number:  # the sender's has ended meanwhile
+        if connection is None or connection.number > number:
+            # The sender's connection has closed, and its descriptor may have been reused.
             connection = Connection(descriptor, number, 0)
             connection.is_open = False
         connection.id = routing_id
@@ -270,29 +327,40 @@ class Connections:
         connection.unauthenticated_messages += 1
         if not self.is_unauthenticated(user_id):
             self.by_id[routing_id] = connection
-            if not connection.is_open:  # it may just have ended, and `leave` did not see the id yet
+            # The other thread may have just run `remove` without seeing the routing id.
+            if not connection.is_open:
                 del self.by_id[routing_id]
         return connection
 
     def count_orphaned_frame(self, user_id: str, size: int) -> list[Connection]:
-        """Count a frame of an ended connection. If that bars its key, returns the connections to
-        end: the key's, and the guests, which may have the same key and have not said so yet."""
+        """Count a frame of `size` bytes from a closed connection.
+
+        Returns:
+            The connections to close, if this frame causes the key to be blocked. They include all
+            unauthenticated connections, which may turn out to use the same key.
+        """
         key = "" if self.is_unauthenticated(user_id) else user_id
         self._last_rounds[key] = self._round
         before = self.orphaned_frames.get(key, 0)
-        self.orphaned_frames[key] = after = before + 1 + size // _ORPHANED_FRAME_BYTES
+        after = before + 1 + size // _ORPHANED_FRAME_BYTES
+        self.orphaned_frames[key] = after
         if not before <= MAX_ORPHANED_FRAMES < after:
             return []
-        return [connection for connection in self.all() if connection.user_id == key or self.is_unauthenticated(connection.user_id)]
+        return [
+            connection
+            for connection in self.all()
+            if connection.user_id == key or self.is_unauthenticated(connection.user_id)
+        ]
 
     def note_read(self, routing_id: bytes) -> bool:
-        """Note whose message the port reads. Call this for every message while there are remains.
+        """Record the sender of a message. Call this for each one while there are orphaned frames.
 
-        A ROUTER reads its connections in turn, so a round is over when an id repeats, and a key has
-        no remains left if two rounds had none. It need not wait for those of other keys.
+        A ROUTER socket reads its connections round-robin, so a round is over when an id repeats. A
+        key that had no orphaned frames for two rounds has none left, and can be unblocked without
+        waiting for other keys.
 
         Returns:
-            Whether the remains of some key have now all been read.
+            Whether some key's orphaned frames have now all been read.
         """
         if routing_id not in self._read_in_round:
             self._read_in_round.add(routing_id)
@@ -306,14 +374,17 @@ class Connections:
         return bool(finished)
 
     def clear_orphaned_frames(self) -> None:
-        """Note that the port has read all messages."""
+        """Unblock all keys, because the port has read every queued message."""
         self.orphaned_frames.clear()
         self._last_rounds.clear()
         self._read_in_round.clear()
 
     def request_close(self, connection: Connection) -> bool:
-        """Ask the ZAP handler to end this connection. Returns False if that was asked before. Both
-        threads may call this."""
+        """Queue a connection for the ZAP handler to close. Both threads may call this.
+
+        Returns:
+            False if the connection was already queued.
+        """
         if connection.is_closing:
             return False
         connection.is_closing = True
@@ -321,15 +392,17 @@ class Connections:
         return True
 
     def get(self, descriptor: int) -> Connection | None:
-        """The open connection with this descriptor."""
+        """Return the open connection with this file descriptor, if any."""
         return self._open.get(descriptor)
 
     def _verify_id(self, routing_id: bytes) -> int:
+        """Return the number in a routing id, or 0 if the id is not acceptable."""
         number = routing_id[:_NUMBER_BYTES]
         mac = routing_id[_NUMBER_BYTES:]
         if compare_digest(mac, self._compute_mac(number)):
             return int.from_bytes(number, "big")
-        return 1 << 8 * _NUMBER_BYTES if self._accepts_any_id else 0
+        # An id that the client chose counts as newer than every connection.
+        return 256**_NUMBER_BYTES if self._accepts_any_id else 0
 
     def _compute_mac(self, number: bytes) -> bytes:
         return blake2b(number, key=self._secret, digest_size=_MAC_BYTES).digest()

@@ -1,13 +1,11 @@
-"""Loads the node's certificates and keys, and checks the certificates of clients and other nodes.
+"""Loads the node's certificates and keys, and verifies those of clients and other nodes.
 
-Everything from the files is one value (`AllowedKeys`), which a reload replaces as a whole. Ports
-and links read the current value when they are created or renewed; the gateway reads it for each
-certificate that a client shows.
+The contents of all files form one `AllowedKeys` value, which a reload replaces atomically. Ports
+and links read it when they bind or connect, and the gateway whenever a client authenticates.
 
-Expired certificates are refused for clients, and for nodes that are not members yet, but not for
-members. A member stays one until the cluster removes it, and a cluster whose certificates all end
-on one day must not lose its majority on that day. So a node also starts with an expired
-certificate, and logs a warning.
+Expired certificates are rejected for clients and for nodes that are not yet members, but accepted
+for members: a cluster whose certificates all expire on the same day must not lose its quorum. For
+the same reason, a node with an expired certificate still starts, and logs a warning.
 """
 
 import time
@@ -19,7 +17,7 @@ import zmq
 from zmq.utils import z85
 
 from dkv.errors import Code
-from dkv.messages.messages import PeerList
+from dkv.messages.messages import MemberCertificate, PeerList
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Role
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
@@ -35,15 +33,20 @@ _MAX_CLOCK_SKEW_S = 3_600
 
 
 class AllowedKeys(NamedTuple):
-    """The content of the certificate files.
+    """The contents of the certificate files.
 
-    `peer` and `server` are this node's own keys for the two ports. `peers` maps Curve keys to names
-    of nodes with a valid certificate, for the ZAP handler. `by_name` maps names to Curve keys, also
-    of expired certificates, for links to members. `clients` checks clients' certificates.
-
-    `certificates` has the name and the text of each node's certificate. `expiries` says when each
-    certificate ends (Unix seconds), and `made_s` when the newest one was made. `ignored_files` says
-    which files could not be used, and why."""
+    Attributes:
+        peer: This node's keys for the peer port.
+        server: This node's keys for the client port.
+        peers: The names of nodes with a valid certificate, by public key, for the ZAP handler.
+        by_name: Public keys by node name, including expired ones, for connecting to members.
+        authority: The public key of the certificate authority.
+        clients: Verifies client certificates. None in insecure mode.
+        expiries: When each certificate expires, in Unix seconds, by its description in warnings.
+        certificates: The certificate of each node.
+        newest_issued_s: When the newest certificate was issued, in Unix seconds.
+        ignored_files: An explanation for each file that could not be used.
+    """
 
     peer: KeyPair | None
     server: KeyPair | None
@@ -52,97 +55,150 @@ class AllowedKeys(NamedTuple):
     authority: bytes
     clients: Trust | None
     expiries: dict[str, int]
-    certificates: tuple[tuple[str, bytes], ...] = ()
+    certificates: tuple[MemberCertificate, ...] = ()
     newest_issued_s: int = 0
     ignored_files: tuple[str, ...] = ()
 
     def allowed_peer_keys(self, peer_list: PeerList) -> dict[bytes, str]:
-        """The keys that may connect to the peer port: those of members, and of other nodes with a
-        valid certificate."""
-        return {key: name for name, _peer, key, _client in peer_list.members if key} | self.peers
+        """Return the names, by key, of all members and all other nodes with a valid certificate."""
+        return {member.key: member.name for member in peer_list.members if member.key} | self.peers
 
 
-_NO_KEYS = AllowedKeys(None, None, {}, {}, b"", None, {})
+_NO_KEYS = AllowedKeys(
+    peer=None, server=None, peers={}, by_name={}, authority=b"", clients=None, expiries={}
+)
+
+
+class _FileVersion(NamedTuple):
+    """Changes when a file is written or replaced, or a symlink in its path is redirected."""
+
+    inode: int
+    size: int
+    ctime_ns: int
 
 
 class NodeCredentials:
-    """The node's credentials. `keys` is their current value. `child` is the key of its etcd
-    port, which only this process knows and admits."""
+    """The node's reloadable credentials.
+
+    Attributes:
+        keys: The current contents of the certificate files.
+        etcd_port_keys: The keys with which the child process that serves the etcd API connects.
+            They are generated at startup, and no other node accepts them.
+
+    Raises:
+        CertificateError: The files are missing, invalid, or belong to another node.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self.etcd_port_keys = KeyPair(*zmq.curve_keypair())
-        self._polled_versions = self._loaded_versions = self._stat_files()
+        self._loaded_versions = self._stat_files()
+        self._polled_versions = self._loaded_versions
         self.keys = self._load()
 
     def reload(self) -> None:
-        """Read the files again. If that raises `CertificateError`, the old value stays."""
+        """Read the files again.
+
+        Raises:
+            CertificateError: The files are unusable. The previous keys remain in effect.
+        """
         self.keys = self._load()
 
     def have_files_changed(self) -> bool:
-        """Whether the files are others than were last read, and the same as at the call before: a
-        copy that is under way is not read. It opens no file, so it may be called every second."""
+        """Return whether the files have changed since loading, but not since the previous call.
+
+        The second condition avoids reading files that are still being copied. No file is opened, so
+        this is cheap enough to call every second.
+        """
         before = self._polled_versions
         self._polled_versions = self._stat_files()
-        return before == self._polled_versions != self._loaded_versions
+        is_stable = self._polled_versions == before
+        return is_stable and self._polled_versions != self._loaded_versions
 
-    def _stat_files(self) -> dict[Path, tuple[int, ...]]:
-        """What changes if a file is written or replaced, or a link on the way to it is."""
+    def _stat_files(self) -> dict[Path, _FileVersion]:
         files = self._settings.files
-        versions: dict[Path, tuple[int, ...]] = {}
+        versions: dict[Path, _FileVersion] = {}
         if files is not None:
-            with suppress(OSError):  # `_load` says what is wrong
+            with suppress(OSError):  # `_load` reports unreadable files.
                 for path in sorted({*files, *files.peer_cert.parent.glob("*.cert")}):
                     with suppress(OSError):
                         status = path.stat()
-                        versions[path] = status.st_ino, status.st_size, status.st_ctime_ns
+                        versions[path] = _FileVersion(
+                            status.st_ino, status.st_size, status.st_ctime_ns
+                        )
         return versions
 
     def use_renewed(self) -> None:
-        """Read the files again, and use certificates that were renewed for the same keys. Raises
-        `CertificateError` if the keys differ: new keys end connections, so only `reload` uses
-        them. The certificate of a further node is no such change."""
+        """Load renewed certificates and those of new nodes, provided that no key has changed.
+
+        Raises:
+            CertificateError: The files are unusable, or a key has changed. Switching keys closes
+                connections, so only an explicit `reload` does that.
+        """
         old = self.keys
-        found = self._load()
-        is_rekeyed = any(old.by_name.get(name, key) != key for name, key in found.by_name.items())
-        if is_rekeyed or (found.peer, found.server) != (old.peer, old.server):
+        new = self._load()
+        is_rekeyed = any(old.by_name.get(name, key) != key for name, key in new.by_name.items())
+        if is_rekeyed or (new.peer, new.server) != (old.peer, old.server):
             raise CertificateError(
                 "the files contain other keys than this node uses: send SIGHUP to use them"
             )
-        # A file that is missing or half written now may come back with another key.
-        self.keys = found._replace(by_name=old.by_name | found.by_name)
+        # Remember the keys of missing or half-written files, which may return with another key.
+        self.keys = new._replace(by_name=old.by_name | new.by_name)
 
     def warnings(self, now_s: int) -> str:
-        """What an operator must know about the certificates, as a log line; empty if all is
-        well."""
+        """Return a log message about expiry, clock skew and ignored files, or "" if all is well."""
         files = self._settings.files
         keys = self.keys
         if files is None:
             return ""
-        expiries = ((what, end_in_words(at, now_s)) for what, at in keys.expiries.items())
-        found = [f"the certificate {what} {message}" for what, message in expiries if message]
-        if found:
-            found[-1] += f": {how_to_renew(files.peer_cert.parent)}"
+        expiries = (
+            (description, end_in_words(expiry_s, now_s))
+            for description, expiry_s in keys.expiries.items()
+        )
+        warnings = [
+            f"the certificate {description} {message}"
+            for description, message in expiries
+            if message
+        ]
+        if warnings:
+            warnings[-1] += f": {how_to_renew(files.peer_cert.parent)}"
         late_s = keys.newest_issued_s - now_s
         if late_s > _MAX_CLOCK_SKEW_S:
-            found.append(
+            warnings.append(
                 f"this machine's clock is at least {late_s // 3_600} h late (a certificate here is "
                 "newer): set the clock; until then clients with expired certificates may get in"
             )
-        return "; ".join((*found, *(f"file ignored: {message}" for message in keys.ignored_files)))
+        return "; ".join(
+            (*warnings, *(f"file ignored: {message}" for message in keys.ignored_files))
+        )
 
     @property
     def is_secure(self) -> bool:
+        """Whether the node uses certificates."""
         return self.keys.clients is not None
 
     def peer_keys(self) -> KeyPair | None:
+        """Return the current keys of the peer port, or None in insecure mode."""
         return self.keys.peer
 
     def server_keys(self) -> KeyPair | None:
+        """Return the current keys of the client port, or None in insecure mode."""
         return self.keys.server
 
     def verify(self, text: bytes, user_id: str, wall_s: int) -> Principal:
-        """See `dkv_actors.gateway.admission.Verifier`."""
+        """Authenticate a client.
+
+        Args:
+            text: The certificate that the client has presented.
+            user_id: The Z85-encoded public key of the client's connection.
+            wall_s: The current Unix time.
+
+        Returns:
+            The client's identity and role.
+
+        Raises:
+            InvalidRequestError: The certificate is invalid, or is for another key or purpose.
+        """
         if user_id == self.etcd_port_keys.public.decode():
             return ETCD_PORT
         certificate = self._read_certificate(text, "your certificate", wall_s, ROLES)
@@ -166,15 +222,20 @@ class NodeCredentials:
         return Principal(certificate.name, role, certificate.not_after, key=key, serial=serial)
 
     def read_member(self, text: bytes, name: str, wall_s: int) -> bytes:
-        """The Curve key in the certificate of member `name`. Raises `InvalidRequestError` if it is not
-        valid."""
+        """Verify the certificate `text` of member `name` at Unix time `wall_s`, and return its key.
+
+        Raises:
+            InvalidRequestError: The certificate is invalid or belongs to another node.
+        """
         certificate = self._read_certificate(text, "the certificate", wall_s, ("node",))
         if certificate.name != name:
             message = f"the certificate is {certificate.name}'s, not {name}'s"
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         return certificate.curve_key
 
-    def _read_certificate(self, text: bytes, description: str, wall_s: int, roles: tuple[str, ...]) -> Certificate:
+    def _read_certificate(
+        self, text: bytes, description: str, wall_s: int, roles: tuple[str, ...]
+    ) -> Certificate:
         assert self.keys.clients is not None
         try:
             return self.keys.clients.read(text, description, wall_s, roles)
@@ -185,7 +246,7 @@ class NodeCredentials:
         files = self._settings.files
         if files is None:
             return _NO_KEYS
-        self._loaded_versions = self._stat_files()  # first, so that no later change is missed
+        self._loaded_versions = self._stat_files()  # Before reading, so that no change is missed.
         node = load_identity(
             files.peer_cert, files.peer_key, files.peer_trust, None, roles=("node",)
         )
@@ -204,17 +265,24 @@ class NodeCredentials:
         expiries |= {f"of {name}": cert.not_after for name, cert in node_certs.items()}
         del expiries[f"of {node.certificate.name}"]
         expiries["of the authority"] = server.trust.not_after
+        now_s = int(time.time())
+        # A certificate's serial number is its time of issue in Unix milliseconds.
+        newest_serial = max(cert.serial for cert in (server.certificate, *node_certs.values()))
         return AllowedKeys(
-            _encode_key_pair(node),
-            _encode_key_pair(server),
-            {cert.curve_key: name for name, cert in node_certs.items() if cert.is_valid(int(time.time()))},
-            {name: cert.curve_key for name, cert in node_certs.items()},
-            node.trust.authority,
-            server.trust,
-            expiries,
-            tuple((name, cert.text) for name, cert in node_certs.items()),
-            max(cert.serial for cert in (server.certificate, *node_certs.values())) // 1_000,
-            tuple(ignored_files),
+            peer=_encode_key_pair(node),
+            server=_encode_key_pair(server),
+            peers={
+                cert.curve_key: name for name, cert in node_certs.items() if cert.is_valid(now_s)
+            },
+            by_name={name: cert.curve_key for name, cert in node_certs.items()},
+            authority=node.trust.authority,
+            clients=server.trust,
+            expiries=expiries,
+            certificates=tuple(
+                MemberCertificate(name, cert.text) for name, cert in node_certs.items()
+            ),
+            newest_issued_s=newest_serial // 1_000,
+            ignored_files=tuple(ignored_files),
         )
 
 

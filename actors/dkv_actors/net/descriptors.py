@@ -1,10 +1,7 @@
-"""Raises the limit of open files, and computes how many connections each port may have.
+"""File descriptor limits, and direct access to the TCP sockets that libzmq owns.
 
-If no descriptor is free, libzmq tries to accept connections again and again, and everything that
-needs a file fails. So the ports stop well below the limit.
-
-It also reads the kernel's byte counts of a connection, and can end one without a free
-descriptor (`Grip`).
+When no descriptor is free, libzmq retries `accept` in a busy loop and every attempt to open a file
+fails. The ports' connection limits therefore stay well below the process's open file limit.
 """
 
 import ctypes
@@ -16,27 +13,40 @@ from typing import NamedTuple
 from dkv.ids import Address
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 
-_NODE_DESCRIPTORS = 64  # files, sockets and threads of a node alone (57 were counted)
-_LINK_DESCRIPTORS = 32  # links to eight others: two each, of two descriptors
+_NODE_DESCRIPTORS = 64  # A node without any connections uses about 57.
+_LINK_DESCRIPTORS = 32  # Eight other members, up to two links each, two descriptors per link.
 _MIN_PEER_CONNECTIONS = 16
 _MIN_CLIENT_CONNECTIONS = 8
-_SHARE = 8  # one part in eight
-_TcpInfo = ctypes.c_uint64 * 17  # Linux's tcp_info, up to tcpi_bytes_acked and tcpi_bytes_received
-# `PyDLL` keeps the interpreter's lock. To get it back from a busy thread would take up to 5 ms per
-# connection.
+_PEER_DIVISOR = 8  # The peer port gets an eighth of the descriptors.
+_MARGIN_DIVISOR = 8  # Each port keeps an eighth of its descriptors as a margin.
+# `PyDLL` does not release the GIL. Reacquiring it from a busy thread could take 5 ms per call.
 _getsockopt = ctypes.PyDLL(None).getsockopt
 
 
+class _TcpInfo(ctypes.Structure):
+    """The start of Linux's `struct tcp_info`."""
+
+    _fields_ = (
+        ("unused", ctypes.c_uint64 * 15),
+        ("bytes_acked", ctypes.c_uint64),
+        ("bytes_received", ctypes.c_uint64),
+    )
+
+
 class ConnectionLimits(NamedTuple):
-    """How many connections a port accepts (`taken`). `margin` more may be open for a moment, during
-    handshakes and until connections that must leave have ended."""
+    """How many connections a port may have.
+
+    Attributes:
+        capacity: The number of connections that the port admits.
+        margin: How many more may be open briefly, during handshakes and evictions.
+    """
 
     capacity: int
     margin: int
 
 
 def raise_limit() -> int:
-    """Raise the soft limit of open files, as far as it is allowed and useful. Returns the limit."""
+    """Raise the soft open file limit as far as is allowed and useful, and return the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     max_needed = _NODE_DESCRIPTORS + _LINK_DESCRIPTORS + MAX_PEER_CONNECTIONS + MAX_CONNECTIONS
     new_limit = max_needed if hard == resource.RLIM_INFINITY else min(hard, max_needed)
@@ -47,43 +57,52 @@ def raise_limit() -> int:
 
 
 def compute_connection_limits(limit: int) -> tuple[ConnectionLimits, ConnectionLimits]:
-    """How many connections the peer port and the client port may have, with so many files."""
-    peers = min(max(limit // _SHARE, _MIN_PEER_CONNECTIONS), MAX_PEER_CONNECTIONS)
-    clients = min(max(limit - _NODE_DESCRIPTORS - _LINK_DESCRIPTORS - peers, _MIN_CLIENT_CONNECTIONS), MAX_CONNECTIONS)
+    """Divide an open file limit between the peer port and the client port, in that order."""
+    peers = min(max(limit // _PEER_DIVISOR, _MIN_PEER_CONNECTIONS), MAX_PEER_CONNECTIONS)
+    clients = min(
+        max(limit - _NODE_DESCRIPTORS - _LINK_DESCRIPTORS - peers, _MIN_CLIENT_CONNECTIONS),
+        MAX_CONNECTIONS,
+    )
     return _split_margin(peers), _split_margin(clients)
 
 
 def capacity_advice(limit: int) -> str:
-    """What an operator can do if clients are refused for want of room."""
-    if compute_connection_limits(limit)[1].capacity < _split_margin(MAX_CONNECTIONS).capacity:
+    """Return advice for an operator whose client port is full, given the open file limit."""
+    _peer_limits, client_limits = compute_connection_limits(limit)
+    if client_limits.capacity < _split_margin(MAX_CONNECTIONS).capacity:
         return f"this process may open only {limit:,} files; allow more (ulimit -n, LimitNOFILE=)"
     return "this is the most that a node accepts; let clients share connections or use other nodes"
 
 
 def _split_margin(count: int) -> ConnectionLimits:
-    margin = count // _SHARE + 1
+    margin = count // _MARGIN_DIVISOR + 1
     return ConnectionLimits(count - margin, margin)
 
 
 class Traffic(NamedTuple):
-    """Of a connection since it was opened, in bytes. `acked`: sent, and acknowledged by the other
-    side."""
+    """The kernel's byte counters for a TCP connection.
+
+    Attributes:
+        acked: Bytes sent and acknowledged by the other side.
+        received: Bytes received.
+    """
 
     acked: int
     received: int
 
 
 def read_traffic(descriptor: int) -> Traffic:
-    """Nothing, if it is no TCP connection (any more)."""
+    """Return a connection's byte counters, or zeros if the descriptor is not a TCP socket."""
     info = _TcpInfo()
     size = ctypes.c_uint32(ctypes.sizeof(_TcpInfo))
-    _getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
-    return Traffic(info[-2], info[-1])
+    _getsockopt(
+        descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, ctypes.byref(info), ctypes.byref(size)
+    )
+    return Traffic(info.bytes_acked, info.bytes_received)
 
 
 def is_traffic_counted() -> bool:
-    """Whether `traffic_of` works here, as tried on loopback. A sandbox that imitates Linux may not
-    count."""
+    """Test on loopback whether `read_traffic` works. It may not in sandboxes that emulate Linux."""
     try:
         with (
             socket.create_server(("127.0.0.1", 0)) as server,
@@ -97,28 +116,38 @@ def is_traffic_counted() -> bool:
 
 
 class SocketHandle:
-    """Holds a connection through a descriptor that was opened before, so that its own descriptor
-    cannot be given to another connection meanwhile."""
+    """A duplicate of a socket that libzmq owns, through which the connection can be shut down.
+
+    The duplicate refers to the same connection even if libzmq closes and reuses the original
+    descriptor. It is allocated in advance, so it also works when no descriptor is free.
+    """
 
     def __init__(self) -> None:
         self._socket = socket.socket()
         self._placeholder = socket.socket()
 
     def attach(self, descriptor: int) -> None:
-        """Raises `OSError` if there is no such descriptor."""
+        """Make the handle refer to the socket with this descriptor.
+
+        Raises:
+            OSError: The descriptor is not open.
+        """
         os.dup2(descriptor, self._socket.fileno(), inheritable=False)
 
     def peer_address(self) -> str:
-        """The address of the other side."""
-        return str(Address(*self._socket.getpeername()[:2]))
+        """Return the remote `host:port` of the attached connection."""
+        host, port, *_ = self._socket.getpeername()
+        return str(Address(host, port))
 
     def shutdown(self) -> None:
-        """End the connection that is held. Both sides are notified."""
+        """Shut down the attached connection, which both libzmq and the remote side will notice."""
         self._socket.shutdown(socket.SHUT_RDWR)
 
     def detach(self) -> None:
+        """Release the attached socket, but keep the handle's descriptor allocated."""
         os.dup2(self._placeholder.fileno(), self._socket.fileno(), inheritable=False)
 
     def close(self) -> None:
+        """Free the handle's descriptors."""
         self._socket.close()
         self._placeholder.close()

@@ -1,13 +1,13 @@
-"""The links to the other nodes, by member name. Logs which nodes cannot be reached.
+"""Manages the outgoing connections to other members, and logs which members are unreachable.
 
-There is one DEALER per member. It is replaced when the member's key or address changes.
+Each member has one `Link`, which is replaced when the member's key or address changes.
 
-ZeroMQ tries to reach an absent node more and more rarely, at last every 2 s. A member that has just
-connected to this node is obviously running, so its link is replaced at once. Thus a restarted node
-hears from its leader without delay.
+ZeroMQ backs off to one connection attempt every two seconds. When a member connects to this node,
+its link reconnects immediately, so that a restarted node gets the leader's messages without delay.
 
-A removed member keeps a link, so that it can be told. That link is replaced by a distrusted one
-(see `Link`), but not at once: the letters that complete the removal must not get lost.
+A removed member keeps a link, so that it can be notified of its removal. That link becomes a
+distrusted one, which may drop frames, but only after a grace period in which the messages that
+complete the removal can be delivered.
 """
 
 import time
@@ -20,11 +20,11 @@ from dkv.host.resolver import Resolver
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.messages import LogLine, PeerList
 from dkv_actors.net.mailbox import Context
-from dkv_actors.net.sockets import KeyPair, KeyProvider, Link
+from dkv_actors.net.sockets import KeyProvider, Link, LinkTarget
 
-_POLL_US = 10 * MS  # how often to check address look-ups under way
-_CHECK_US = 100 * MS  # how often to check whether the links are up
-_TRUST_US = 1 * SECOND  # how long the link to a member stays as it is after its removal
+_POLL_US = 10 * MS  # How often to poll a DNS lookup in progress.
+_CHECK_US = 100 * MS  # How often to check whether the links are up.
+_TRUST_US = 1 * SECOND  # The grace period before a removed member's link is distrusted.
 
 
 def _now_us() -> int:
@@ -32,7 +32,22 @@ def _now_us() -> int:
 
 
 class PeerLinks:
-    """The links. Only the event loop's thread may use them."""
+    """The links to all other members. Only the event loop's thread may use them.
+
+    Args:
+        context: The ZeroMQ context.
+        node: This node's name.
+        keys: Provides this node's peer keys.
+        max_frame_bytes: The size limit of a peer frame.
+        counters: Counts dropped frames.
+        incoming_peers: The source IPs of members that have just connected, by name. The ZAP
+            handler's thread adds entries, and `poll` removes them.
+        resolver: Performs DNS lookups in the background.
+        log: Receives log lines about unreachable members.
+
+    Attributes:
+        due_us: When to call `poll` next, on the monotonic clock.
+    """
 
     def __init__(
         self,
@@ -45,11 +60,8 @@ class PeerLinks:
         resolver: Resolver,
         log: Callable[[LogLine], None],
     ) -> None:
-        """`incoming_peers` has the members that have just connected to this node, with their IP
-        addresses; the ZAP handler's thread adds them. `say` takes log lines about members that
-        cannot be reached."""
         self.counters = counters
-        self.due_us = NEVER_US  # when to call `poll`
+        self.due_us = NEVER_US
         self._next_check_us = 0
         self._keys = keys
         self._context = context
@@ -58,28 +70,27 @@ class PeerLinks:
         self._incoming_peers = incoming_peers
         self._resolver = resolver
         self._log = log
-        self._logged: dict[str, str] = {}  # unreachable members and why, as last logged
+        self._logged: dict[str, str] = {}  # The last logged failure of each unreachable member.
         self._links: dict[str, Link] = {}
-        self._removed: tuple[str, ...] = ()  # former members, which may be switched off
-        self._trust_until_us: dict[str, int] = {}  # of those whose link is not distrusted yet
+        self._removed: tuple[str, ...] = ()  # Former members, which are expected to be offline.
+        self._trust_until_us: dict[str, int] = {}  # When each removed member's grace period ends.
 
     def update_members(self, peer_list: PeerList) -> None:
-        """Have links to exactly these members, except those whose key is not known yet."""
+        """Open and close links to match `peer_list`, skipping members whose key is unknown."""
         own_keys = self._keys()
         self._removed = peer_list.removed
-        members = {
-            name: (peer, key)
-            for name, peer, key, _client in peer_list.members
-            if name != self._node and (key or own_keys is None)
+        targets = {
+            member.name: LinkTarget(member.peer_address, z85.encode(member.key), own_keys)
+            for member in peer_list.members
+            if member.name != self._node and (member.key or own_keys is None)
         }
-        for name in [n for n in self._links if n not in members]:
+        for name in self._links.keys() - targets.keys():
             self._links.pop(name).close()
-        for name, (address, key) in members.items():
+        for name, target in targets.items():
             link = self._links.get(name)
-            server_key = z85.encode(key) if key else b""
-            target = address, server_key, own_keys
-            if not link or link.target != target or (link.is_distrusted and name not in self._removed):
-                self._connect(name, *target)
+            has_rejoined = link is not None and link.is_distrusted and name not in self._removed
+            if link is None or link.target != target or has_rejoined:
+                self._connect(name, target)
         now_us = _now_us()
         self._trust_until_us = {
             name: self._trust_until_us.get(name, now_us + _TRUST_US)
@@ -88,20 +99,21 @@ class PeerLinks:
         }
         self.due_us = now_us
 
-    def _connect(self, name: str, address: str, server_key: bytes, keys: KeyPair | None) -> None:
+    def _connect(self, name: str, target: LinkTarget) -> None:
         if name in self._links:
             self._links[name].close()
         self._links[name] = Link(
             self._context,
             self._resolver,
-            address,
-            keys,
-            server_key,
+            target.address,
+            target.keys,
+            target.server_key,
             self._max_frame_bytes,
             is_distrusted=name in self._removed,
         )
 
     def send(self, member: str, frame: bytes) -> None:
+        """Send a frame to the named member. If that is impossible now, drop and count the frame."""
         link = self._links.get(member)
         if link is None:
             self.counters.add("frames_dropped_member_unknown")
@@ -114,13 +126,15 @@ class PeerLinks:
                 self._log(LogLine("info", "reached", f"{member} can be reached again"))
 
     def poll(self) -> None:
-        """Find members again whose links are down, and distrust removed members. Those are sought
-        only while there is something to tell them. Call this at `due_us`."""
+        """Reconnect links that are down, and distrust removed members after their grace period.
+
+        A removed member's address is only looked up while this node tries to send to it.
+        """
         now_us = _now_us()
         for name, until_us in list(self._trust_until_us.items()):
             if now_us >= until_us:
                 del self._trust_until_us[name]
-                self._connect(name, *self._links[name].target)
+                self._connect(name, self._links[name].target)
         is_due = now_us >= self._next_check_us
         if is_due:
             self._next_check_us = now_us + _CHECK_US
@@ -137,10 +151,12 @@ class PeerLinks:
             self._log_unreachable()
 
     def unreachable(self) -> dict[str, str]:
-        """Members that this node cannot send to, each with its address and the reason."""
+        """Return the address and failure reason of each unreachable member, by name."""
         now_us = _now_us()
         reasons = {name: link.failure_reason(now_us) for name, link in self._links.items()}
-        return {name: reason for name, reason in reasons.items() if reason and name not in self._removed}
+        return {
+            name: reason for name, reason in reasons.items() if reason and name not in self._removed
+        }
 
     def _log_unreachable(self) -> None:
         """Log the unreachable members if anything has changed."""
@@ -151,6 +167,7 @@ class PeerLinks:
             self._logged |= unreachable
 
     def close(self) -> None:
+        """Close all links."""
         for link in self._links.values():
             link.close()
         self._links.clear()

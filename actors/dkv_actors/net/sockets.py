@@ -1,10 +1,10 @@
-"""The node's TCP sockets: two ROUTERs that listen (`PeerPort`, `ClientPort`), and one DEALER per
-other node (`Link`).
+"""The node's TCP sockets: a ROUTER each for peers and for clients, and a DEALER per other member.
 
-All socket options are set here, before bind or connect, because ZeroMQ ignores later ones. A port
-also finds out which client or node sent a message: the ZAP handler (authenticator.py) has given
-the connection a User-Id and a routing id. A port never serves as a mailbox too: inproc frames carry
-no User-Id, so strangers could not be told from the node's own actors.
+All socket options are set before bind or connect, because ZeroMQ ignores later changes.
+
+A port identifies the sender of a message by the User-Id and routing id that the ZAP handler gave
+its connection (see `authenticator`). A port never doubles as an actor's mailbox: inproc frames have
+no User-Id, so the node's own actors could not be distinguished from unauthenticated senders.
 """
 
 import errno
@@ -31,39 +31,43 @@ PEER_DOMAIN = b"peer"
 CLIENT_DOMAIN = b"client"
 # Each port has its own I/O thread, because a flood of clients must not delay peers.
 AFFINITIES = {PEER_DOMAIN: 1, CLIENT_DOMAIN: 2}
-ZAP_HANDLER = "inproc://zeromq.zap.01"  # the name is ZeroMQ's (RFC 27)
-_OPENED_AND_CLOSED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
-PEER_HWM = 256  # frames that libzmq queues for one member
+ZAP_HANDLER = "inproc://zeromq.zap.01"  # Fixed by ZeroMQ RFC 27.
+PEER_HWM = 256  # High-water mark: the number of frames that libzmq queues per member.
+_MONITORED_EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 _REBIND_TIMEOUT_S = 2.0
-_CURVE_OVERHEAD_BYTES = 33  # added to each frame by encryption
-_SKIP_BATCH_FRAMES = 32  # frames skipped per turn of a message with too many; others must not wait
-_ZERO_COPY_RECV = 10  # an option of libzmq's context, for which pyzmq has no name
+_CURVE_OVERHEAD_BYTES = 33  # Added to each frame by encryption.
+# Multipart messages are discarded in batches, so that a huge one cannot stall the event loop.
+_SKIP_BATCH_FRAMES = 32
+_ZERO_COPY_RECV = 10  # A libzmq context option for which pyzmq has no constant.
 _NO_MESSAGES = "a program accepts connections at this address, but takes no messages"
-_LOOKUP_INTERVAL_US = 1 * SECOND  # between address look-ups for a link that takes no frames
-_EAGER_LOOKUP_US = 3 * SECOND  # after a sign that a member may have moved, each `Link.check` looks it up
-_FAILURE_WINDOW_US = 3 * SECOND  # a link is down if it refuses frames for so long; older failures say nothing
+_LOOKUP_INTERVAL_US = 1 * SECOND  # The time between DNS lookups while a link is down.
+# For this long after a sign that a member may have moved, every `Link.check` does a DNS lookup.
+_EAGER_LOOKUP_US = 3 * SECOND
+# A link is reported as down after sends have failed for this long. Older failures are forgotten.
+_FAILURE_WINDOW_US = 3 * SECOND
 
 
 class KeyPair(NamedTuple):
-    """A Curve key pair, in Z85 text, as ZeroMQ expects it."""
+    """A CURVE key pair, Z85-encoded as ZeroMQ expects."""
 
     public: bytes
     secret: bytes
 
     def __repr__(self) -> str:
-        return f"KeyPair(public={self.public!r})"  # without the secret key
+        return f"KeyPair(public={self.public!r})"  # Keep the secret key out of logs.
 
 
-KeyProvider = Callable[[], KeyPair | None]  # returns the current keys: they can change while a node runs
+# Returns the current keys, which may be reloaded at run time, or None in insecure mode.
+KeyProvider = Callable[[], KeyPair | None]
 
 
 def _set_tcp_options(socket: "zmq.Socket[bytes]", max_frame_bytes: int) -> None:
     """Set the options that all TCP sockets share.
 
-    ZeroMQ's heartbeats stay off: libzmq (4.3.5 and before) aborts the process (`!_io_error`) when a
-    connection ends while its pipe is full and its heartbeat timer fires. This happens to a node
-    that was paused. The kernel ends dead connections instead: a busy one when sent data is not
-    acknowledged within 3 s, an idle one by keep-alives.
+    ZeroMQ's heartbeats stay off. libzmq up to 4.3.5 aborts the process (assertion `!_io_error`) if
+    the heartbeat timer fires on a closed connection whose queue is full, as happens after a node
+    was paused. The kernel closes dead connections instead: busy ones when data is unacknowledged
+    for three seconds, and idle ones through TCP keep-alives.
     """
     for option, value in (
         (zmq.LINGER, 0),
@@ -79,16 +83,28 @@ def _set_tcp_options(socket: "zmq.Socket[bytes]", max_frame_bytes: int) -> None:
 
 
 def _resolve_listen_addresses(address: Address) -> tuple[str, ...]:
-    """The numeric addresses to listen on: for a host name, each of its IP addresses; for "all
-    interfaces", one socket for IPv6 and IPv4 (IPv4 alone on a machine without IPv6)."""
+    """Return the `ip:port` addresses to bind. The wildcard covers IPv4, and IPv6 if available."""
     if address.host in ("", "::"):
         return (f"*:{address.port}",)
     return (str(address),) if address.is_ip else look_up_with_timeout(address)
 
 
 class Port:
-    """A ROUTER that listens on TCP, so strangers can reach it. Without keys nothing is encrypted,
-    but the ZAP handler still decides about each connection."""
+    """A ROUTER socket that listens on TCP, and is therefore exposed to untrusted input.
+
+    Args:
+        context: The ZeroMQ context, whose ZAP handler must already be running.
+        address: Where to listen.
+        domain: The ZAP domain: PEER_DOMAIN or CLIENT_DOMAIN.
+        keys: Provides the port's keys. Without keys nothing is encrypted, but the ZAP handler still
+            decides whether to admit each connection.
+        max_frame_bytes: libzmq closes a connection that sends a larger frame.
+        counters: Counts dropped messages and closed connections.
+        connections: The port's connection table, which the ZAP handler maintains.
+
+    Raises:
+        FatalError: The address cannot be bound.
+    """
 
     def __init__(
         self,
@@ -102,42 +118,41 @@ class Port:
     ) -> None:
         self.counters = counters
         self.connections = connections
-        self._is_skipping = False  # a message with too many frames is being skipped, in parts
-        self._skipped_sender: Connection | None = None  # its sender
-        # The keys of closed connections whose messages are being discarded, by routing id. New
-        # clients may be waiting for that, so it must not take a full look-up for each message.
+        self._is_skipping = False  # Whether a multipart message is partly discarded.
+        self._skipped_sender: Connection | None = None
+        # Closed connections whose queued messages are being discarded, by routing id. New clients
+        # may be blocked until that is done, so this cache avoids identifying each message's sender.
         self._closed_user_ids: dict[bytes, str] = {}
         self._address = address
         self._keys = keys
         self._bound_keys = keys()
         self._frame_overhead = 0 if self._bound_keys is None else _CURVE_OVERHEAD_BYTES
-        # Else a frame of a few bytes that arrives alone keeps a buffer of 8 KiB until it is read.
+        # With zero-copy receives, even a tiny frame can pin an 8 KiB buffer until it is read.
         context.set(_ZERO_COPY_RECV, 0)
         self.socket = context.socket(zmq.ROUTER)
         _set_tcp_options(self.socket, max_frame_bytes)
         self.socket.set(zmq.ROUTER_MANDATORY, 1)
-        # libzmq accepts all that wait here before the ZAP handler can end those that are too many.
+        # libzmq accepts the entire listen backlog before the ZAP handler can close any excess.
         self.socket.set(zmq.BACKLOG, min(512, connections.limits.margin))
-        self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # a reply for each
-        # No limit: libzmq aborts the process (`!_io_error`) when a connection has ended while its
-        # pipe was full, and it then reads a heartbeat of that connection. It would not count the
-        # parts of a message anyway. actors/dkv_actors/net/unread_limit.py limits what waits there.
+        self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # One response per request.
+        # The receive queue is unbounded, because libzmq aborts the process (`!_io_error`) if it
+        # reads a heartbeat from a connection that closed while its queue was full. The limit would
+        # not count the parts of a multipart message anyway. `unread_limit` bounds memory instead.
         self.socket.set(zmq.RCVHWM, 0)
         self.socket.set(zmq.AFFINITY, AFFINITIES[domain])
         self.socket.set(zmq.ZAP_DOMAIN, domain)
-        self.socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # without a ZAP handler, refuse everybody
+        self.socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # Reject everyone if there is no ZAP handler.
         if domain == CLIENT_DOMAIN:
-            self.socket.set(zmq.LINGER, 500)  # a stopping node's last replies
+            self.socket.set(zmq.LINGER, 500)  # Let the last responses go out at shutdown.
         if connections.monitor_endpoint:
-            self.socket.monitor(connections.monitor_endpoint, _OPENED_AND_CLOSED)
+            self.socket.monitor(connections.monitor_endpoint, _MONITORED_EVENTS)
         self._bind(0)
         self._zap_handler = context.socket(zmq.DEALER)
         self._zap_handler.set(zmq.LINGER, 0)
         self._zap_handler.connect(ZAP_HANDLER)
 
     def _bind(self, retry_s: float) -> None:
-        """Listen with the current keys. Retry for `retry_s` while an address is still in use.
-        Raises `Fault` (port taken) if it cannot listen."""
+        """Listen with the current keys, retrying for `retry_s` while an address is in use."""
         if self._bound_keys is not None:
             self.socket.set(zmq.CURVE_SERVER, 1)
             self.socket.set(zmq.CURVE_SECRETKEY, self._bound_keys.secret)
@@ -153,9 +168,10 @@ class Port:
             raise FatalError(ExitCode.PORT_TAKEN, message) from error
 
     def _bind_one(self, ip: str, deadline_s: float) -> None:
-        """Listen on one address. Retry while it is in use, because an address that this socket has
-        just left becomes free only a moment later. Skip an address that this machine does not
-        have: the host name may have others."""
+        """Listen on one address, unless this machine does not have it.
+
+        Retrying is necessary because an address becomes free only a moment after it is unbound.
+        """
         self.socket.set(zmq.IPV6, int(ip[0] in "*["))
         while True:
             try:
@@ -170,8 +186,11 @@ class Port:
                 time.sleep(0.005)
 
     def reload_keys(self) -> None:
-        """Listen again if the keys have changed. libzmq ends all connections of the old listener
-        (measured); peers and clients that know the new key reconnect by themselves."""
+        """Rebind the socket if the keys have changed.
+
+        libzmq then closes all existing connections. Peers and clients that know the new key
+        reconnect automatically.
+        """
         keys = self._keys()
         if keys == self._bound_keys:
             return
@@ -181,14 +200,21 @@ class Port:
         self._bind(_REBIND_TIMEOUT_S)
 
     def receive(self) -> tuple[Connection, bytes] | None:
-        """Read one message: (its connection, its frame), or None if it must be ignored. Raises
-        `zmq.Again` when no message is waiting."""
+        """Read one message without blocking.
+
+        Returns:
+            The sender's connection and the frame, or None if the message must be ignored.
+
+        Raises:
+            zmq.Again: No message is waiting.
+        """
         if self._is_skipping:
             self._skip_frames()
             return None
         socket = self.socket
-        routing_id: bytes = receive(socket, NOBLOCK)  # on a ROUTER more frames always follow it
-        part = receive(socket, NOBLOCK, False)  # a Frame's `more` is the cheapest way to ask
+        routing_id: bytes = receive(socket, NOBLOCK)  # At least one more frame always follows.
+        # With copy=False the result is a Frame, whose `more` is cheaper than the RCVMORE option.
+        part = receive(socket, NOBLOCK, False)
         if self.connections.orphaned_frames and self.connections.note_read(routing_id):
             self._closed_user_ids.clear()
         if routing_id in self._closed_user_ids and not part.more:
@@ -206,7 +232,7 @@ class Port:
         return None if connection is None else (connection, frame)
 
     def _skip_frames(self) -> None:
-        """Read and ignore some more frames of a message that has too many."""
+        """Discard the next frames of a multipart message. Valid messages have a single frame."""
         for _ in range(_SKIP_BATCH_FRAMES):
             part = receive(self.socket, NOBLOCK, False)
             self._count_frame(self._skipped_sender, part)
@@ -216,10 +242,11 @@ class Port:
                 return
 
     def _count_frame(self, connection: Connection | None, part: "zmq.Frame") -> None:
-        """Count a frame as read, or as remains (see `Connections`)."""
+        """Account for a frame that was read. It is orphaned if its connection has closed."""
         size = len(part) + self._frame_overhead
         if connection is not None:
-            connection.bytes_read += size + (9 if size > 255 else 2)
+            zmtp_header_bytes = 9 if size > 255 else 2
+            connection.bytes_read += size + zmtp_header_bytes
             connection.frames_read += 1
         if connection is None or not connection.is_open:
             self._count_orphaned_frame(_read_property(part, "User-Id"), size)
@@ -234,14 +261,16 @@ class Port:
             self._closed_user_ids.clear()
 
     def _identify(self, routing_id: bytes, frame: "zmq.Frame") -> Connection | None:
-        """The connection that sent this message, if it is a guest's or a connection's first one;
-        None if the message must be ignored.
+        """Find the connection of a new or unauthenticated sender, or None to ignore the message.
 
-        Two kinds of connections are ended: those with a routing id that the ZAP handler did not
-        issue (an honest client reconnects at once), and guests that send too many messages, which
-        would fill the memory."""
+        The connection is closed if the ZAP handler did not issue its routing id, in which case a
+        legitimate client simply reconnects. It is also closed if it sends too many messages without
+        authenticating, because those could exhaust memory.
+        """
         descriptor = int(frame.get(zmq.SRCFD))
-        connection = self.connections.identify(routing_id, _read_property(frame, "User-Id"), descriptor)
+        connection = self.connections.identify(
+            routing_id, _read_property(frame, "User-Id"), descriptor
+        )
         if connection is None:
             self.counters.add("messages_under_a_foreign_id")
             self._close_connection(self.connections.get(descriptor))
@@ -255,12 +284,13 @@ class Port:
         return connection
 
     def _close_connection(self, connection: Connection | None) -> None:
-        """Ask the ZAP handler to end this connection, if it is still open."""
+        """Wake the ZAP handler to close this connection, if it is still open."""
         if connection is not None and self.connections.request_close(connection):
-            with suppress(zmq.Again):  # its queue is full, so it is awake anyway
+            with suppress(zmq.Again):  # If the handler's queue is full, it will wake up anyway.
                 self._zap_handler.send(b"", zmq.NOBLOCK)
 
     def close(self) -> None:
+        """Stop listening and close all connections."""
         self.socket.close()
         self._zap_handler.close()
 
@@ -274,7 +304,7 @@ def _read_property(frame: "zmq.Frame", name: Literal["User-Id", "Peer-Address"])
 
 @lru_cache(64)
 def _decode_key(user_id: str) -> bytes:
-    """The Curve key (32 bytes) in a User-Id; empty on a node without security."""
+    """Return the 32-byte CURVE key in a User-Id, or no bytes in insecure mode."""
     return b"" if user_id == "insecure" else bytes(z85.decode(user_id))
 
 
@@ -302,7 +332,10 @@ class PeerPort(Port):
 
 
 class ClientPort(Port):
-    """Receives clients' messages and sends their replies."""
+    """Receives client requests and sends the responses.
+
+    `unsent` tracks the responses that are still queued in ZeroMQ. See `Port` for other arguments.
+    """
 
     def __init__(
         self,
@@ -315,26 +348,25 @@ class ClientPort(Port):
         connections: Connections,
         unsent: UnsentResponses,
     ) -> None:
-        """`unsent` counts the bytes of replies that ZeroMQ still holds."""
         super().__init__(context, address, domain, keys, max_frame_bytes, counters, connections)
         self.unsent = unsent
-        self.socket.copy_threshold = 0  # a frame sent as a mark must never be copied
+        self.socket.copy_threshold = 0  # ZeroMQ can only track frames that it does not copy.
 
     def _identify(self, routing_id: bytes, frame: "zmq.Frame") -> Connection | None:
-        """As for every port, but nobody would hear the answers to what an ended connection sent."""
+        """Also ignore requests from closed connections, since nobody would get the responses."""
         connection = super()._identify(routing_id, frame)
         if connection is None:
             return None
         if self.connections.monitor_endpoint and not connection.is_open:
             self.counters.add("messages_of_ended_connections")
-            if self._bound_keys is not None:  # without security, a client may use an id again
+            if self._bound_keys is not None:  # In insecure mode a client may reuse a routing id.
                 self._closed_user_ids[routing_id] = connection.user_id
             return None
         connection.address = _read_property(frame, "Peer-Address").removeprefix("::ffff:")
         return connection
 
     def close_connections(self, user_ids: frozenset[str]) -> None:
-        """End the connections that have sent something with one of these keys."""
+        """Close every connection that has sent a message under one of these User-Ids."""
         for connection in self.connections.all():
             if connection.user_id in user_ids:
                 self._close_connection(connection)
@@ -356,7 +388,8 @@ class ClientPort(Port):
                             address=connection.address,
                         )
                     )
-                if size > budget.bytes or not (count or has_more(self.socket)):
+                # Polling is cheaper than `zmq.Again` after a single request, but not in a burst.
+                if size > budget.bytes or (count == 0 and not has_more(self.socket)):
                     break
         except zmq.Again:
             pass
@@ -364,12 +397,13 @@ class ClientPort(Port):
         return batch
 
     def send(self, routing_id: bytes, frame: bytes) -> None:
-        """Send a frame of replies. It is dropped, and counted, if the client is slow or gone."""
+        """Send a frame to a client. If the client is too slow or gone, drop and count the frame."""
         must_track = self.unsent.add(routing_id, len(frame))
         try:
             send(self.socket, routing_id, NOBLOCK | SNDMORE)
-            if must_track:  # not copied, so that ZeroMQ reports when it has released the frame
-                self.unsent.track(routing_id, send(self.socket, frame, NOBLOCK, False, True))
+            if must_track:
+                tracker = send(self.socket, frame, NOBLOCK, copy=False, track=True)
+                self.unsent.track(routing_id, tracker)
                 for evicted in self.unsent.evict(self.unsent.principals[routing_id]):
                     self.counters.add("connections_ended_unsent")
                     self._close_connection(self.connections.by_id.get(evicted))
@@ -381,17 +415,32 @@ class ClientPort(Port):
             self.counters.add("replies_dropped_client_gone")
 
 
+class LinkTarget(NamedTuple):
+    """The settings of a `Link` that can only be changed by replacing the link."""
+
+    address: str
+    server_key: bytes
+    keys: KeyPair | None
+
+
 class Link:
-    """A DEALER to another node's peer port. It follows the node when its address changes, and
-    queues nothing while there is no connection.
+    """A DEALER socket to another member's peer port. It queues nothing while disconnected.
 
-    A link that is down looks the host name up every second, also if nobody sends: followers write
-    to each other only in an election, and must be connected by then. Name servers learn of a move
-    late. So if the member has connected to this node and its name still leads nowhere a second
-    later, the link tries the IP address from which it came. Whoever answers must prove its key.
+    A link that is down repeats its DNS lookup every second, even when idle: followers only message
+    each other during elections, and must already be connected then. DNS may lag when a member
+    moves. So if the member has connected to this node and the link is still down a second later,
+    the link tries that connection's source IP. This is safe because CURVE authenticates the server.
 
-    Nothing reads what the other side sends back, so libzmq would keep it all. A member is trusted
-    not to send. If `is_distrusted`, only the newest frame of each direction is kept."""
+    Args:
+        context: The ZeroMQ context.
+        resolver: Performs DNS lookups in the background.
+        address: The member's `host:port`.
+        keys: This node's peer keys, or None in insecure mode.
+        server_key: The member's public key, Z85-encoded.
+        max_frame_bytes: The size limit of incoming frames.
+        is_distrusted: Queue only the newest frame in each direction. Nothing reads from this
+            socket, so a hostile receiver could otherwise exhaust memory by sending frames back.
+    """
 
     def __init__(
         self,
@@ -403,27 +452,26 @@ class Link:
         max_frame_bytes: int,
         is_distrusted: bool = False,
     ) -> None:
-        self.target = (address, server_key, keys)
+        self.target = LinkTarget(address, server_key, keys)
         self.is_distrusted = is_distrusted
-        self.down_since_us = 0  # since when every frame was refused; 0: the link works
-        self._last_failure_us = 0  # when a frame was last refused
-        self._failure_reason = ""  # the reason, as soon as a look-up has found one
+        self.down_since_us = 0  # When sends started failing, or 0 while the link works.
+        self._last_failure_us = 0
+        self._failure_reason = ""  # Empty until a probe has found the cause.
         self._context = context
         self._keys = keys
         self._max_frame_bytes = max_frame_bytes
         self._route = Route(resolver, address)
         self._socket: zmq.Socket[bytes] | None = None
-        self._next_lookup_us = 0  # when to look up the address again
+        self._next_lookup_us = 0
         self._eager_until_us = 0
-        self._is_probing = False  # whether the latest look-up also tries to connect
-        # whence and when the member last connected
+        self._is_probing = False  # Whether the latest lookup also tries a TCP connection.
+        # The source and time of the member's last connection to this node.
         self._incoming_ip = ""
         self._incoming_us = -_EAGER_LOOKUP_US
         self._connect(self._route.ip)
 
     def _connect(self, ip: str) -> None:
-        """Open a new connection. If no IP address is known yet or no socket can be opened, there is
-        none until `poll` tries again."""
+        """Replace the socket. If `ip` is empty or opening fails, `poll` tries again later."""
         self.close()
         self._socket_error = ""
         self._ip = ip
@@ -448,11 +496,11 @@ class Link:
         if self._keys is not None:
             socket.set(zmq.CURVE_PUBLICKEY, self._keys.public)
             socket.set(zmq.CURVE_SECRETKEY, self._keys.secret)
-            socket.set(zmq.CURVE_SERVERKEY, self.target[1])
+            socket.set(zmq.CURVE_SERVERKEY, self.target.server_key)
         socket.connect(f"tcp://{ip}")
 
     def send(self, frame: bytes) -> bool:
-        """Send a frame. Returns whether ZeroMQ took it; Raft repairs the loss of one."""
+        """Send a frame, and return whether ZeroMQ accepted it. Raft tolerates lost frames."""
         if self._socket is None:
             return False
         try:
@@ -463,14 +511,17 @@ class Link:
 
     @property
     def is_up(self) -> bool:
-        """Whether ZeroMQ would take a frame."""
+        """Whether ZeroMQ would accept a frame."""
         return self._socket is not None and bool(int(self._socket.get(zmq.EVENTS)) & zmq.POLLOUT)
 
-    # -- finding the node again ------------------------------------------------------------------
+    # -- Reconnecting ----------------------------------------------------------------------------
     def note_incoming_connection(self, host: str, now_us: int) -> None:
-        """The member has just connected to this node from the IP address `host`, so it is running.
-        If the link is down, connect now: ZeroMQ would wait before its next attempt. But not
-        twice in a row, or two distant nodes could break off each other's handshakes for ever."""
+        """Record that the member has just connected to this node from the IP address `host`.
+
+        The member is evidently running, so a link that is down reconnects now instead of waiting
+        for ZeroMQ's backoff. It does not do so twice in quick succession, or two distant nodes
+        could keep aborting each other's handshakes.
+        """
         is_first = now_us - self._incoming_us > _EAGER_LOOKUP_US
         self._incoming_ip = self._route.with_host(host)
         self._incoming_us = now_us
@@ -481,7 +532,7 @@ class Link:
             self._start_lookup()
 
     def note_send_failure(self, now_us: int) -> None:
-        """Note that a frame was refused. The first one after a pause is a sign of a move."""
+        """Record a failed send. The first of a series suggests that the member may have moved."""
         if not self.down_since_us or now_us - self._last_failure_us > _FAILURE_WINDOW_US:
             self.down_since_us = now_us
             self._failure_reason = ""
@@ -490,13 +541,16 @@ class Link:
         self._last_failure_us = now_us
 
     def is_failing(self, now_us: int) -> bool:
-        """Whether it refuses the frames that are being sent."""
+        """Return whether the last send was recent and failed."""
         return self.down_since_us > 0 and now_us - self._last_failure_us < _FAILURE_WINDOW_US
 
     def check(self, now_us: int) -> None:
-        """Look the address up again if it is time: the host may have moved, or have several
-        addresses of which this one does not answer. A link to a host that has vanished seems up for
-        some seconds; the sign is that the member comes from elsewhere."""
+        """Start a DNS lookup if one is due.
+
+        The host may have moved, or may have other addresses that work. A link to a vanished host
+        appears to be up for a few seconds, so the host is also looked up if the member has just
+        connected from a different address.
+        """
         is_eager = now_us < self._eager_until_us
         if self.is_up:
             self._next_lookup_us = now_us + _LOOKUP_INTERVAL_US
@@ -514,34 +568,42 @@ class Link:
 
     @property
     def is_resolving(self) -> bool:
+        """Whether a DNS lookup is in progress."""
         return self._route.is_resolving
 
     def poll(self, now_us: int) -> None:
-        """If a look-up has finished, connect to the best IP address, unless this link uses it
-        already; and keep the reason why the link is down."""
+        """If a DNS lookup has finished, switch to the best IP address and record any failure."""
         route = self._route
         if not route.poll():
             return
         ip = route.ip
         if self.is_up:
-            ip = ip if ip == self._incoming_ip else self._ip  # another name server may be behind
-        elif self._incoming_ip and _LOOKUP_INTERVAL_US <= now_us - self._incoming_us < _EAGER_LOOKUP_US:
+            # The name server may be stale, so only leave a working address for the one from which
+            # the member has connected.
+            ip = ip if ip == self._incoming_ip else self._ip
+        elif (
+            self._incoming_ip
+            and _LOOKUP_INTERVAL_US <= now_us - self._incoming_us < _EAGER_LOOKUP_US
+        ):
             ip = self._incoming_ip
         if ip != self._ip or self._socket is None:
             self._connect(ip)
         if self._is_probing:
             reason = self._socket_error or route.error or _NO_MESSAGES
-            if self.down_since_us and reason == _NO_MESSAGES != self._failure_reason:
-                self.down_since_us = now_us  # the host accepts connections now: allow for a handshake
+            if self.down_since_us and reason == _NO_MESSAGES and reason != self._failure_reason:
+                # The host has just started accepting connections. Allow time for the handshake.
+                self.down_since_us = now_us
             self._failure_reason = reason
 
     def failure_reason(self, now_us: int) -> str:
-        """Why the link is down, for a log line; empty unless it refused frames both before and
-        within the last 3 s."""
+        """Describe why the link is down. Return "" unless sends have been failing for a while."""
         is_down = self.is_failing(now_us) and self.down_since_us < now_us - _FAILURE_WINDOW_US
-        return f"{self.target[0]}: {self._failure_reason}" if is_down and self._failure_reason else ""
+        if is_down and self._failure_reason:
+            return f"{self.target.address}: {self._failure_reason}"
+        return ""
 
     def close(self) -> None:
+        """Close the socket, discarding any queued frames."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None

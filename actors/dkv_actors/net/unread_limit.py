@@ -1,11 +1,12 @@
-"""Limits the memory that unread messages take: a connection that has too much unread is ended.
+"""Bounds the memory used by unread messages, by closing connections with too large a backlog.
 
-libzmq reads everything that arrives into memory, without a limit (`Port` says why), and does not
-tell how much that is. But the kernel counts the bytes received on a connection, and the port counts
-the bytes that it reads. The difference is unread: messages that wait, and the parts of one that has
-not ended. A client that keeps to its window (docs/protocol.md) has less than the limit.
+libzmq buffers everything that arrives (`sockets.Port` explains why there is no high-water mark),
+and does not report how much it holds. But the kernel counts the bytes that each connection has
+received, and the port counts the bytes that it has read. The difference is the backlog, including
+incomplete messages. A client that respects its flow control window (docs/protocol.md) stays below
+the limit.
 
-All of this runs on the ZAP handler's thread, and needs no privilege.
+This code runs on the ZAP handler's thread and needs no privileges.
 """
 
 from collections import Counter
@@ -21,27 +22,29 @@ from dkv.limits import (
 from dkv_actors.net.connections import BacklogSample, Connection, Connections, KeyHolder
 from dkv_actors.net.descriptors import Traffic
 
-_FRAME_OVERHEAD_BYTES = 128  # in libzmq: a slot in a queue, and the header of an allocation
-_SAMPLE_FRAMES = 4  # an estimate is renewed after so many frames,
-_SAMPLE_BYTES = 4 * KIB  # or so many bytes
-# The port never sees heartbeats: 42 bytes, one per second. libzmq answers each with 40 bytes.
-_MAX_HEARTBEAT_BYTES_PER_S = 64  # per second, at most
-_OVERHEAD_INTERVAL_US = 10 * SECOND  # heartbeats are deducted this seldom, so that many fall into one period
+_FRAME_OVERHEAD_BYTES = 128  # libzmq's queue slot and allocation header for each frame.
+# The estimated frame size is updated after this many frames or bytes, whichever comes first.
+_SAMPLE_FRAMES = 4
+_SAMPLE_BYTES = 4 * KIB
+# Clients send a 42-byte ZMTP ping every second, and libzmq replies with a 40-byte pong. The port
+# never sees pings, so they must be deducted from the bytes received.
+_MAX_HEARTBEAT_BYTES_PER_S = 64
+_OVERHEAD_INTERVAL_US = 10 * SECOND  # Long enough for each deduction to cover many pings.
 
 
 def select_connections_to_close(
     connections: Connections, traffic: Callable[[int], Traffic], now_us: int
 ) -> list[Connection]:
-    """Choose the connections of a port that must be closed.
+    """Return the connections of a port that must be closed to free memory.
 
-    If unauthenticated clients together, or all together, have too much unread, the user with the
-    most loses its largest backlogs. So a flood that is spread over many connections does not close
-    the connection on which another user sends one large value.
+    If the total backlog, or that of all unauthenticated clients, is over its limit, the principal
+    with the most unread data loses its most backlogged connections. A flood that is spread over
+    many connections therefore does not disconnect another principal who sends one large value.
 
     Args:
-        connections: Those of the port.
-        traffic: Returns the kernel's counts for a descriptor.
-        now_us: Monotonic time.
+        connections: The port's connections.
+        traffic: Returns the kernel's byte counters for a file descriptor.
+        now_us: The monotonic time.
     """
     to_close = []
     sizes: dict[Connection, int] = {}
@@ -55,7 +58,8 @@ def select_connections_to_close(
         return to_close
 
     bytes_by_holder: Counter[KeyHolder | None] = Counter()
-    cumulative_bytes: dict[Connection, int] = {}  # what its user holds with it and all smaller ones
+    # For each connection, its own backlog plus all smaller backlogs of the same principal.
+    cumulative_bytes: dict[Connection, int] = {}
     for connection in sorted(sizes, key=sizes.__getitem__):
         holder: KeyHolder | None = connections.get_key_holder(connection.user_id)
         bytes_by_holder[holder] += sizes[connection]
@@ -72,10 +76,10 @@ def select_connections_to_close(
 
 
 def _estimate_memory(connection: Connection, unread: int) -> int:
-    """The bytes of memory that a backlog of `unread` bytes takes.
+    """Estimate how much memory a backlog of `unread` bytes occupies.
 
-    Its frames are assumed to be like those last read from it. What was read before the backlog
-    began says nothing: a client may send large values after many small requests.
+    The unread frames are assumed to be the size of those most recently read. Frames from before the
+    backlog built up are ignored, because a client may send large values after many small requests.
     """
     sample = connection.sample
     frames = connection.frames_read
@@ -86,21 +90,29 @@ def _estimate_memory(connection: Connection, unread: int) -> int:
     if sample is None:
         connection.sample = BacklogSample(bytes_read, frames)
         return unread
-    if frames - sample.frames_read >= _SAMPLE_FRAMES or bytes_read - sample.bytes_read >= _SAMPLE_BYTES:
+    if (
+        frames - sample.frames_read >= _SAMPLE_FRAMES
+        or bytes_read - sample.bytes_read >= _SAMPLE_BYTES
+    ):
         frames_per_byte = (frames - sample.frames_read) / max(bytes_read - sample.bytes_read, 1)
         sample = BacklogSample(bytes_read, frames, frames_per_byte)
         connection.sample = sample
     return unread + int(unread * sample.frames_per_byte) * _FRAME_OVERHEAD_BYTES
 
 
-def _count_unread_bytes(connection: Connection, traffic: Callable[[int], Traffic], now_us: int) -> int:
-    """How many bytes have arrived on a connection, and are neither read nor heartbeats."""
+def _count_unread_bytes(
+    connection: Connection, traffic: Callable[[int], Traffic], now_us: int
+) -> int:
+    """Return how many bytes a connection has received that are neither read nor overhead."""
     accounted = connection.bytes_read + connection.overhead_bytes
     acked, received = traffic(connection.descriptor)
     period_us = now_us - connection.overhead_updated_us
     if period_us >= _OVERHEAD_INTERVAL_US:
+        # Each ping causes a slightly smaller pong, so the bytes sent bound the bytes of pings.
         implied_by_pongs = (acked - connection.bytes_acked) * 17 // 16
-        heartbeats = min(received - accounted, implied_by_pongs, _MAX_HEARTBEAT_BYTES_PER_S * period_us // SECOND)
+        heartbeats = min(
+            received - accounted, implied_by_pongs, _MAX_HEARTBEAT_BYTES_PER_S * period_us // SECOND
+        )
         connection.overhead_bytes += heartbeats
         connection.bytes_acked = acked
         connection.overhead_updated_us = now_us

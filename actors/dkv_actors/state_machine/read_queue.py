@@ -44,7 +44,9 @@ _Waiting = tuple[int, int, int, int, tuple[Any, ...], Caller]
 class ReadQueue:
     """`queues` is empty if no read waits. `keep_history` is called while a backup is being read."""
 
-    def __init__(self, runner: JobRunner, unsent: UnsentResponses, keep_history: Callable[[], None]) -> None:
+    def __init__(
+        self, runner: JobRunner, unsent: UnsentResponses, keep_history: Callable[[], None]
+    ) -> None:
         self._runner = runner
         self._unsent = unsent
         self._keep_history = keep_history

@@ -2,8 +2,8 @@
 
 from dkv.raft import leader, log_retention, turn
 from dkv.raft.state_machine_tracker import StateMachineTracker
-from dkv_actors.gateway.intake import Intake
 from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.gateway.intake import Intake
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import StateWriter
 from tests.simulation.mutants import Edit, Mutant

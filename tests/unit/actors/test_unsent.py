@@ -37,7 +37,9 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
         quick.post(100 * KIB)
         quick.take(1)
     assert not unsent.is_full(b"quick")
-    assert abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= 2 * TRACKING_INTERVAL_BYTES + 100 * KIB
+    assert (
+        abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= 2 * TRACKING_INTERVAL_BYTES + 100 * KIB
+    )
     slow.take(2)
     assert not unsent.is_full(b"slow")
 

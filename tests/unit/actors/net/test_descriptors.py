@@ -6,7 +6,13 @@ import socket
 import pytest
 
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
-from dkv_actors.net.descriptors import SocketHandle, capacity_advice, is_traffic_counted, compute_connection_limits, read_traffic
+from dkv_actors.net.descriptors import (
+    SocketHandle,
+    capacity_advice,
+    compute_connection_limits,
+    is_traffic_counted,
+    read_traffic,
+)
 
 
 @pytest.mark.parametrize("limit", [128, 256, 1_024, 4_096, 16_384])
@@ -19,7 +25,10 @@ def test_descriptors_are_left_for_the_node_and_its_members(limit: int) -> None:
 
 
 def test_descriptors_beyond_the_nodes_need_are_not_used() -> None:
-    assert [sum(places) for places in compute_connection_limits(2**20)] == [MAX_PEER_CONNECTIONS, MAX_CONNECTIONS]
+    assert [sum(places) for places in compute_connection_limits(2**20)] == [
+        MAX_PEER_CONNECTIONS,
+        MAX_CONNECTIONS,
+    ]
     assert "ulimit" not in capacity_advice(2**20)
 
 

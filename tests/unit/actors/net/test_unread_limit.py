@@ -122,7 +122,9 @@ def test_a_key_that_leaves_many_remains_is_barred_and_guests_are_one_key(
     assert not table.is_blocked(users[0])
     assert [each.descriptor for each in table.count_orphaned_frame(users[0], 40)] == ended
     assert not table.count_orphaned_frame(users[0], 40)
-    assert [user for user in ("app1", "app2", "guest", "unseen") if table.is_blocked(user)] == barred
+    assert [
+        user for user in ("app1", "app2", "guest", "unseen") if table.is_blocked(user)
+    ] == barred
 
 
 def test_a_flood_on_many_connections_closes_none_of_another_user() -> None:

@@ -368,7 +368,7 @@ def test_connections_that_take_no_replies_cost_nothing_in_most_turns() -> None:
     house.ask(b"slow", BIG, 20)
     house.run(50)
     unsent = house.gateway.unsent
-    mark = unsent._marks[b"slow"][0][0]
+    mark = unsent._segments[b"slow"][0][0]
     looks: list[int] = []
 
     class Watched:
@@ -377,6 +377,6 @@ def test_connections_that_take_no_replies_cost_nothing_in_most_turns() -> None:
             looks.append(house.turns)
             return mark.done
 
-    unsent._marks[b"slow"][0] = (Watched(), *unsent._marks[b"slow"][0][1:])
+    unsent._segments[b"slow"][0] = (Watched(), *unsent._segments[b"slow"][0][1:])
     house.run(100)
     assert len(looks) <= 2
