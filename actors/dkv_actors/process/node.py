@@ -274,11 +274,11 @@ class Node:
                 for actor in (gateway, consensus, actors.log, actors.machine)
             },
             status={
-                "consensus": consensus.facts,
-                "gateway": gateway.facts,
-                "log": actors.log.facts,
-                "machine": actors.machine.facts,
-                "connections": self._network.zap_handler.facts,
+                "consensus": consensus.status,
+                "gateway": gateway.status,
+                "log": actors.log.status,
+                "machine": actors.machine.status,
+                "connections": self._network.zap_handler.status,
             },
             histograms={
                 "dkv_raft_append_seconds": lambda: consensus.append_latency,

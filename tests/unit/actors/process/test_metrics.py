@@ -23,7 +23,7 @@ def sources(directory: Path, front: GatewayHarness | None = None) -> MetricSourc
     return MetricSources(
         "n1",
         {"gateway": front.counters},
-        {"gateway": front.gateway.facts, "consensus": lambda: consensus},
+        {"gateway": front.gateway.status, "consensus": lambda: consensus},
         {"dkv_log_sync_seconds": lambda: syncs},
         front.gateway.stats,
         handshakes,
