@@ -132,7 +132,7 @@ class Resolver:
         self.start = start or _start_thread
         self.cache: dict[str, str] = {}
         self._fallback = fallback or {}
-        self._queries: dict[tuple[Address, bool], _Query] = {}
+        self._queries: dict[tuple[Address, bool], Query] = {}
 
     def last_known_ip(self, address: Address) -> str:
         """Return the `ip:port` that the address last resolved to, or ""."""
@@ -140,14 +140,14 @@ class Resolver:
 
     def query(
         self, address: Address, current_ip: str, *, probe: bool, keep_current: bool
-    ) -> "_Query":
+    ) -> "Query":
         """Start a lookup, or return the running one. `Route.refresh` describes the options.
 
         A plain lookup never shares a probing lookup, which takes seconds if the host is down.
         """
         query = self._queries.get((address, probe))
         if query is None or query.is_done:
-            query = _Query(self, address, current_ip, probe=probe, keep_current=keep_current)
+            query = Query(self, address, current_ip, probe=probe, keep_current=keep_current)
             self._queries[address, probe] = query
             query.start()
         return query
@@ -169,7 +169,7 @@ class Route:
 
     def __init__(self, resolver: Resolver, text: str) -> None:
         self._resolver = resolver
-        self._query: _Query | None = None
+        self._query: Query | None = None
         self._address: Address | None = None
         self.is_resolving = False
         self.ip = ""
@@ -222,8 +222,8 @@ class Route:
         return was_resolving
 
 
-class _Query:
-    """One lookup on a background thread."""
+class Query:
+    """One lookup on a background thread. `Resolver.query` creates and starts it."""
 
     def __init__(
         self,
@@ -244,6 +244,7 @@ class _Query:
         self._deadline_s = time.monotonic() + resolver.timeout_s
 
     def start(self) -> None:
+        """Start the thread."""
         try:
             _start_with_signals_blocked(self._resolver.start, self._run)
         except RuntimeError as error:  # The thread limit is reached, or the interpreter is exiting.
@@ -251,6 +252,7 @@ class _Query:
 
     @property
     def is_done(self) -> bool:
+        """Whether the thread has finished. It may still be running after a reported timeout."""
         return self._result is not None
 
     @property

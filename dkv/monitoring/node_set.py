@@ -93,17 +93,15 @@ async def find_unreachable(
     """
     resolver = Resolver(look_up=look_up, timeout_s=timeout_s)
     deadline_s = time.monotonic() + timeout_s
-    searches = {
-        address: resolver.search(parse_address(address), "", test=True, stay=False)
+    lookups = {
+        address: resolver.query(parse_address(address), "", probe=True, keep_current=False)
         for address in set(addresses)
     }
-    while time.monotonic() < deadline_s and not all(
-        search.has_ended for search in searches.values()
-    ):
+    while time.monotonic() < deadline_s and not all(lookup.is_done for lookup in lookups.values()):
         await asyncio.sleep(_POLL_INTERVAL_S)
     reasons = {}
-    for address, search in searches.items():
-        result = search.found
+    for address, lookup in lookups.items():
+        result = lookup.result
         if not result:
             reasons[address] = "no answer"
         elif result.error:

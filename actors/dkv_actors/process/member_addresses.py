@@ -93,7 +93,9 @@ class MemberAddresses:
     def update(self, peer_list: PeerList) -> None:
         """Save the addresses from the consensus actor's peer list, once they are confirmed."""
         addresses = {
-            name: peer for name, peer, *_ in peer_list.members if name not in peer_list.removed
+            member.name: member.peer_address
+            for member in peer_list.members
+            if member.name not in peer_list.removed
         }
         if addresses != self.addresses and not peer_list.unconfirmed:
             self.addresses = addresses

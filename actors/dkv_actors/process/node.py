@@ -156,8 +156,8 @@ class Node:
             self._stop()
             loop.join(_STOP_TIMEOUT_S)
             log_event("info", "stopped", "all files are closed")
-        except FatalError as fault:
-            if fault.exit_code is ExitCode.FILES_CHANGED:
+        except FatalError as error:
+            if error.exit_code is ExitCode.FILES_CHANGED:
                 self._salvage_files()
             raise
         finally:
