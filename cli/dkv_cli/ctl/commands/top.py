@@ -17,7 +17,7 @@ from dkv.host.clock import now_ms
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.load import NodeFailure, NodeLoad, monitor_load
 from dkv.monitoring.node_set import NodeSet, select_nodes
-from dkv_cli.ctl.client_options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import format_bar
 from dkv_cli.parameter_types import IDENTIFIER, Duration
 

@@ -11,7 +11,7 @@ from dkv.formatting.items import format_event_value, watch_event_to_json
 from dkv.formatting.text import escape
 from dkv.supervisor.on_change import WatchRunner
 from dkv_cli.ctl.argument_parsing import WrapperCommand
-from dkv_cli.ctl.client_options import GlobalOptions
+from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note
