@@ -1,11 +1,11 @@
 """`dkvctl compact` and `dkvctl df`: discard old revisions, and show space usage."""
 
 import click
-from dkv.client.revision_gaps import gaps_from_pairs
 from rich.filesize import decimal
 
 from dkv.client import NodeStatus
 from dkv.formatting.json_values import JsonObject
+from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows
