@@ -1,14 +1,15 @@
 """The file format of `dkvctl export` and `dkvctl import`: keys and values as JSON lines.
 
-Owns: what a line holds, and the check that an export is complete.
-
     {"dkv_export": 1, "revision": 17}
     {"key": "a", "value": "1"}
     {"key": {"base64": "/w=="}, "value": ""}
-    {"dkv_export_end": 1, "keys": 2, "blake2b": "…"}    hash of the lines between, without line ends
+    {"dkv_export_end": 1, "keys": 2, "blake2b": "…"}
 
-Lines from elsewhere, such as `dkvctl list -o jsonl`, have no first and last line of this kind. They
-are imported as they are, without a check that all are there. A file may hold several exports.
+The trailer has the count and the hash of the data lines, excluding line endings, so a reader can
+detect a truncated or modified export. A file may contain several exports.
+
+Data lines without a header and trailer, such as the output of `dkvctl list -o jsonl`, are accepted
+without that check.
 """
 
 import json
@@ -18,22 +19,22 @@ from typing import IO, Any, NamedTuple
 
 from dkv.formatting.json_values import bytes_from_json, dump_json
 
-_BEGIN = "dkv_export"
-_END = "dkv_export_end"
-_FORMAT = 1
+_HEADER_FIELD = "dkv_export"
+_TRAILER_FIELD = "dkv_export_end"
+_FORMAT_VERSION = 1
 _DIGEST_BYTES = 16
-_CHARACTERS_PER_BYTE = 6  # in JSON, at most
+_MAX_CHARS_PER_BYTE = 6  # The worst case in JSON is an escape such as \u0000.
 
 
-_CUT_SHORT = "this export was cut short: its last line is missing"
-_CHANGED = (
+_TRUNCATED_MESSAGE = "this export was cut short: its last line is missing"
+_MODIFIED_MESSAGE = (
     "the lines of this export were changed or are incomplete. If you changed them on purpose, "
     "delete the first and the last line"
 )
 
 
 class SizeLimits(NamedTuple):
-    """The cluster's limits for a key and a value."""
+    """The cluster's maximum key size and value size."""
 
     key_bytes: int
     value_bytes: int
@@ -47,34 +48,39 @@ class KeyValue(NamedTuple):
 
 
 class SkippedItem(NamedTuple):
-    """A line or file that is not imported, and the reason."""
+    """An input that cannot be imported. The import continues without it.
+
+    Attributes:
+        name: The line, file or key, escaped for display.
+        reason: Why it is skipped.
+    """
 
     name: str
-    why: str
+    reason: str
 
 
 class ExportProblem(NamedTuple):
-    """Ends the reading: the reason why the lines are incomplete or were changed."""
+    """A problem with the file as a whole, such as truncation. Reading stops here."""
 
-    why: str
+    reason: str
 
 
-class _Sum:
+class _Checksum:
     """Counts and hashes the lines of an export."""
 
     def __init__(self) -> None:
-        self.keys = 0
-        self._hash = blake2b(digest_size=16)
+        self.key_count = 0
+        self._hash = blake2b(digest_size=_DIGEST_BYTES)
 
-    def add(self, line: bytes, *more: bytes) -> None:
-        """Add a line, in one piece or several. Its line end is ignored."""
-        self.keys += 1
-        for part in (line, *more):
-            self._hash.update(part.strip(b"\r\n"))
+    def add(self, *chunks: bytes) -> None:
+        """Add one line, which may be split into chunks. The line ending is ignored."""
+        self.key_count += 1
+        for chunk in chunks:
+            self._hash.update(chunk.strip(b"\r\n"))
 
     def fields(self) -> dict[str, Any]:
-        """What the last line of an export says about its lines."""
-        return {"keys": self.keys, "blake2b": self._hash.hexdigest()}
+        """Return the count and the hash as they appear in the trailer."""
+        return {"keys": self.key_count, "blake2b": self._hash.hexdigest()}
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -83,18 +89,21 @@ class ExportWriter:
 
     def __init__(self, file: IO[bytes], revision: int) -> None:
         self._file = file
-        self._sum = _Sum()
-        self._write({_BEGIN: _FORMAT, "revision": revision})
+        self._checksum = _Checksum()
+        self._write({_HEADER_FIELD: _FORMAT_VERSION, "revision": revision})
 
     @property
-    def keys(self) -> int:
-        return self._sum.keys
+    def key_count(self) -> int:
+        """The number of keys written so far."""
+        return self._checksum.key_count
 
     def add(self, key: bytes, value: bytes) -> None:
-        self._sum.add(self._write({"key": key, "value": value}))
+        """Write one key and its value."""
+        self._checksum.add(self._write({"key": key, "value": value}))
 
     def finish(self) -> None:
-        self._write({_END: _FORMAT, **self._sum.fields()})
+        """Write the trailer."""
+        self._write({_TRAILER_FIELD: _FORMAT_VERSION, **self._checksum.fields()})
 
     def _write(self, fields: dict[str, Any]) -> bytes:
         line = dump_json(fields).encode() + b"\n"
@@ -106,84 +115,95 @@ class ExportWriter:
 def read_lines(
     file: IO[bytes], prefix: bytes, limits: SizeLimits
 ) -> Iterator[KeyValue | SkippedItem | ExportProblem]:
-    """Read lines of {"key": ..., "value": ...}; other fields are ignored. `prefix` is added before
-    each key."""
-    longest = _CHARACTERS_PER_BYTE * (limits.key_bytes + limits.value_bytes) + 1024
-    export: _Sum | None = None  # of the one that has begun
-    number = 0
-    while line := file.readline(longest):
-        number += 1
-        is_long = len(line) == longest and not line.endswith(b"\n")
-        rest = list(_rest(file, longest)) if is_long else []
-        fields = None if is_long else _load(line)
-        if isinstance(fields, dict) and (_BEGIN in fields or _END in fields):
-            flaw = _judge(export, fields)
-            if flaw:
-                yield ExportProblem(flaw)
+    """Parse JSON lines with the fields "key" and "value". Other fields are ignored.
+
+    Args:
+        file: The input stream.
+        prefix: Prepended to every key.
+        limits: Larger keys and values are skipped.
+
+    Yields:
+        A `KeyValue` or `SkippedItem` per data line, and a final `ExportProblem` if the file is
+        empty or fails verification.
+    """
+    max_line_bytes = _MAX_CHARS_PER_BYTE * (limits.key_bytes + limits.value_bytes) + 1024
+    checksum: _Checksum | None = None  # Set between a header and its trailer.
+    line_number = 0
+    while line := file.readline(max_line_bytes):
+        line_number += 1
+        is_too_long = len(line) == max_line_bytes and not line.endswith(b"\n")
+        rest = list(_read_rest_of_line(file, max_line_bytes)) if is_too_long else []
+        fields = None if is_too_long else _parse_json(line)
+        if isinstance(fields, dict) and (_HEADER_FIELD in fields or _TRAILER_FIELD in fields):
+            problem = _validate_boundary(checksum, fields)
+            if problem:
+                yield ExportProblem(problem)
                 return
-            export = _Sum() if _BEGIN in fields else None
+            checksum = _Checksum() if _HEADER_FIELD in fields else None
         elif line.strip():
-            if export is not None:
-                export.add(line, *rest)
-            if is_long:
-                why = "too long to be a key and a value within the limits"
-                yield SkippedItem(f"line {number}", why)
+            if checksum is not None:
+                checksum.add(line, *rest)
+            if is_too_long:
+                reason = "too long to be a key and a value within the limits"
+                yield SkippedItem(f"line {line_number}", reason)
             else:
-                yield _pair(f"line {number}", fields, prefix, limits)
-    if export is not None:
-        yield ExportProblem(_CUT_SHORT)
-    elif not number:
+                yield _parse_key_value(f"line {line_number}", fields, prefix, limits)
+    if checksum is not None:
+        yield ExportProblem(_TRUNCATED_MESSAGE)
+    elif not line_number:
         yield ExportProblem("it is empty")
 
 
-def _rest(file: IO[bytes], longest: int) -> Iterator[bytes]:
-    """The remaining parts of a line whose beginning was read."""
-    while part := file.readline(longest):
-        yield part
-        if part.endswith(b"\n"):
+def _read_rest_of_line(file: IO[bytes], max_line_bytes: int) -> Iterator[bytes]:
+    """Yield the remaining chunks of a partly read line."""
+    while chunk := file.readline(max_line_bytes):
+        yield chunk
+        if chunk.endswith(b"\n"):
             return
 
 
-def _load(line: bytes) -> Any:
-    """The parsed line; None if it is not JSON."""
+def _parse_json(line: bytes) -> Any:
+    """Return the parsed line, or None if it is not valid JSON."""
     try:
         return json.loads(line)
     except (ValueError, RecursionError):
         return None
 
 
-def _judge(export: _Sum | None, fields: dict[str, Any]) -> str:
-    """The problem that the first or last line of an export shows; empty if there is none."""
-    if fields.get(_BEGIN, fields.get(_END)) != _FORMAT:
+def _validate_boundary(checksum: _Checksum | None, fields: dict[str, Any]) -> str:
+    """Validate a header or trailer against the lines before it. Return the problem, or ""."""
+    if fields.get(_HEADER_FIELD, fields.get(_TRAILER_FIELD)) != _FORMAT_VERSION:
         return "this export was made by a newer version of dkv: use that version to import it"
-    if _BEGIN in fields:
-        return "" if export is None else _CUT_SHORT
-    if export is None:
+    if _HEADER_FIELD in fields:
+        return "" if checksum is None else _TRUNCATED_MESSAGE
+    if checksum is None:
         return "this is only the end of an export: its first lines are missing"
-    expected = {name: fields.get(name) for name in export.fields()}
-    if expected == export.fields():
+    expected = {name: fields.get(name) for name in checksum.fields()}
+    if expected == checksum.fields():
         return ""
-    return f"{_CHANGED} (it had {expected['keys']} keys)"
+    return f"{_MODIFIED_MESSAGE} (it had {expected['keys']} keys)"
 
 
-def _pair(name: str, fields: Any, prefix: bytes, limits: SizeLimits) -> KeyValue | SkippedItem:
+def _parse_key_value(
+    name: str, fields: Any, prefix: bytes, limits: SizeLimits
+) -> KeyValue | SkippedItem:
     if not isinstance(fields, dict) or not {"key", "value"} <= set(fields):
         return SkippedItem(name, 'not a JSON object with "key" and "value"')
     try:
         pair = KeyValue(prefix + bytes_from_json(fields["key"]), bytes_from_json(fields["value"]))
     except ValueError:
         return SkippedItem(name, 'key and value must each be a string, or {"base64": "..."}')
-    if why := size_problem(pair, limits):
-        return SkippedItem(name, why)
+    if reason := size_problem(pair, limits):
+        return SkippedItem(name, reason)
     return pair if pair.key else SkippedItem(name, "its key is empty")
 
 
 def size_problem(pair: KeyValue, limits: SizeLimits) -> str:
-    """Which limit the key or its value exceeds, in words; empty if none."""
-    for what, size, most in (
+    """Return a message if the key or the value exceeds its limit, or "" otherwise."""
+    for field, size, limit in (
         ("key", len(pair.key), limits.key_bytes),
         ("value", len(pair.value), limits.value_bytes),
     ):
-        if size > most:
-            return f"its {what} has {size} bytes, and the limit is {most}"
+        if size > limit:
+            return f"its {field} has {size} bytes, and the limit is {limit}"
     return ""

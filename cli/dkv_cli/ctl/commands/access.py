@@ -1,42 +1,49 @@
-"""`dkvctl access`: grant and remove rights on prefixes, set users, list all, and try it out."""
+"""`dkvctl access`: manage and test prefix permissions, and manage the users of the etcd port.
+
+The argument NAME is a principal: the name in a client's certificate.
+"""
 
 import shlex
 import sys
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 import click
 
+from dkv.admin.access_check import COMMAND_SPECS, check_access
 from dkv.admin.identity import load_caller_identity
-from dkv.client import AccessList, Client, Grant, User
-from dkv.client.lock_contenders import contender_key
+from dkv.client import AccessList, Client, User
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name
-from dkv.kv.access import access_from_dict
-from dkv.limits import INT_MAX, MAX_PASSWORD_BYTES
-from dkv.messages.entries import Caller
-from dkv.protocol.ops import OPERATIONS, from_wire
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp, Role
+from dkv.limits import MAX_PASSWORD_BYTES
 from dkv.security.certificate import CLIENT_ROLES
-from dkv_cli.ctl.options import CtlGroup, GlobalOptions
+from dkv_cli.ctl.client_options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
 
-Right = tuple[bytes, bool]  # a prefix, and whether it may be written
+
+class _Permission(NamedTuple):
+    """Read access to the keys under a prefix, or read and write access."""
+
+    prefix: bytes
+    write: bool
+
+
 Prefixes = tuple[bytes, ...]
 
-_NAME = click.argument("name", callback=lambda _ctx, _param, name: check_name(name, "NAME"))
-_READ = click.option(
+_name_argument = click.argument(
+    "name", callback=lambda _ctx, _param, name: check_name(name, "NAME")
+)
+_read_option = click.option(
     "--read",
     type=BYTES,
     multiple=True,
     metavar="PREFIX",
     help="Reading and watching the keys with this prefix. Can be given several times.",
 )
-_WRITE = click.option(
+_write_option = click.option(
     "--write",
     type=BYTES,
     multiple=True,
@@ -59,9 +66,9 @@ def access() -> None:
 
 # -- changes -------------------------------------------------------------------------------------
 @access.command()
-@_NAME
-@_READ
-@_WRITE
+@_name_argument
+@_read_option
+@_write_option
 @click.pass_obj
 def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes) -> None:
     """Let NAME read or write the keys with these prefixes.
@@ -71,11 +78,11 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
     """
     if not read and not write:
         raise click.UsageError("give --read PREFIX or --write PREFIX")
-    with global_options.client() as kv:
-        before = kv.access(consistency="linearizable")
-        changed = kv.access_grant(name, read=read, write=write)
-        _show_name(
-            global_options.output_format, kv.access(consistency="linearizable"), name, changed
+    with global_options.client() as client:
+        before = client.access(consistency="linearizable")
+        changed = client.access_grant(name, read=read, write=write)
+        _print_grants(
+            global_options.output_format, client.access(consistency="linearizable"), name, changed
         )
     if name not in before.names and not before.required:
         print_note(
@@ -84,9 +91,9 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
 
 
 @access.command()
-@_NAME
-@_READ
-@_WRITE
+@_name_argument
+@_read_option
+@_write_option
 @click.option(
     "--forget",
     is_flag=True,
@@ -101,33 +108,38 @@ def remove(
     A name whose last grant is removed may do nothing. Its watches end, and its leases expire.
     Exits with 3, and removes nothing, if NAME lacks one of these grants.
     """
-    rights = [(prefix, False) for prefix in read] + [(prefix, True) for prefix in write]
-    if forget and rights:
+    permissions = [_Permission(prefix, write=False) for prefix in read]
+    permissions += [_Permission(prefix, write=True) for prefix in write]
+    if forget and permissions:
         raise click.UsageError("--forget excludes --read and --write: it removes all grants")
-    options = global_options.client_options()
-    _check_admin(options, "removing grants")
-    with Client(**options) as kv:
-        before = kv.access(consistency="linearizable")
-        held = {each[:2] for each in before.names.get(name, ())}
-        if missing := [each for each in rights if each not in held]:
-            message = f"there is no grant to {_words(missing)}: {_sentence(before, name)}"
+    client_options = global_options.client_options()
+    _require_admin(client_options, "removing grants")
+    with Client(**client_options) as client:
+        before = client.access(consistency="linearizable")
+        existing = _get_permissions(before, name)
+        if missing := [permission for permission in permissions if permission not in existing]:
+            message = f"there is no grant to {_format_permissions(missing)}: {_describe_access(before, name)}"
             raise CommandError(f"nothing was removed, because {message}", Exit.NOT_FOUND)
         if forget and name not in before.names:
-            raise CommandError(f"nothing was removed: {_sentence(before, name)}", Exit.NOT_FOUND)
+            raise CommandError(
+                f"nothing was removed: {_describe_access(before, name)}", Exit.NOT_FOUND
+            )
         if forget:
-            changed = kv.access_forget(name)
+            changed = client.access_forget(name)
         else:
-            changed = kv.access_remove(name, read=read or None, write=write or None)
-        after = kv.access(consistency="linearizable")
-    _show_name(global_options.output_format, after, name, changed)
+            changed = client.access_remove(name, read=read or None, write=write or None)
+        after = client.access(consistency="linearizable")
+    _print_grants(global_options.output_format, after, name, changed)
     if name not in before.names:
         print_note(
             f"warning: {name} had no grants. If you mistyped the name, undo this with --forget."
         )
-    for prefix, _write in rights:
-        if left := [x[:2] for x in after.names.get(name, ()) if prefix.startswith(x.prefix)]:
+    remaining = _get_permissions(after, name)
+    for prefix in (*read, *write):
+        if broader := [other for other in remaining if prefix.startswith(other.prefix)]:
             print_note(
-                f"warning: {_quoted(prefix)} is still covered, by the grant to {_words(left)}"
+                f"warning: {_format_prefix(prefix)} is still covered, "
+                f"by the grant to {_format_permissions(broader)}"
             )
 
 
@@ -140,20 +152,20 @@ def require(global_options: GlobalOptions, state: str) -> None:
     With on, a name without grants may use no key; give the grants first. With off, it has what its
     role gives, as in a new cluster. Admins are never restricted.
     """
-    with global_options.client() as kv:
-        changed = kv.access_require(state == "on")
-        now = kv.access(consistency="linearizable")
-    names = [name for name, grants in now.names.items() if grants]
-    message = _others(now)
-    if now.required:
+    with global_options.client() as client:
+        changed = client.access_require(state == "on")
+        rules = client.access(consistency="linearizable")
+    names = [name for name, grants in rules.names.items() if grants]
+    message = _describe_default_policy(rules)
+    if rules.required:
         message += f"\nNames with grants: {', '.join(names) or 'none; only admins can use keys'}."
     print_result(
-        global_options.output_format, {"required": now.required, "changed": changed}, message
+        global_options.output_format, {"required": rules.required, "changed": changed}, message
     )
 
 
 @access.command()
-@_NAME
+@_name_argument
 @click.option(
     "--role",
     type=click.Choice(CLIENT_ROLES),
@@ -183,46 +195,53 @@ def user(
         raise click.UsageError("--remove excludes --role, --password and --no-password")
     if not (remove or role or password is not None):
         raise click.UsageError("give --role ROLE, --password, --no-password or --remove")
-    options = global_options.client_options()
-    _check_admin(options, "changing users")
-    with Client(**options) as kv:
-        old = _user(kv, name)
-        if old is None and not role:
-            advice = "" if remove else ": give --role ROLE to add it"
-            raise CommandError(f"there is no user {name}{advice}", Exit.NOT_FOUND)
-        role = "" if remove else role or (old.role if old else "")
-        hashed = _ask_password() if password else None if password is None else ""
-        changed = kv.access_user(name, role, hashed)
-        now = _user(kv, name)
-    has_password = bool(now and now.password)
+    client_options = global_options.client_options()
+    _require_admin(client_options, "changing users")
+    with Client(**client_options) as client:
+        old_user = _fetch_user(client, name)
+        if old_user is None and not role:
+            hint = "" if remove else ": give --role ROLE to add it"
+            raise CommandError(f"there is no user {name}{hint}", Exit.NOT_FOUND)
+        # `access_user` removes the user if the role is empty.
+        role = "" if remove else role or (old_user.role if old_user else "")
+        password_hash = None  # None keeps the password, and "" removes it.
+        if password is not None:
+            password_hash = _read_and_hash_password() if password else ""
+        changed = client.access_user(name, role, password_hash)
+        new_user = _fetch_user(client, name)
+    has_password = bool(new_user and new_user.password)
     record = {"name": name, "role": role or None, "has_password": has_password, "changed": changed}
-    words = f"has the role {role}, and {_shows(has_password)}" if role else "is removed"
+    credentials = "its password or a certificate" if has_password else "a certificate"
+    state = f"has the role {role}, and shows {credentials}" if role else "is removed"
     print_result(
         global_options.output_format,
         record,
-        f"the user {name} {words}" + ("" if changed else " (unchanged)"),
+        f"the user {name} {state}" + ("" if changed else " (unchanged)"),
     )
     if remove:
         print_note(
             f"If a certificate of {name} was stolen, also type `dkvctl certs revoke {name}`."
         )
-    if load_caller_identity(options) is None:
+    if load_caller_identity(client_options) is None:
         print_note(
             "warning: the nodes of this cluster are insecure, so their etcd ports ask for no user"
         )
 
 
-def _user(kv: Client, name: str) -> User | None:
-    return next((x for x in kv.access(consistency="linearizable").users if x.name == name), None)
+def _fetch_user(client: Client, name: str) -> User | None:
+    users = client.access(consistency="linearizable").users
+    return next((etcd_user for etcd_user in users if etcd_user.name == name), None)
 
 
-def _ask_password() -> str:
-    """Return the hash of a new password."""
-    from dkv.etcd.auth.passwords import hash_password  # it loads asyncio
+def _read_and_hash_password() -> str:
+    """Read a new password from the terminal or standard input, and return its hash."""
+    from dkv.etcd.auth.passwords import hash_password  # Imported lazily, because it loads asyncio.
 
     if sys.stdin.isatty():
-        typed = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
-        password = typed.encode(errors="surrogateescape")
+        user_input = click.prompt(
+            "New password", hide_input=True, confirmation_prompt=True, err=True
+        )
+        password = user_input.encode(errors="surrogateescape")
     else:
         password = sys.stdin.buffer.readline(MAX_PASSWORD_BYTES + 2).rstrip(b"\r\n")
     text = password.decode(errors="ignore")
@@ -233,27 +252,27 @@ def _ask_password() -> str:
     return hash_password(text)
 
 
-def _shows(has_password: bool) -> str:
-    return f"shows {'its password or ' if has_password else ''}a certificate"
-
-
-def _show_name(form: str, now: AccessList, name: str, changed: bool) -> None:
+def _print_grants(output_format: str, rules: AccessList, name: str, changed: bool) -> None:
     record = {
         "name": name,
         "changed": changed,
-        "restricted": now.required or name in now.names,
-        "grants": [each._asdict() for each in now.names.get(name, ())],
+        "restricted": rules.required or name in rules.names,
+        "grants": [entry._asdict() for entry in rules.names.get(name, ())],
     }
-    print_result(form, record, _sentence(now, name) + ("" if changed else " (unchanged)"))
+    print_result(
+        output_format, record, _describe_access(rules, name) + ("" if changed else " (unchanged)")
+    )
 
 
-def _check_admin(options: dict[str, Any], what: str) -> None:
-    """Raise `Ended` unless the caller is an admin. Others are told only their own grants, so they
-    would take every other name for one without grants."""
-    own = load_caller_identity(options)
-    if own is not None and own.certificate.role != "admin":
-        who = f"{own.certificate.name} has the role {own.certificate.role}"
-        raise CommandError(f"{who}; {what} needs admin", Exit.DENIED)
+def _require_admin(client_options: dict[str, Any], action: str) -> None:
+    """Fail unless the caller is an admin.
+
+    Other clients receive only their own grants, so every other principal would appear to have none.
+    """
+    caller = load_caller_identity(client_options)
+    if caller is not None and caller.certificate.role != "admin":
+        message = f"{caller.certificate.name} has the role {caller.certificate.role}"
+        raise CommandError(f"{message}; {action} needs admin", Exit.DENIED)
 
 
 # -- list ----------------------------------------------------------------------------------------
@@ -265,90 +284,88 @@ def list_access(global_options: GlobalOptions, name: str | None) -> None:
 
     Only an admin sees those of other names.
     """
-    options = global_options.client_options()
-    own = load_caller_identity(options)
-    if own is not None and name not in (None, own.certificate.name):
-        _check_admin(options, "listing another name")
-    with Client(**options) as kv:
-        now = kv.access()
-    names = {each: grants for each, grants in now.names.items() if name in (None, each)}
-    revoked: list[JsonObject] = [
-        each._asdict() | {"key": each.key.hex() or None}
-        for each in now.revoked
-        if name in (None, each.name)
-    ]
-    listed = [{"name": x, "grants": [each._asdict() for each in names[x]]} for x in names]
-    is_admin = own is None or own.certificate.role == "admin"  # others are not told of passwords
-    users: list[JsonObject] = [
-        {"name": x.name, "role": x.role, "has_password": bool(x.password) if is_admin else None}
-        | {"author": x.author, "wall": x.wall}
-        for x in now.users
-        if name in (None, x.name)
-    ]
+    client_options = global_options.client_options()
+    caller = load_caller_identity(client_options)
+    if caller is not None and name not in (None, caller.certificate.name):
+        _require_admin(client_options, "listing another name")
+    with Client(**client_options) as client:
+        rules = client.access()
+    if name is not None:
+        rules = rules._replace(
+            names={name: rules.names[name]} if name in rules.names else {},
+            revoked=tuple(revocation for revocation in rules.revoked if revocation.name == name),
+            users=tuple(etcd_user for etcd_user in rules.users if etcd_user.name == name),
+        )
     if global_options.output_format in ("json", "jsonl"):
-        record = {"required": now.required, "names": listed, "revoked": revoked, "users": users}
-        print_result(global_options.output_format, record, "")
+        is_admin = caller is None or caller.certificate.role == "admin"
+        print_result(global_options.output_format, _rules_to_json(rules, is_admin), "")
         return
-    rows = [row for each, grants in names.items() for row in _rows(each, grants)]
-    for each in users:
-        what = each["role"] + (", with a password" if each["has_password"] else "")
-        rows.append(
-            _row(each["name"], "user", what, each["author"], format_timestamp(each["wall"]))
-        )
-    for each in revoked:
-        what = f"certificates made until {format_timestamp(each['serial'])}"
-        rows.append(
-            _row(each["name"], "revoked", what, each["author"], format_timestamp(each["wall"]))
-        )
-    if rows:
-        print_rows(
-            global_options.output_format, sorted(rows, key=lambda row: row["name"]), _COLUMNS
-        )
-    print_note(_others(now))
+    if rows := _rules_to_rows(rules):
+        print_rows(global_options.output_format, rows, _COLUMNS)
+    print_note(_describe_default_policy(rules))
 
 
-def _rows(name: str, grants: tuple[Grant, ...]) -> list[JsonObject]:
-    return [
-        _row(name, _verb(write), prefix or "(all keys)", author, format_timestamp(wall))
-        for prefix, write, author, wall in grants
-    ] or [_row(name, "none", "", "", "")]
+def _rules_to_json(rules: AccessList, is_admin: bool) -> JsonObject:
+    return {
+        "required": rules.required,
+        "names": [
+            {"name": name, "grants": [entry._asdict() for entry in grants]}
+            for name, grants in rules.names.items()
+        ],
+        "revoked": [
+            revocation._asdict() | {"key": revocation.key.hex() or None}
+            for revocation in rules.revoked
+        ],
+        "users": [
+            {
+                "name": etcd_user.name,
+                "role": etcd_user.role,
+                # Only admins receive password hashes.
+                "has_password": bool(etcd_user.password) if is_admin else None,
+                "author": etcd_user.author,
+                "wall": etcd_user.wall,
+            }
+            for etcd_user in rules.users
+        ],
+    }
 
 
-def _row(*cells: str | bytes) -> JsonObject:
-    return dict(zip(_COLUMNS, cells, strict=True))
+def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
+    rows: list[JsonObject] = []
+
+    def add_row(
+        name: str, kind: str, detail: str | bytes = "", author: str = "", unix_ms: int | None = None
+    ) -> None:
+        time = "" if unix_ms is None else format_timestamp(unix_ms)
+        rows.append({"name": name, "access": kind, "what": detail, "author": author, "time": time})
+
+    for name, grants in rules.names.items():
+        for entry in grants:
+            add_row(
+                name,
+                _format_mode(entry.write),
+                entry.prefix or "(all keys)",
+                entry.author,
+                entry.wall,
+            )
+        if not grants:
+            add_row(name, "none")
+    for etcd_user in rules.users:
+        detail = etcd_user.role + (", with a password" if etcd_user.password else "")
+        add_row(etcd_user.name, "user", detail, etcd_user.author, etcd_user.wall)
+    for revocation in rules.revoked:
+        detail = f"certificates made until {format_timestamp(revocation.serial)}"
+        add_row(revocation.name, "revoked", detail, revocation.author, revocation.wall)
+    return sorted(rows, key=lambda row: row["name"])
 
 
 # -- test ----------------------------------------------------------------------------------------
-def _range(name: str, prefix: bytes) -> RawOp:
-    return name, prefix, end_of_prefix(prefix)
-
-
-def _contend(name: bytes) -> list[RawOp]:
-    return [("put", contender_key(name, 1), b""), _range("list", name + b"/")]
-
-
-# By command: its arguments, and the operations that it sends.
-_COMMANDS: dict[str, tuple[str, Callable[..., list[RawOp]]]] = {
-    "get": ("KEY", lambda key: [("get", key)]),
-    "history": ("KEY", lambda key: [("history", key)]),
-    "list": ("PREFIX", lambda prefix: [_range("list", prefix)]),
-    "watch": ("KEY", lambda key: [("watch", key, key + b"\0")]),
-    "watch --prefix": ("PREFIX", lambda prefix: [_range("watch", prefix)]),
-    "put": ("KEY", lambda key: [("put", key, b"")]),
-    "add": ("KEY", lambda key: [("add", key)]),
-    "delete": ("KEY", lambda key: [("delete", key)]),
-    "delete --prefix": ("PREFIX", lambda prefix: [_range("delete_range", prefix)]),
-    "copy": ("PREFIX TO", lambda prefix, to: [("copy", prefix, to)]),
-    "move": ("PREFIX TO", lambda prefix, to: [("copy", prefix, to, True)]),
-    "lock": ("LOCK", _contend),
-    "elect": ("ELECTION", _contend),
-}
-
-
 @access.command(name="test")
-@_NAME
+@_name_argument
 @click.argument(
-    "command", type=click.Choice([x for x in _COMMANDS if " " not in x]), metavar="COMMAND"
+    "command",
+    type=click.Choice([name for name in COMMAND_SPECS if " " not in name]),
+    metavar="COMMAND",
 )
 @click.argument("keys", metavar="KEY…", type=BYTES, nargs=-1, required=True)
 @click.option("--prefix", is_flag=True, help="For delete and watch: KEY is a prefix.")
@@ -364,7 +381,7 @@ _COMMANDS: dict[str, tuple[str, Callable[..., list[RawOp]]]] = {
     help="NAME was revoked, and has got a new certificate or password since.",
 )
 @click.pass_obj
-def try_out(
+def simulate_command(
     global_options: GlobalOptions,
     name: str,
     command: str,
@@ -384,64 +401,62 @@ def try_out(
     For a name that was revoked, the answer is no. The cluster does not know which certificates were
     made since: add --renewed to test such a one.
     """
-    typed = f"{command} --prefix" if prefix else command
-    if typed not in _COMMANDS:
+    if prefix:
+        command += " --prefix"
+    if command not in COMMAND_SPECS:
         raise click.UsageError("--prefix is only for delete and watch")
-    usage, make = _COMMANDS[typed]
-    if len(keys) != len(usage.split()):
-        raise click.UsageError(f"write: dkvctl access test NAME {typed} {usage}")
-    options = global_options.client_options()
-    own = load_caller_identity(options)
-    if own is not None and own.certificate.name == name:
-        # or the cluster would not answer
-        role = role or own.certificate.role
+    spec = COMMAND_SPECS[command]
+    if len(keys) != len(spec.usage.split()):
+        raise click.UsageError(f"write: dkvctl access test NAME {command} {spec.usage}")
+    client_options = global_options.client_options()
+    caller = load_caller_identity(client_options)
+    if caller is not None and caller.certificate.name == name:
+        role = role or caller.certificate.role
+        # If the caller's own certificate were revoked, the cluster would reject the request.
         renewed = True
     else:
-        _check_admin(options, "testing another name")
-    with Client(**options) as kv:
-        rules = access_from_dict(kv.execute("access"))
-    role = role or rules.user_role(name) or None
-    caller = Caller(name, role == "admin", INT_MAX, b"")  # with a certificate that is not revoked
-    objections = (
-        f"{name} has the role reader; {op[0]} needs writer"
-        if role == "reader" and OPERATIONS[op[0]].role > Role.READER
-        else rules.denial_reason(caller, from_wire(op))
-        for op in make(*keys)
-    )
-    why = next(filter(None, objections), "")
-    serials = [each.serial for each in rules.revoked if each.name == name and not renewed]
-    if serials:
-        why = f"the certificates of {name} made until {format_timestamp(max(serials))} are revoked"
-    record = {"name": name, "role": role or "writer", "allowed": not why, "reason": why or None}
-    print_result(global_options.output_format, record, f"no: {why}" if why else "yes")
-    if serials:
+        _require_admin(client_options, "testing another name")
+    with Client(**client_options) as client:
+        decision = check_access(
+            client, name, spec.build_operations(*keys), role=role, ignore_revocations=renewed
+        )
+    reason = decision.denial_reason
+    record = {"name": name, "role": decision.role, "allowed": not reason, "reason": reason or None}
+    print_result(global_options.output_format, record, f"no: {reason}" if reason else "yes")
+    if decision.is_revoked:
         print_note("To test a newer certificate or password, add --renewed.")
-    elif role is None and (why or OPERATIONS[make(*keys)[0][0]].role > Role.READER):
+    elif decision.depends_on_assumed_role:
         print_note(f"This holds if {name} has the role writer; for another one, add --role.")
-    if why:
+    if reason:
         raise click.exceptions.Exit(Exit.UNMET)
 
 
-# -- words ---------------------------------------------------------------------------------------
-def _sentence(now: AccessList, name: str) -> str:
-    if name not in now.names and not now.required:
+# -- formatting ----------------------------------------------------------------------------------
+def _get_permissions(rules: AccessList, name: str) -> list[_Permission]:
+    return [_Permission(entry.prefix, entry.write) for entry in rules.names.get(name, ())]
+
+
+def _describe_access(rules: AccessList, name: str) -> str:
+    if name not in rules.names and not rules.required:
         return f"{name} has no grants, and may do all that its role allows"
-    return f"{name} may {_words(each[:2] for each in now.names.get(name, ())) or 'do nothing'}"
+    return f"{name} may {_format_permissions(_get_permissions(rules, name)) or 'do nothing'}"
 
 
-def _others(now: AccessList) -> str:
-    if now.required:
+def _describe_default_policy(rules: AccessList) -> str:
+    if rules.required:
         return "Grants are required: a name without any may use no key, unless it is an admin."
     return "Grants are not required: a name that never had one may do all that its role allows."
 
 
-def _words(rights: Iterable[Right]) -> str:
-    return ", ".join(f"{_verb(write)} {_quoted(prefix)}" for prefix, write in rights)
+def _format_permissions(permissions: Iterable[_Permission]) -> str:
+    return ", ".join(
+        f"{_format_mode(write)} {_format_prefix(prefix)}" for prefix, write in permissions
+    )
 
 
-def _verb(write: bool) -> str:
+def _format_mode(write: bool) -> str:
     return "write" if write else "read"
 
 
-def _quoted(prefix: bytes) -> str:
+def _format_prefix(prefix: bytes) -> str:
     return shlex.quote(escape(prefix)) if prefix else "all keys"

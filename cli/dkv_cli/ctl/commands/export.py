@@ -1,17 +1,12 @@
-"""`dkvctl export`: write keys and values as JSON lines, which `dkvctl import` reads.
-
-Owns: the order of an export, and its progress. The format of a line is in `export_format`.
-"""
+"""`dkvctl export`: write keys and values as JSON lines, using `dkv.import_export`."""
 
 from pathlib import Path
-from typing import IO
 
 import click
 
-from dkv.client import Client
 from dkv.formatting.text import format_count
 from dkv.host.output_files import open_output
-from dkv.import_export.export_format import ExportWriter
+from dkv.import_export.exporter import write_export
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, FILE
@@ -46,32 +41,13 @@ def export_keys(
     out. For a full backup use `dkvctl snapshot save`.
     """
     with (
-        global_options.client() as kv,
+        global_options.client() as client,
         open_output(path, replace=force, exists_hint="use --force") as file,
+        ProgressBar() as bar,
     ):
-        message = _export(kv, file, prefix, revision)
+        result = write_export(client, file, prefix, revision, bar)
+    message = f"exported {format_count(result.key_count, 'key')} as of revision {result.revision}"
+    if result.leased_count:
+        leased_keys = format_count(result.leased_count, "key")
+        message += f"; left out {leased_keys} with a lease, which an import would make permanent"
     print_note(message)
-
-
-def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) -> str:
-    """Write all keys that have no lease. Returns a sentence that says how many there were."""
-    with ProgressBar() as bar:
-        total = kv.count(prefix, revision=revision) if bar.is_shown else None
-        page = kv.page(prefix, full=True, revision=revision)
-        writer = ExportWriter(file, page.revision)
-        leased = 0
-        while True:
-            for item in page.items:
-                assert item.value is not None
-                if item.lease:
-                    leased += 1
-                else:
-                    writer.add(item.key, item.value)
-            bar.show(f"exporting, {format_count(writer.keys, 'key')}", writer.keys + leased, total)
-            if not page.token:
-                break
-            page = kv.page(prefix, full=True, revision=revision, token=page.token)
-        writer.finish()
-    rest = f"; left out {format_count(leased, 'key')} with a lease, which an import would make permanent"
-    message = f"exported {format_count(writer.keys, 'key')} as of revision {page.revision}"
-    return message + rest if leased else message

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code, RequestError, request_error
+from dkv.import_export.directory_source import read_directory
 from dkv.import_export.export_format import (
     ExportProblem,
     KeyValue,
@@ -18,7 +19,7 @@ from dkv.import_export.export_format import (
     SkippedItem,
     read_lines,
 )
-from dkv_cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
+from dkv.import_export.importer import MAX_CONCURRENT_PUTS, Importer
 from dkv_cli.progress import ProgressBar
 
 LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
@@ -26,7 +27,7 @@ LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
 def _walk(directory: Path, prefix: bytes = b"") -> dict[Any, Any]:
     """Key → value of the files that are taken, name → reason of the others."""
-    return dict(found for found in walk(directory, prefix, LIMITS))
+    return dict(found for found in read_directory(directory, prefix, LIMITS))
 
 
 # -- a folder ------------------------------------------------------------------------------------
@@ -147,10 +148,10 @@ class FakeCluster:
         self.kept[key] = value
 
 
-def _put(cluster: FakeCluster, source: Iterable[KeyValue | SkippedItem]) -> ImportCounts:
-    counts = ImportCounts(ProgressBar())
-    asyncio.run(put_all(cluster, iter(source), counts))  # type: ignore[arg-type]
-    return counts
+def _put(cluster: FakeCluster, source: Iterable[KeyValue | SkippedItem]) -> Importer:
+    importer = Importer(ProgressBar())
+    asyncio.run(importer.put_all(cluster, source))  # type: ignore[arg-type]
+    return importer
 
 
 def _pairs(count: int) -> list[KeyValue]:
@@ -159,9 +160,9 @@ def _pairs(count: int) -> list[KeyValue]:
 
 def test_many_puts_are_under_way_but_never_more_than_the_limit() -> None:
     cluster = FakeCluster()
-    counts = _put(cluster, _pairs(1_000))
-    assert (counts.put, len(cluster.kept), counts.under_way) == (1_000, 1_000, {})
-    assert OUTSTANDING // 4 < cluster.most <= OUTSTANDING
+    importer = _put(cluster, _pairs(1_000))
+    assert (importer.put_count, len(cluster.kept), importer.in_flight) == (1_000, 1_000, {})
+    assert MAX_CONCURRENT_PUTS // 4 < cluster.most <= MAX_CONCURRENT_PUTS
 
 
 def test_the_last_of_several_values_of_a_key_stays() -> None:
@@ -173,23 +174,23 @@ def test_the_last_of_several_values_of_a_key_stays() -> None:
 def test_an_invalid_put_is_skipped_and_the_others_go_on() -> None:
     refused = request_error(Code.TOO_LARGE, "too large", "no")
     cluster = FakeCluster(lambda key: refused if key == b"3" else None)
-    counts = _put(cluster, [*_pairs(100), SkippedItem("x", "y")])
-    assert (counts.put, counts.skipped, counts.error) == (99, 2, None)
+    importer = _put(cluster, [*_pairs(100), SkippedItem("x", "y")])
+    assert (importer.put_count, importer.skipped_count, importer.error) == (99, 2, None)
 
 
 def test_without_a_leader_the_import_ends_and_does_not_try_every_put() -> None:
     refused = request_error(Code.NO_LEADER, "no leader", "no")
     cluster = FakeCluster(lambda key: refused if int(key) >= 100 else None)
-    counts = _put(cluster, _pairs(1_000))
-    assert counts.error is refused
-    assert cluster.asked <= 100 + OUTSTANDING
-    assert counts.unknown == []
+    importer = _put(cluster, _pairs(1_000))
+    assert importer.error is refused
+    assert cluster.asked <= 100 + MAX_CONCURRENT_PUTS
+    assert importer.uncertain_keys == []
 
 
 def test_keys_of_unknown_outcome_are_remembered() -> None:
     refused = request_error(Code.TIMEOUT, "no answer", "unknown")
-    counts = _put(FakeCluster(lambda key: refused if key == b"5" else None), _pairs(10))
-    assert counts.unknown == [b"5"]
+    importer = _put(FakeCluster(lambda key: refused if key == b"5" else None), _pairs(10))
+    assert importer.uncertain_keys == [b"5"]
 
 
 def test_the_output_of_list_can_be_imported() -> None:
