@@ -18,7 +18,7 @@ from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name
 from dkv.limits import MAX_PASSWORD_BYTES
 from dkv.security.certificate import CLIENT_ROLES
-from dkv_cli.ctl.client_options import CtlGroup, GlobalOptions
+from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
