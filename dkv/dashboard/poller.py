@@ -16,6 +16,7 @@ from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.host.clock import now_ms
 from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
+from dkv.monitoring.member_list import MemberReport
 from dkv.monitoring.node_set import NodeSet
 from dkv.monitoring.rates import Sample, compute_rates
 
@@ -95,7 +96,7 @@ async def _poll_status(
         await asyncio.sleep(_STATUS_S)
 
 
-def _lag(member: dict[str, Any]) -> int | None:
+def _lag(member: MemberReport) -> int | None:
     """A member's lag in entries, as the leader reports it; None if the leader has not heard from
     the member yet, which a `match` of 0 shows."""
     if member["role"] == "leader":

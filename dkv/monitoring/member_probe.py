@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from dkv.admin.identity import load_caller_identity
 from dkv.client import Client, RequestError
+from dkv.client.caller_identity import load_caller_identity
 from dkv.health import REPLICATION, MemberHealth
 from dkv.monitoring.member_list import MemberList
 

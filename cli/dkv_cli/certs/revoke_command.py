@@ -17,8 +17,8 @@ from typing import NamedTuple
 import click
 from click.core import ParameterSource
 
-from dkv.admin.identity import CallerIdentity, load_caller_identity, read_signed_certificate
 from dkv.client import Client, Code, RequestError, User
+from dkv.client.caller_identity import CallerIdentity, load_caller_identity, read_signed_certificate
 from dkv.formatting.text import format_count, format_timestamp, join_sentences
 from dkv.host.clock import now_ms
 from dkv.ids import check_name

@@ -20,7 +20,7 @@ from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
 
 if TYPE_CHECKING:
-    from dkv.client import AsyncClient, Client
+    from dkv.client import Client
     from dkv.client.bundle import BundleText
     from dkv.client.contexts import Context
     from dkv.client.target import TargetOptions
@@ -82,12 +82,6 @@ class GlobalOptions:
         from dkv.client import Client
 
         return Client(**self.client_options())
-
-    def async_client(self) -> "AsyncClient":
-        """Create an asyncio client for the selected cluster."""
-        from dkv.client import AsyncClient
-
-        return AsyncClient(**self.client_options())
 
     def client_options(self) -> dict[str, Any]:
         """Return the keyword arguments for `Client`, prompting for a passphrase if necessary.

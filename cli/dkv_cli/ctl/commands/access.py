@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.admin.access_check import COMMAND_SPECS, check_access
-from dkv.admin.identity import load_caller_identity
 from dkv.client import AccessList, Client, User
+from dkv.client.caller_identity import load_caller_identity
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name
@@ -118,7 +118,8 @@ def remove(
         before = client.access(consistency="linearizable")
         existing = _get_permissions(before, name)
         if missing := [permission for permission in permissions if permission not in existing]:
-            message = f"there is no grant to {_format_permissions(missing)}: {_describe_access(before, name)}"
+            current_access = _describe_access(before, name)
+            message = f"there is no grant to {_format_permissions(missing)}: {current_access}"
             raise CommandError(f"nothing was removed, because {message}", Exit.NOT_FOUND)
         if forget and name not in before.names:
             raise CommandError(

@@ -144,7 +144,7 @@ def _member_to_json(report: Mapping[str, Any]) -> JsonObject:
 
 
 def _format_cells(row: JsonObject) -> JsonObject:
-    cells = {**row, "lag": None, "heard": None, "since": None}
+    cells: JsonObject = {**row, "lag": None, "heard": None, "since": None}
     if row["lag_entries"] is not None:
         cells["lag"] = f"{row['lag_entries']:,}"
         if row["lag_entries"] and row["lag_ms"]:

@@ -184,7 +184,8 @@ def _format_result(op: ParsedOperation, result: Any) -> Iterator[str]:
         yield format_count(result.count, "key")
         yield from (f"{escape(item.key)}  {escape(item.value)}" for item in result.items)
         if result.token:
-            yield f"there are more keys: dkvctl {_format_operation(op)} --token {format_token(result)}"
+            token = format_token(result)
+            yield f"there are more keys: dkvctl {_format_operation(op)} --token {token}"
     elif op.name == "put":
         yield "done"
     else:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from dkv.admin.contexts import save_context, use_context
-from dkv.admin.identity import load_caller_identity
 from dkv.client import CertificateError, Client, Code, Misconfigured
 from dkv.client.bundle import MAX_BUNDLE_BYTES, load_bundle
+from dkv.client.caller_identity import load_caller_identity
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
