@@ -19,7 +19,7 @@ restore its leased keys for ever. For the same reason, one with grants or revoca
 """
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from typing import IO, Any, NamedTuple, cast
 from zlib import crc32
@@ -88,7 +88,7 @@ class Origin(NamedTuple):
         return pack(fields)
 
 
-def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
+def origin_of(fields: Mapping[str, Any], wall: int = 0) -> Origin:
     """Read an `Origin` from a map: from a node's reply, which lacks `wall`, or from a file's head.
 
     Unknown fields come from a newer version and are ignored. Unknown limits are an error, because

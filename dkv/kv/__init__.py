@@ -7,6 +7,7 @@ Applying entries:
     sessions         deduplicates retried writes
     leases           lease deadlines and attached keys
     access           permissions, users and revoked certificates
+    results          the result types of operations
     response         the serialized response to a request
 
 Storage and indexes:

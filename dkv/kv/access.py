@@ -1,8 +1,8 @@
-"""Who may do what: grants on prefixes, revoked certificates, users, and the one check.
+"""Authorization: key prefix grants, certificate revocations and etcd users.
 
-All of it is one record of the state, and an immutable value: a change makes a new `Access`. The
-check knows no operation by name. It follows what the table of operations declares (`Scope`), and
-takes whatever declares nothing as touching all keys. docs/access.md has the rules for users.
+A *principal* is the name in a client certificate, or the name of an etcd user. All rules are held
+in one immutable `Access` value, which is part of the replicated state. The check is driven by the
+`Scope` that each operation declares for its arguments. docs/access.md describes the rules.
 """
 
 from bisect import bisect_right
@@ -27,20 +27,24 @@ from dkv.protocol.schema import Operation, OperationKind, Scope
 from dkv.protocol.txn import TARGETS, Compare, Txn
 from dkv.security.certificate import CLIENT_ROLES
 
-_ROW_BYTES = 20  # what a name or a grant counts beside its texts
-# in a sentence
-_SHOWN_PREFIXES = 8
-_SHOWN_BYTES = 80
+# What each principal and grant counts toward `MAX_GRANT_BYTES`, in addition to its strings.
+_ROW_OVERHEAD_BYTES = 20
+# Error messages are abbreviated to these limits.
+_MAX_SHOWN_GRANTS = 8
+_MAX_SHOWN_KEY_BYTES = 80
 _NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
 _NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
-# an enum's members are slow
-_KEY = Scope.KEY
-_LEASE = Scope.LEASE
-_NOTHING = Scope.NOTHING
 
 
 class Grant(NamedTuple):
-    """The right to read, or to read and write, all keys with a prefix. `wall` is Unix ms."""
+    """Permission to access all keys with a prefix.
+
+    Attributes:
+        prefix: The key prefix.
+        write: Whether the grant allows writes in addition to reads.
+        author: The admin who added the grant.
+        wall: When the grant was added, in Unix milliseconds.
+    """
 
     prefix: bytes
     write: bool
@@ -48,9 +52,26 @@ class Grant(NamedTuple):
     wall: int
 
 
+class RevocationId(NamedTuple):
+    """The fields that uniquely identify a `Revocation`."""
+
+    name: str
+    serial: int
+    author: str
+    key: bytes
+
+
 class Revocation(NamedTuple):
-    """Revokes the certificates of `name` up to `serial`, and all of `key` if that is not empty.
-    They have all ended at `until` (Unix seconds). `wall` is Unix ms."""
+    """The revocation of a principal's certificates.
+
+    Attributes:
+        name: The principal.
+        serial: The highest revoked serial number. A serial is an issue time in Unix milliseconds.
+        until: When all the revoked certificates will have expired, in Unix seconds.
+        key: A public key whose certificates are revoked regardless of their serial, or empty.
+        author: The admin who added the revocation.
+        wall: When the revocation was added, in Unix milliseconds.
+    """
 
     name: str
     serial: int
@@ -60,14 +81,23 @@ class Revocation(NamedTuple):
     wall: int
 
     @property
-    def identity(self) -> tuple[str, int, str, bytes]:
-        """Name, serial, author and key. No two revocations of a cluster have the same."""
-        return self.name, self.serial, self.author, self.key
+    def identity(self) -> RevocationId:
+        """The identifier of this revocation within its cluster."""
+        return RevocationId(self.name, self.serial, self.author, self.key)
 
 
 class User(NamedTuple):
-    """A name that may use the etcd port. `password` is a hash, or empty. `serial` says when that
-    was set, and `wall` when anything was (Unix ms)."""
+    """A user of the etcd API.
+
+    Attributes:
+        name: The principal.
+        role: One of `CLIENT_ROLES`.
+        password: The password hash, or empty if the user has no password.
+        serial: When the password was set, in Unix milliseconds. Revocations treat it like a
+            certificate's serial number.
+        author: The admin who last changed the user.
+        wall: When the user was last changed, in Unix milliseconds.
+    """
 
     name: str
     role: str
@@ -78,42 +108,56 @@ class User(NamedTuple):
 
     @property
     def password_id(self) -> bytes:
-        """Identifies the current password, also among those of an earlier user of this name. The
-        serial alone would not: two changes in one millisecond have the same."""
+        """An identifier of the current password, unique even if the user is recreated.
+
+        The serial alone would not do, because two changes can happen in the same millisecond.
+        """
         return sha256(pack((self.name, self.serial, self.password))).digest()
 
 
 class Permissions:
-    """The grants of a name. `bounds` has the ranges that it may read, and those that it may
-    write."""
+    """The grants of one principal, indexed for range checks.
+
+    Attributes:
+        grants: The grants, sorted by prefix.
+        has_write_grant: Whether any grant allows writes.
+        size: What the grants count toward `MAX_GRANT_BYTES`.
+    """
 
     def __init__(self, grants: Iterable[Grant]) -> None:
         self.grants = tuple(sorted(grants))
-        self.bounds = _bounds(self.grants), _bounds([each for each in self.grants if each.write])
-        self.size = sum([_ROW_BYTES + len(each.prefix) + len(each.author) for each in self.grants])
+        self._read_bounds = _merge_ranges(self.grants)
+        self._write_bounds = _merge_ranges([grant for grant in self.grants if grant.write])
+        self.has_write_grant = bool(self._write_bounds)
+        self.size = sum(
+            _ROW_OVERHEAD_BYTES + len(grant.prefix) + len(grant.author) for grant in self.grants
+        )
         self._summary = ""
 
     def summary(self) -> str:
-        """Return the first grants as text. It is cached, because every denial repeats it."""
+        """Describe the first few grants. The text is cached, because every denial includes it."""
         if not self._summary:
-            shown = [
-                f"{'write' if each.write else 'read'} {_shown(each.prefix)}"
-                for each in self.grants[:_SHOWN_PREFIXES]
+            descriptions = [
+                f"{'write' if grant.write else 'read'} {_format_key(grant.prefix)}"
+                for grant in self.grants[:_MAX_SHOWN_GRANTS]
             ]
-            more = ", …" if len(self.grants) > _SHOWN_PREFIXES else ""
-            self._summary = (", ".join(shown) or "do nothing") + more
+            ellipsis = ", …" if len(self.grants) > _MAX_SHOWN_GRANTS else ""
+            self._summary = (", ".join(descriptions) or "do nothing") + ellipsis
         return self._summary
 
     def covers(self, start: bytes, end: bytes, write: bool) -> bool:
-        """Whether the grants together cover a range. An empty `end` is the end of all keys."""
-        bounds = self.bounds[write]
-        place = bisect_right(bounds, start)
-        return place % 2 == 1 and (place == len(bounds) or b"" < end <= bounds[place])
+        """Return whether the grants jointly cover [start, end). An empty `end` means unbounded."""
+        bounds = self._write_bounds if write else self._read_bounds
+        # Starts and ends alternate, so an odd index lies inside a granted range.
+        index = bisect_right(bounds, start)
+        return index % 2 == 1 and (index == len(bounds) or b"" < end <= bounds[index])
 
 
-def _bounds(grants: Iterable[Grant]) -> list[bytes]:
-    """Return start, end, start, … of the ranges of sorted grants, with neighbours joined. The last
-    range lacks its end if it has none."""
+def _merge_ranges(grants: Iterable[Grant]) -> list[bytes]:
+    """Merge the ranges of sorted grants into a list of alternating starts and ends.
+
+    The last end is omitted if that range is unbounded.
+    """
     bounds: list[bytes] = []
     for grant in grants:
         end = end_of_prefix(grant.prefix)
@@ -126,7 +170,7 @@ def _bounds(grants: Iterable[Grant]) -> list[bytes]:
     return bounds
 
 
-_NO_RIGHTS = Permissions(())
+_NO_PERMISSIONS = Permissions(())
 
 
 class Revoked(NamedTuple):
@@ -135,6 +179,7 @@ class Revoked(NamedTuple):
     caller: Caller
 
     def message(self) -> str:
+        """Explain the denial to the client."""
         if self.caller.user_role:
             name = self.caller.name
             return f"the user {name} was removed, revoked or given another role or password"
@@ -148,120 +193,147 @@ class ForeignLease(NamedTuple):
     lease: int
 
     def message(self) -> str:
+        """Explain the denial to the client."""
         return f"{self.name} may not use lease {self.lease:x}, which another name has granted"
 
 
 class MissingGrant(NamedTuple):
-    """No grant covers `keys`, a start and an end. None means that any grant would have done."""
+    """The principal lacks a grant that the operation needs.
+
+    Attributes:
+        name: The principal.
+        grant_summary: A description of the grants that the principal has.
+        operation: The name of the operation, or the target of a transaction's compare.
+        write: Whether write permission is needed.
+        keys: The start and end of the range, or None if a grant on any key would suffice.
+    """
 
     name: str
-    granted: str  # the summary of the grants that the user has
+    grant_summary: str
     operation: str
     write: bool
     keys: tuple[bytes, bytes] | None
 
     def message(self) -> str:
-        keys = "any key" if self.keys is None else _shown_range(*self.keys)
+        """Explain the denial to the client."""
+        keys = "any key" if self.keys is None else _format_range(*self.keys)
         return (
             f"{self.name} has no grant to {'write' if self.write else 'read'} {keys}, which "
             f"{'a compare' if self.operation in TARGETS else self.operation} needs; "
-            f"it may {self.granted}"
+            f"it may {self.grant_summary}"
         )
 
 
-# Why an operation is not permitted. A message costs many times as much as the check, and a request
-# can cause a thousand denials. So `message` is called only for those that somebody will read.
+# The reason why an operation is denied. Messages are built lazily, because formatting costs far
+# more than the check, and a single request can cause a thousand denials.
 Denial = Revoked | ForeignLease | MissingGrant
 
 
-def _plan(kind: OperationKind) -> tuple[tuple[str, Scope], ...]:
+def _argument_scopes(kind: OperationKind) -> tuple[tuple[str, Scope], ...]:
     """Return the name and scope of each argument that needs a permission.
 
     An operation that declares no scope is treated as accessing all keys.
     """
     scopes = []
     for argument in kind.arguments:
-        scope = argument.scope or (Scope.ALL if argument.type is bytes else _NOTHING)
-        if scope is not _NOTHING:
+        scope = argument.scope or (Scope.ALL if argument.type is bytes else Scope.NOTHING)
+        if scope is not Scope.NOTHING:
             scopes.append((argument.name, scope))
-    if kind.scope is not _NOTHING and (kind.scope or not scopes):
+    if kind.scope is not Scope.NOTHING and (kind.scope or not scopes):
         scopes.append(("", Scope.ALL))
     return tuple(scopes)
 
 
-_PLANS = {name: _plan(kind) for name, kind in OPERATIONS.items()}
+_SCOPES_BY_OPERATION = {name: _argument_scopes(kind) for name, kind in OPERATIONS.items()}
 
 
 class Access:
-    """`names` has the names that are restricted to their grants. If `required`, all others are
-    restricted too, and have none. Admins are never restricted. `token_keys` has the public key
-    that verifies a user's tokens, from the first login with its current password on."""
+    """An immutable set of access rules.
+
+    The methods that change the rules return a new object, or `self` if nothing changes. They raise
+    `OperationRejectedError` if a name is invalid or a limit would be exceeded.
+
+    Attributes:
+        required: Whether principals that are not in `principals` are denied all keys. Otherwise
+            only their role limits them.
+        principals: The principals that are restricted to their grants. Admins are exempt.
+        revoked: The revocations, oldest first.
+        users: The etcd users by name.
+        token_keys: The public key that verifies each user's auth tokens. It is stored at the first
+            login with the current password.
+    """
 
     def __init__(
         self,
         required: bool,
-        names: dict[str, Permissions],
+        principals: dict[str, Permissions],
         revoked: tuple[Revocation, ...],
         users: Iterable[User] = (),
         token_keys: Mapping[str, bytes] = _NO_TOKEN_KEYS,
     ) -> None:
         self.required = required
-        self.principals = MappingProxyType(names)
+        self.principals = MappingProxyType(principals)
         self.revoked = revoked
-        self.users = MappingProxyType({each.name: each for each in users})
+        self.users = MappingProxyType({user.name: user for user in users})
         self.token_keys = MappingProxyType(dict(token_keys))
-        self._version = 0  # until somebody asks
-        self._serials = {each.name: each.serial for each in sorted(revoked)}  # the highest stays
-        self._keys = {each.key for each in revoked if each.key}
+        self._cached_version = 0
+        # Because of the sorting, each principal ends up with its highest revoked serial.
+        self._revoked_serials = {
+            revocation.name: revocation.serial for revocation in sorted(revoked)
+        }
+        self._revoked_keys = {revocation.key for revocation in revoked if revocation.key}
 
-    # -- the check -------------------------------------------------------------------------------
+    # -- checks ----------------------------------------------------------------------------------
     def is_revoked(self, caller: Caller) -> bool:
-        """Whether its certificate is revoked, or its user no longer has that role or password."""
+        """Return whether the caller is revoked, or its user's role or password has changed."""
         if caller.user_role:
             if self.user_role(caller.name) != caller.user_role:
                 return True
             if caller.key and caller.key != self.users[caller.name].password_id:
                 return True
-        return caller.key in self._keys or caller.serial <= self._serials.get(caller.name, -1)
+        return caller.key in self._revoked_keys or caller.serial <= self._revoked_serials.get(
+            caller.name, -1
+        )
 
     def user_role(self, user: str) -> str:
-        """Return a user's role; empty if there is no such user."""
+        """Return an etcd user's role, or an empty string if there is no such user."""
         return self.users[user].role if user in self.users else ""
 
     def permissions_for(self, caller: Caller) -> Permissions | None:
-        """Return the rights to which a caller is restricted; None if only its role limits it."""
+        """Return the caller's permissions, or None if only its role limits the caller."""
         if caller.is_admin:
             return None
-        return self.principals.get(caller.name, _NO_RIGHTS if self.required else None)
+        return self.principals.get(caller.name, _NO_PERMISSIONS if self.required else None)
 
     def is_restricted(self, caller: Caller) -> bool:
+        """Return whether the caller needs grants to access keys."""
         return self.permissions_for(caller) is not None
 
     def check(
         self, caller: Caller, op: Operation | Txn, leases: Mapping[int, LeaseRecord] = _NO_LEASES
     ) -> Denial | None:
-        """Decide whether a caller may do an operation. The gateway has checked the role.
+        """Authorize an operation. The gateway has already checked the caller's role.
 
         Args:
-            caller: Who asks.
+            caller: The authenticated sender.
             op: A valid operation, or the parsed body of a transaction.
-            leases: The existing leases, by id.
+            leases: The existing leases by id. If omitted, lease ownership is not checked.
 
         Returns:
-            None if the operation is permitted.
+            The reason for denying the operation, or None if it is permitted.
         """
         if (self.revoked or caller.user_role) and self.is_revoked(caller):
             return Revoked(caller)
         if caller.is_admin:
             return None
-        rights = self.principals.get(caller.name, _NO_RIGHTS if self.required else None)
+        permissions = self.permissions_for(caller)
         if isinstance(op, Operation):
-            return _check(caller.name, rights, op, leases)
+            return _check_operation(caller.name, permissions, op, leases)
         for part in op.parts():
             if isinstance(part, Compare):
-                denial = _check_compare(caller.name, rights, part)
+                denial = _check_compare(caller.name, permissions, part)
             else:
-                denial = _check(caller.name, rights, part, leases)
+                denial = _check_operation(caller.name, permissions, part, leases)
             if denial:
                 return denial
         return None
@@ -271,69 +343,82 @@ class Access:
         denial = self.check(caller, op)
         return denial.message() if denial else ""
 
-    # -- changes: each returns the new value, or this one if nothing changes ---------------------
+    # -- changes ---------------------------------------------------------------------------------
     def grant(self, name: str, grant: Grant) -> "Access":
-        """Raises `OperationRejectedError`, as the other changes do."""
-        grants = self.principals.get(name, _NO_RIGHTS).grants
-        if any(each[:2] == grant[:2] for each in grants):
+        """Add a grant. From then on, the principal is restricted to its grants."""
+        grants = self.principals.get(name, _NO_PERMISSIONS).grants
+        if any(old.prefix == grant.prefix and old.write == grant.write for old in grants):
             return self
-        return self._with(name, Permissions((*grants, grant)))
+        return self._with_permissions(name, Permissions((*grants, grant)))
 
     def remove(self, name: str, prefix: bytes | None, write: bool) -> "Access":
-        """Remove one grant, or all if `prefix` is None. The name stays restricted."""
-        grants = self.principals.get(name, _NO_RIGHTS).grants
-        kept = [] if prefix is None else [each for each in grants if each[:2] != (prefix, write)]
-        if len(kept) == len(grants) and (prefix is not None or name in self.principals):
+        """Remove one grant, or all grants if `prefix` is None. The principal stays restricted."""
+        grants = self.principals.get(name, _NO_PERMISSIONS).grants
+        remaining = []
+        if prefix is not None:
+            remaining = [
+                grant for grant in grants if grant.prefix != prefix or grant.write != write
+            ]
+        if len(remaining) == len(grants) and (prefix is not None or name in self.principals):
             return self
-        return self._with(name, Permissions(kept))
+        return self._with_permissions(name, Permissions(remaining))
 
     def forget(self, name: str) -> "Access":
-        names = self.principals.copy()
-        return self if names.pop(name, None) is None else self._but(names=names)
+        """Remove a principal and its grants, so that `required` decides its access."""
+        principals = self.principals.copy()
+        return self if principals.pop(name, None) is None else self._replace(principals=principals)
 
     def require(self, on: bool) -> "Access":
-        return self if on == self.required else self._but(required=on)
+        """Set whether all principals need grants."""
+        return self if on == self.required else self._replace(required=on)
 
     def revoke(self, new: Revocation, caller: Caller = NO_CERTIFICATE) -> "Access":
-        """Add a revocation, and drop those that have expired.
+        """Add a revocation, and drop expired revocations.
 
-        A stolen admin key must not become irrevocable by filling the list. So each author has a
-        reserve beyond the limit, and a caller can always revoke itself: the attacker may have the
-        same name. Revocations are not merged, so that the attacker's can be deleted one by one.
+        An attacker with a stolen admin key must not be able to avoid revocation by filling the
+        list. Each author therefore has reserved slots beyond the limit. A caller can also always
+        revoke itself, since the attacker may have used up the slots of the same principal.
+        Revocations are never merged, so that the attacker's can be deleted individually.
         """
         if not is_valid_name(new.name):
             raise OperationRejectedError(Code.INVALID)
         now_s = _earlier_clock_s(new)
         identity = new.identity
-        kept = []
+        remaining = []
         for old in self.revoked:
             if old.identity == identity:
                 if old.until >= new.until:
                     return self
             elif old.until >= now_s:
-                kept.append(old)
-        access = self._but(revoked=(*kept, new))
-        reserved = [each for each in kept[MAX_REVOCATIONS:] if each.author == new.author]
-        if len(reserved) >= MAX_RESERVED_REVOCATIONS and not access.is_revoked(caller):
+                remaining.append(old)
+        access = self._replace(revoked=(*remaining, new))
+        used_reserve = sum(old.author == new.author for old in remaining[MAX_REVOCATIONS:])
+        if used_reserve >= MAX_RESERVED_REVOCATIONS and not access.is_revoked(caller):
             raise OperationRejectedError(Code.TOO_LARGE)
         return access
 
-    def unrevoke(self, identity: tuple[str, int, str, bytes], caller: Caller) -> "Access":
-        """Delete a revocation. The caller's certificate must be newer than it, which takes the
-        CA's key. Otherwise two stolen admin keys could undo each other's revocation for ever."""
-        found = [each for each in self.revoked if each.identity == identity]
-        if not found:
+    def unrevoke(self, identity: RevocationId, caller: Caller) -> "Access":
+        """Delete a revocation.
+
+        The caller's certificate must be newer than the revocation, which proves access to the CA
+        key. Otherwise two stolen admin keys could keep undoing each other's revocation.
+        """
+        revocation = next((old for old in self.revoked if old.identity == identity), None)
+        if revocation is None:
             return self
-        if caller.serial <= found[0].wall:
+        if caller.serial <= revocation.wall:
             raise OperationRejectedError(Code.DENIED)
-        return self._but(revoked=tuple([each for each in self.revoked if each not in found]))
+        return self._replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
 
     def revoke_at_level_3(self, new: Revocation) -> "Access":
-        """As `revoke`, but without a reserve, and merged with one of the same name and key."""
+        """Add a revocation under the rules of feature level 3.
+
+        That level has no reserved slots, and merges revocations with the same principal and key.
+        """
         if not is_valid_name(new.name):
             raise OperationRejectedError(Code.INVALID)
         now_s = _earlier_clock_s(new)
-        kept = []
+        remaining = []
         for old in self.revoked:
             if (old.name, old.key) == (new.name, new.key):
                 if old.serial >= new.serial and old.until >= new.until:
@@ -342,16 +427,23 @@ class Access:
                     serial=max(old.serial, new.serial), until=max(old.until, new.until)
                 )
             elif old.until >= now_s:
-                kept.append(old)
-        if len(kept) >= MAX_REVOCATIONS:
+                remaining.append(old)
+        if len(remaining) >= MAX_REVOCATIONS:
             raise OperationRejectedError(Code.TOO_LARGE)
-        return self._but(revoked=(*kept, new))
+        return self._replace(revoked=(*remaining, new))
 
     def set_user(
         self, name: str, role: str, password: str | None, author: str, wall: int
     ) -> "Access":
-        """Add or change a user, or remove it if `role` is empty. The password None stays as it is.
-        A new one is later than all revocations of the name, whatever the clocks say."""
+        """Add, change or remove an etcd user.
+
+        Args:
+            name: The user's name.
+            role: The new role, or empty to remove the user.
+            password: The new password hash, or None to keep the current password.
+            author: The admin who makes the change.
+            wall: The time of the change, in Unix milliseconds.
+        """
         if not is_valid_name(name) or (role and role not in CLIENT_ROLES):
             raise OperationRejectedError(Code.INVALID)
         users = self.users.copy()
@@ -360,15 +452,18 @@ class Access:
             return self
         if len(users) >= MAX_USERS and role:
             raise OperationRejectedError(Code.TOO_LARGE)
-        serial = max(wall, self._serials.get(name, 0) + 1)
+        # A new password must not be covered by an existing revocation, even if clocks are skewed.
+        serial = max(wall, self._revoked_serials.get(name, 0) + 1)
         if old is not None and password is None:
             password = old.password
             serial = old.serial
-        added = [User(name, role, password or "", serial, author, wall)] if role else []
+        if role:
+            users[name] = User(name, role, password or "", serial, author, wall)
         token_keys = self.token_keys.copy()
-        if not (added and old and added[0].password_id == old.password_id):
+        keeps_password = role and old and users[name].password_id == old.password_id
+        if not keeps_password:
             token_keys.pop(name, None)
-        return self._but(users=[*users.values(), *added], token_keys=token_keys)
+        return self._replace(users=users.values(), token_keys=token_keys)
 
     def set_token_key(self, name: str, password_id: bytes, key: bytes) -> "Access":
         """Store a token key, unless the password from which it was derived has changed since."""
@@ -377,111 +472,136 @@ class Access:
             raise OperationRejectedError(Code.CONDITION_FAILED)
         if self.token_keys.get(name) == key:
             return self
-        return self._but(token_keys=self.token_keys | {name: key})
+        return self._replace(token_keys=self.token_keys | {name: key})
 
-    def _with(self, name: str, rights: Permissions) -> "Access":
+    def _with_permissions(self, name: str, permissions: Permissions) -> "Access":
         if not is_valid_name(name):
             raise OperationRejectedError(Code.INVALID)
-        names = self.principals | {name: rights}
-        if sum([_ROW_BYTES + len(each) + names[each].size for each in names]) > MAX_GRANT_BYTES:
+        principals = self.principals | {name: permissions}
+        total_bytes = sum(
+            _ROW_OVERHEAD_BYTES + len(principal) + principals[principal].size
+            for principal in principals
+        )
+        if total_bytes > MAX_GRANT_BYTES:
             raise OperationRejectedError(Code.TOO_LARGE)
-        return self._but(names=names)
+        return self._replace(principals=principals)
 
-    def _but(self, **changed: Any) -> "Access":
-        kept: dict[str, Any] = {"required": self.required, "names": self.principals.copy()}
-        kept |= {"revoked": self.revoked, "users": self.users.values()}
-        kept["token_keys"] = self.token_keys
-        return Access(**kept | changed)
+    def _replace(
+        self,
+        *,
+        required: bool | None = None,
+        principals: dict[str, Permissions] | None = None,
+        revoked: tuple[Revocation, ...] | None = None,
+        users: Iterable[User] | None = None,
+        token_keys: Mapping[str, bytes] | None = None,
+    ) -> "Access":
+        return Access(
+            self.required if required is None else required,
+            self.principals.copy() if principals is None else principals,
+            self.revoked if revoked is None else revoked,
+            self.users.values() if users is None else users,
+            self.token_keys if token_keys is None else token_keys,
+        )
 
-    # -- as data ---------------------------------------------------------------------------------
+    # -- serialization ---------------------------------------------------------------------------
     def to_dict(self, caller: Caller | None = None) -> dict[str, Any]:
-        """Return the result of the operation `access`. Who is no admin sees only its own name,
-        and no hash."""
-        own = "" if caller is None or caller.is_admin else caller.name
-        names = [
-            (name, self.principals[name].grants) for name in self.principals if own in ("", name)
-        ]
-        revoked = [each for each in self.revoked if own in ("", each.name)]
-        users = [each for each in self.users.values() if own in ("", each.name)]
-        users = sorted([each._replace(password="") for each in users] if own else users)
-        facts: dict[str, Any] = {
+        """Return the rules as the map that is stored, and that the `access` operation returns.
+
+        Args:
+            caller: The client that reads the rules, if any. Unless it is an admin, it sees only
+                the rules for its own principal, without the password hash.
+        """
+        names = list(self.principals)
+        revocations = list(self.revoked)
+        users = list(self.users.values())
+        only_name = "" if caller is None or caller.is_admin else caller.name
+        if only_name:
+            names = [only_name] if only_name in self.principals else []
+            revocations = [revocation for revocation in revocations if revocation.name == only_name]
+            users = [user._replace(password="") for user in users if user.name == only_name]
+        data = {
             "required": self.required,
-            "names": sorted(names),
-            "revoked": revoked,
-            "users": users,
+            "names": [(name, self.principals[name].grants) for name in sorted(names)],
+            "revoked": revocations,
+            "users": sorted(users),
         }
-        # These are no field of `User`, because dkv 0.4 cannot read longer rows.
-        if self.token_keys and not own:
-            facts["token_keys"] = sorted(self.token_keys.items())
-        return facts
+        # Token keys are stored apart from `User`, because dkv 0.4 cannot read longer user rows.
+        if self.token_keys and not only_name:
+            data["token_keys"] = sorted(self.token_keys.items())
+        return data
 
     @property
     def version(self) -> int:
-        """A number above 1 that tells this value from others, on every node."""
-        self._version = self._version or crc32(self.pack()) + 2
-        return self._version
+        """A fingerprint of the rules that is equal on all nodes. It is never 0 or 1."""
+        if not self._cached_version:
+            self._cached_version = crc32(self.pack()) + 2
+        return self._cached_version
 
     def pack(self) -> bytes:
-        """Return it as a record of the state (`dkv.kv.records`)."""
+        """Serialize the rules."""
         return pack(self.to_dict())
 
 
-UNRESTRICTED = Access(False, {}, ())  # of a new cluster: everybody has what its role gives
+# The rules of a new cluster, in which only roles limit what clients can do.
+UNRESTRICTED = Access(required=False, principals={}, revoked=())
 
 
 def _earlier_clock_s(revocation: Revocation) -> int:
-    """Return the earlier of the admin's time (`serial`) and the leader's, in Unix seconds. One
-    wrong clock must not expire other revocations, and so let an attacker in again."""
+    """Return the earlier of the admin's clock (`serial`) and the leader's, in Unix seconds.
+
+    A single fast clock must not expire other revocations, which would let an attacker back in.
+    """
     return min(revocation.serial, revocation.wall) // 1_000
 
 
-def access_from_dict(facts: Mapping[str, Any]) -> Access:
-    """The reverse of `Access.facts`."""
-    names = {name: Permissions(map(Grant._make, grants)) for name, grants in facts["names"]}
-    revoked = map(Revocation._make, facts["revoked"])
-    users = map(User._make, facts["users"])
+def access_from_dict(data: Mapping[str, Any]) -> Access:
+    """Rebuild the rules from the output of `Access.to_dict`."""
     return Access(
-        facts["required"], names, tuple(revoked), users, dict(facts.get("token_keys", ()))
+        required=data["required"],
+        principals={name: Permissions(map(Grant._make, grants)) for name, grants in data["names"]},
+        revoked=tuple(map(Revocation._make, data["revoked"])),
+        users=map(User._make, data["users"]),
+        token_keys=dict(data.get("token_keys", ())),
     )
 
 
 def unpack_access(packed: bytes) -> Access:
-    """The reverse of `Access.pack`; `OPEN` for no bytes."""
+    """Deserialize the output of `Access.pack`. Empty bytes stand for `UNRESTRICTED`."""
     return access_from_dict(unpack(packed)) if packed else UNRESTRICTED
 
 
-def _check(
-    name: str, rights: Permissions | None, op: Operation, leases: Mapping[int, LeaseRecord]
+def _check_operation(
+    name: str, permissions: Permissions | None, op: Operation, leases: Mapping[int, LeaseRecord]
 ) -> Denial | None:
     kind = op.kind
-    for argument, scope in _PLANS[kind.name]:
-        if scope is _LEASE:
+    for argument, scope in _SCOPES_BY_OPERATION[kind.name]:
+        if scope is Scope.LEASE:
             lease = getattr(op, argument)
             if lease and lease in leases and leases[lease].owner != name:
                 return ForeignLease(name, lease)
-            if lease and rights is not None and not rights.bounds[True]:
-                return MissingGrant(name, rights.summary(), kind.name, True, None)
-        elif rights is not None:
-            start, end = _range(op, argument, scope)
+            if lease and permissions is not None and not permissions.has_write_grant:
+                return MissingGrant(name, permissions.summary(), kind.name, True, None)
+        elif permissions is not None:
+            start, end = _key_range(op, argument, scope)
             write = kind.route == "write"
             if type(op) is ops.Copy and scope is Scope.SOURCE:
                 write = op.move
-            if not rights.covers(start, end, write):
-                return MissingGrant(name, rights.summary(), kind.name, write, (start, end))
+            if not permissions.covers(start, end, write):
+                return MissingGrant(name, permissions.summary(), kind.name, write, (start, end))
     return None
 
 
-def _check_compare(name: str, rights: Permissions | None, compare: Compare) -> Denial | None:
+def _check_compare(name: str, permissions: Permissions | None, compare: Compare) -> Denial | None:
     end = compare.key + b"\0" if compare.end is None else compare.end
-    if rights is None or rights.covers(compare.key, end, write=False):
+    if permissions is None or permissions.covers(compare.key, end, write=False):
         return None
-    return MissingGrant(name, rights.summary(), compare.target, False, (compare.key, end))
+    return MissingGrant(name, permissions.summary(), compare.target, False, (compare.key, end))
 
 
-def _range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
+def _key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
     """Return the key range that an argument of an operation refers to."""
     start = getattr(op, argument, b"")
-    if scope is _KEY:
+    if scope is Scope.KEY:
         return start, start + b"\0"
     if scope is Scope.RANGE:
         return start, op.end
@@ -490,15 +610,15 @@ def _range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
     return b"", b""
 
 
-# -- sentences -----------------------------------------------------------------------------------
-def _shown_range(start: bytes, end: bytes) -> str:
+# -- formatting for error messages ---------------------------------------------------------------
+def _format_range(start: bytes, end: bytes) -> str:
     if end == end_of_prefix(start):
-        return f"the prefix {_shown(start)}" if start else "all keys"
+        return f"the prefix {_format_key(start)}" if start else "all keys"
     if end == start + b"\0":
-        return _shown(start)
-    return f"the keys from {_shown(start)} " + (f"to {_shown(end)}" if end else "on")
+        return _format_key(start)
+    return f"the keys from {_format_key(start)} " + (f"to {_format_key(end)}" if end else "on")
 
 
-def _shown(key: bytes) -> str:
-    text = printable(key[:_SHOWN_BYTES].decode(errors="backslashreplace"))
-    return f'"{text}…"' if len(key) > _SHOWN_BYTES else f'"{text}"'
+def _format_key(key: bytes) -> str:
+    text = printable(key[:_MAX_SHOWN_KEY_BYTES].decode(errors="backslashreplace"))
+    return f'"{text}…"' if len(key) > _MAX_SHOWN_KEY_BYTES else f'"{text}"'

@@ -100,7 +100,7 @@ def _poll(state: State, op: Any) -> bytes:
         poll = WatchPoll(state, Watch.from_wire(op))
     except OperationRejectedError as error:
         return error.pack_response(state.revision)
-    version_ids = poll.ids_by_keys(state)
+    version_ids = poll.find_changes_by_key(state)
     assert version_ids is not None
     events, _size = poll.read(state, version_ids, state.last_id)
     return poll.pack_response(state, events)

@@ -146,4 +146,4 @@ class Replica:
     def scan(self) -> None:
         """Run the startup check, which comes before the first entry and read."""
         run_to_completion(check_store(self.state.store, self.state.keys))
-        self.state.is_loaded = True
+        self.state.mark_loaded()

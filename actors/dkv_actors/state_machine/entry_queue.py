@@ -71,8 +71,7 @@ class EntryQueue:
                 return 0
             self.applying = None
             waiting.popleft()
-            size = len(entry.payload) + applier.expanded_bytes
-            applier.expanded_bytes = 0
+            size = len(entry.payload) + applier.take_expanded_bytes()
             commits.add(size + (outcome.commands or 1) * COMMAND_BYTES, now_us)
             counts["entries"] += 1
             counts["commands"] += outcome.commands

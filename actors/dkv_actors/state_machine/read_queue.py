@@ -19,7 +19,7 @@ from itertools import chain, zip_longest
 from typing import Any
 
 from dkv.kv.reads.dispatch import decode_reads, execute_read
-from dkv.kv.reads.get import ANSWER_BYTES_PER_US, get
+from dkv.kv.reads.get import RESPONSE_BYTES_PER_US, get
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.limits import MS, NEVER_US
@@ -179,7 +179,7 @@ class ReadQueue:
                 yield None
                 answer = yield from steps
             self._long.pop(queue, "")
-            state.budget.charge(len(answer) // ANSWER_BYTES_PER_US)
+            state.budget.charge(len(answer) // RESPONSE_BYTES_PER_US)
             runner.out.append((GATEWAY, ReadResponse(batch, (place,), (answer,), applied)))
             reads.popleft()
             if not reads:

@@ -114,7 +114,7 @@ class StateMachine:
                 self._settle(state, out)
             if entries.waiting:
                 self.deadline = min(self.deadline, entries.apply(now.us, out))
-                if state.changed:
+                if state.recorded_changes:
                     self._watches.wake()
             is_current = state.applied_index >= self._catch_up_index
             if state.access is not self._access or is_current != self._is_current:
@@ -183,7 +183,7 @@ class StateMachine:
     def _check(self, state: State) -> Job:
         if not state.is_loaded:
             yield from self._runner.charge_steps(check_store(state.store, state.keys))
-            state.is_loaded = True
+            state.mark_loaded()
             self.deadline = 0
             self._quota.measure(state, self._runner.out)
             if self._quota.is_reached:

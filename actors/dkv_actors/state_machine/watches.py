@@ -12,7 +12,7 @@ from functools import partial
 
 from dkv.errors import Code
 from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
-from dkv.kv.reads.watch_poll import FEW, WatchPoll
+from dkv.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
 from dkv.kv.response import OperationRejectedError, pack_rejection
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
@@ -44,7 +44,7 @@ class _Poll(WatchPoll):
         if denial := state.check_access(self.caller, self.op):
             raise InvalidRequestError(Code.DENIED, denial.message())
         super().__init__(state, self.op)
-        wait_ms = 0 if self.has_other_access(state) else msg.wait_ms
+        wait_ms = 0 if self.has_stale_access_version(state) else msg.wait_ms
         self.batch = msg.batch
         self.until_us = now_us + wait_ms * MS
         self.name = self.caller.name
@@ -92,7 +92,7 @@ class Watches:
             )
         except OperationRejectedError as refused:
             return self._answer(msg.batch, refused.pack_response(state.revision))
-        if state.changed is None:
+        if state.recorded_changes is None:
             self._begin_recording(state)
         self._was_used = True
         # Without room in the index, any change wakes the poll. A refusal would let one client,
@@ -103,7 +103,7 @@ class Watches:
                 self._ranges.add(ALL_KEYS)
         groups = self._groups.setdefault(poll.awaited, {})
         group = groups.get(poll.name) or groups.setdefault(poll.name, _Group())
-        if poll.after >= state.last_id:
+        if poll.position >= state.last_id:
             return self._wait(poll, group)
         group.behind[poll.batch] = poll
         return self._schedule(poll.name, poll.awaited, group)
@@ -136,7 +136,7 @@ class Watches:
         for poll in list(self._polls.values()):
             state.budget.charge(OPERATION_US)
             is_allowed = poll.batch in self._polls and self._is_allowed(state, poll)
-            if is_allowed and poll.has_other_access(state):
+            if is_allowed and poll.has_stale_access_version(state):
                 self._answer(poll.batch, poll.pack_response(state, []))
             if state.budget.spent_us >= end_us:
                 yield None
@@ -163,25 +163,27 @@ class Watches:
 
     # -- waiting ---------------------------------------------------------------------------------
     def _begin_recording(self, state: State) -> None:
-        state.changed, self._recent, self._recent_after = [], [], state.last_id
+        state.start_recording()
+        self._recent = []
+        self._recent_after = state.last_id
 
     def wake(self) -> None:
         """Take the changes from the state, and wake the polls that wait for them. Memory keeps at
         least as many as the largest revision has. Without polls, the state stops recording."""
         state = self._runner.state
-        if not state.changed:
+        if not state.recorded_changes:
             return
         if self._groups:
-            changed = sorted([key for _id, key in state.changed])
+            changed = sorted([key for _id, key in state.recorded_changes])
             for keys in dict.fromkeys(self._ranges.containing(changed)):
-                self._wake_range(keys, state.changed[0][0] - 1)
-        self._recent += state.changed
-        state.changed = []
+                self._wake_range(keys, state.recorded_changes[0][0] - 1)
+        self._recent += state.recorded_changes
+        state.start_recording()
         if len(self._recent) > 2 * MAX_SUB_REVISIONS:
             self._recent_after = self._recent[-MAX_SUB_REVISIONS - 1][0]
             del self._recent[:-MAX_SUB_REVISIONS]
             if not (self._polls or self._was_used):
-                state.changed = None
+                state.stop_recording()
                 self._recent = []
             self._was_used = False
 
@@ -190,8 +192,8 @@ class Watches:
         for name, group in self._groups[keys].items():
             if group.waiting:
                 for poll in group.waiting.values():
-                    if poll.after < version_id:
-                        poll.after = version_id
+                    if poll.position < version_id:
+                        poll.position = version_id
                 group.behind.update(group.waiting)
                 group.waiting = {}
                 self._schedule(name, keys, group)
@@ -216,7 +218,7 @@ class Watches:
                 poll.timer = 0
                 is_waiting = batch in self._groups[poll.awaited][poll.name].waiting
                 if is_waiting and self._is_allowed(state, poll):
-                    poll.after = max(poll.after, state.last_id)
+                    poll.position = max(poll.position, state.last_id)
                     self._answer(batch, poll.pack_response(state, []))
             yield self._timer_us if self._timer_us > self._runner.now_us else None
         self._timer_us = NEVER_US
@@ -258,7 +260,7 @@ class Watches:
             return
         events, size = poll.read(state, ids, through)
         state.budget.charge(size // _BYTES_PER_US)
-        has_seen_all = poll.after >= state.last_id
+        has_seen_all = poll.position >= state.last_id
         extra_us = 0 if has_seen_all else WATCH_MARGIN_MS * MS // 2  # or it would never catch up
         if events or now_us >= poll.until_us + extra_us:
             self._answer(poll.batch, poll.pack_response(state, events))
@@ -270,25 +272,25 @@ class Watches:
         """Return the next changes of a poll, and the id up to which there are no others. Raises
         `OperationRejectedError` if they are compacted."""
         recent = self._recent
-        is_recent = poll.after >= self._recent_after
-        first = bisect_left(recent, (poll.after + 1,))
-        is_near = is_recent and len(recent) - first <= FEW
-        if not is_near and (ids := poll.ids_by_keys(state)) is not None:
+        is_recent = poll.position >= self._recent_after
+        first = bisect_left(recent, (poll.position + 1,))
+        is_near = is_recent and len(recent) - first <= MAX_DIRECT_LOOKUPS
+        if not is_near and (ids := poll.find_changes_by_key(state)) is not None:
             return ids, state.last_id
         if is_recent:
             last = first + MAX_SUB_REVISIONS
             changes = recent[first:last]
             through = recent[last][0] - 1 if last < len(recent) else state.last_id
-        elif poll.is_before_history(state, poll.after + 1):
-            raise poll.compacted(state)
+        elif poll.is_compacted(state, poll.position + 1):
+            raise poll.compacted_error(state)
         else:
-            changes, through = self._slice_after(state, poll.after)
+            changes, through = self._slice_after(state, poll.position)
         state.budget.charge(len(changes) // 8)
         start, end = poll.range
         ids = [version_id for version_id, key in changes if start <= key and (not end or key < end)]
         # A recent change is told even after a compaction, if this replica has not deleted it yet.
-        if ids and ids[0] <= state.purging_id and poll.is_before_history(state, ids[0]):
-            raise poll.compacted(state)
+        if ids and ids[0] <= state.purging_id and poll.is_compacted(state, ids[0]):
+            raise poll.compacted_error(state)
         return ids, through
 
     def _slice_after(self, state: State, after: int) -> tuple[_Changes, int]:
@@ -306,10 +308,10 @@ class Watches:
         following = changes and state.store.scan(changes[-1][0], 1)
         through = following[0].id - 1 if following else state.last_id
         keys = sorted([key for _id, key in changes])
-        among = [poll for poll in self._polls.values() if after <= poll.after < through]
+        among = [poll for poll in self._polls.values() if after <= poll.position < through]
         for poll in among:
             if not contains_any(poll.range, keys):
-                poll.after = through
+                poll.position = through
         state.budget.charge(size // _BYTES_PER_US + len(self._polls) // 8 + len(among))
         self._slices.appendleft((after, changes, through))
         return changes, through

@@ -1,20 +1,21 @@
-"""Answers `snapshot` requests: a backup in parts, as of the moment at which it began.
+"""The `snapshot` operation, which reads a consistent backup in parts.
 
-A replica remembers nothing between two parts. Each request says how far the client has come, so any
-replica that has applied the entry at which the backup began can give the next part.
+The first part fixes the backup's revision and carries everything other than key versions. The
+versions up to that revision are immutable, so later writes do not affect the remaining parts.
 
-The first part has everything besides the versions (checksums, counts, limits), all taken at entry
-`index` and revision `revision`. Versions up to that revision never change, and no others can be
-added to them.
+The replica keeps no state between parts. Each request carries the client's position, so any replica
+that has caught up to the start of the backup can serve the next part.
 """
 
-from typing import Any
+from typing import NamedTuple, TypedDict
 
 from msgspec.structs import astuple
 
 from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD
 from dkv.kv.response import pack_response
+from dkv.kv.results import Result
+from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
@@ -24,17 +25,53 @@ from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 
-# dkvctl 0.3 ignores unknown fields, and would save a backup without its grants and revocations. But
-# it fails at an unknown limit.
+# This extra limit marks a backup that has access rules. dkvctl 0.3 would silently drop the rules as
+# an unknown field, whereas an unknown limit makes it fail.
 ACCESS_LIMIT = "grant_bytes_max"
 
 
-def backup_part(state: State, op: ops.Snapshot) -> bytes:
-    """Return the packed answer to `snapshot`. Raises `InvalidRequestError` if this replica cannot continue
-    the backup."""
+class BackupLease(NamedTuple):
+    """A lease in a backup. It has no deadline, because a restore restarts every TTL."""
+
+    lease: int
+    ttl_ms: int
+    owner: str
+
+
+class BackupMetadata(TypedDict):
+    """The wire form of a backup's header. `dkv.backup.file_format` documents the fields."""
+
+    cluster: bytes
+    index: int
+    term: int
+    revision: int
+    compacted: int
+    row_sum: int
+    state_hash: int
+    sessions: int
+    limits: dict[str, int]
+    access: bytes
+    gaps: tuple[Gap, ...]
+    leases: list[BackupLease]
+
+
+class _BackupPart(Result):
+    """A batch of versions, which is empty at the end. Only the first part has `metadata`."""
+
+    versions: list[tuple[object, ...]]
+    last_id: int
+    metadata: BackupMetadata | None
+
+
+def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
+    """Return the serialized response with a backup's next part. Revision 0 starts a new backup.
+
+    Raises:
+        InvalidRequestError: This replica cannot continue the backup.
+    """
     revision = op.revision
-    after = op.after
-    facts = None
+    after_id = op.after
+    metadata = None
     if op.cluster not in (b"", state.incarnation.cluster):
         raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
     if op.index > state.applied_index or revision > state.revision:
@@ -42,20 +79,24 @@ def backup_part(state: State, op: ops.Snapshot) -> bytes:
         raise InvalidRequestError(Code.FUTURE_REVISION, message)
     if not revision:
         revision = state.revision
-        after = 0
-        facts = backup_metadata(state)
-    elif state.purging_id > max(last_compacted_id(op.compacted), after):
+        after_id = 0
+        metadata = backup_metadata(state)
+        state.budget.charge(TURN_WORK_US)
+    elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
         message = "versions that the backup still needs were compacted: start it again"
         raise InvalidRequestError(Code.COMPACTED, message)
-    versions = state.store.scan(after, CHUNK_BYTES, last_id_in(revision))
-    state.budget.charge(len(versions) + (TURN_WORK_US if facts else 0))
-    return pack_response(
-        state.revision, ((list(map(astuple, versions)), versions[-1].id if versions else 0, facts),)
+    versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))
+    state.budget.charge(len(versions))
+    part = _BackupPart(
+        versions=[astuple(version) for version in versions],
+        last_id=versions[-1].id if versions else 0,
+        metadata=metadata,
     )
+    return pack_response(state.revision, [part])
 
 
-def backup_metadata(state: State) -> dict[str, Any]:
-    """Return the fields of a backup's `Origin`, except `wall`, for the state as it is now."""
+def backup_metadata(state: State) -> BackupMetadata:
+    """Return the header for a backup of the current state. Leases without keys are omitted."""
     access = state.records.get(ACCESS_RECORD)
     return {
         "cluster": state.incarnation.cluster,
@@ -70,7 +111,7 @@ def backup_metadata(state: State) -> dict[str, Any]:
         "access": access,
         "gaps": state.incarnation.gaps.ranges,
         "leases": [
-            (lease, record.ttl_ms, record.owner)
+            BackupLease(lease, record.ttl_ms, record.owner)
             for lease, record in sorted(state.leases.by_id.items())
             if state.leased_keys.count(lease)
         ],

@@ -1,4 +1,4 @@
-"""Answer reads: some at once, and those that may take long in steps."""
+"""Decodes and authorizes read operations, and routes them to their implementations."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,14 +7,22 @@ from msgspec import ValidationError
 from msgspec.msgpack import Decoder
 
 from dkv.errors import Code
-from dkv.kv.reads.backup import backup_part
-from dkv.kv.reads.history import key_history
+from dkv.kv.reads.backup import read_backup_part
+from dkv.kv.reads.history import read_history
 from dkv.kv.reads.list_keys import list_keys
 from dkv.kv.reads.list_leases import list_leases
-from dkv.kv.reads.space import space_usage
-from dkv.kv.reads.txn import FILL, Fill, of_executed, older_get, read_only, txn_of
+from dkv.kv.reads.space import read_space_usage
+from dkv.kv.reads.txn import (
+    FILL,
+    Fill,
+    execute_read_only_txn,
+    fill_applied_txn,
+    get_at_revision,
+    parse_txn,
+)
 from dkv.kv.reads.watch_poll import watch_from_now
 from dkv.kv.response import OperationRejectedError, pack_rejection, pack_response
+from dkv.kv.results import HashResult
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.messages.entries import Caller
@@ -40,41 +48,46 @@ def decode_reads(packed: bytes) -> tuple[Operation | Fill, ...]:
 
 
 def execute_read(state: State, op: Operation | Txn | Fill, caller: Caller) -> Steps[bytes]:
-    """Return the packed answer to a read that the gateway has checked. Gets of the present state
-    are answered by `get.py`."""
+    """Execute one read, in as many steps as it needs.
+
+    Gets at the current revision take the faster path in `dkv.kv.reads.get` instead.
+
+    Args:
+        state: The state to read.
+        op: An operation that the gateway has validated.
+        caller: The sender of the operation.
+
+    Returns:
+        The serialized response, which reports an error if the read is denied or fails.
+    """
     try:
         if isinstance(op, Fill):
-            txn = txn_of(state, op.body)
-            objection = state.access.denial_reason(caller, txn)  # its leases do not matter now
-            return (yield from of_executed(state, txn, op.response, objection))
+            return (yield from fill_applied_txn(state, op, caller))
         if isinstance(op, ops.Read):
-            op = txn_of(state, op.body)
+            op = parse_txn(state, op.body)
         if denial := state.check_access(caller, op):
             raise InvalidRequestError(Code.DENIED, denial.message())
         if isinstance(op, ops.Access):
-            state.budget.charge(
-                (len(state.access.principals) + len(state.access.revoked) + len(state.access.users))
-                // 8
-            )
-            return pack_response(
-                state.revision,
-                (
-                    state.access.to_dict(caller)
-                    | {"version": state.access.version, "level": state.checker.level},
-                ),
-            )
+            return _read_access(state, caller)
         if isinstance(op, ops.Leases):
             return list_leases(state, op, caller)
-        if type(op) in _AT_ONCE:
-            return _AT_ONCE[type(op)](state, op)
-        return (yield from _LONG[type(op)](state, op))
+        if type(op) in _SINGLE_STEP_READS:
+            return _SINGLE_STEP_READS[type(op)](state, op)
+        return (yield from _MULTI_STEP_READS[type(op)](state, op))
     except InvalidRequestError as error:
         return pack_rejection(error.code, state.revision, error.message)
-    except OperationRejectedError as refused:
-        return refused.pack_response(state.revision)
+    except OperationRejectedError as error:
+        return error.pack_response(state.revision)
 
 
-def _hash(state: State, op: ops.Hash) -> bytes:
+def _read_access(state: State, caller: Caller) -> bytes:
+    access = state.access
+    state.budget.charge((len(access.principals) + len(access.revoked) + len(access.users)) // 8)
+    result = access.to_dict(caller) | {"version": access.version, "level": state.feature_level}
+    return pack_response(state.revision, [result])
+
+
+def _read_state_hash(state: State, op: ops.Hash) -> bytes:
     index = op.index or state.applied_index
     if index > state.applied_index:
         raise InvalidRequestError(
@@ -84,18 +97,18 @@ def _hash(state: State, op: ops.Hash) -> bytes:
         message = f"this node no longer remembers the state hash at entry {index}"
         raise InvalidRequestError(Code.COMPACTED, message)
     state_hash = state.recent_hashes[index - state.applied_index - 1]
-    return pack_response(state.revision, ((index, f"{state_hash:016x}"),))
+    return pack_response(state.revision, [HashResult(index, f"{state_hash:016x}")])
 
 
-_AT_ONCE: dict[type, Callable[[State, Any], bytes]] = {
-    ops.Hash: _hash,
+_SINGLE_STEP_READS: dict[type, Callable[[State, Any], bytes]] = {
+    ops.Hash: _read_state_hash,
     ops.Watch: watch_from_now,
-    ops.Snapshot: backup_part,
+    ops.Snapshot: read_backup_part,
 }
-_LONG: dict[type, Callable[[State, Any], Steps[bytes]]] = {
-    ops.Get: older_get,
+_MULTI_STEP_READS: dict[type, Callable[[State, Any], Steps[bytes]]] = {
+    ops.Get: get_at_revision,
     ops.List: list_keys,
-    Txn: read_only,
-    ops.History: key_history,
-    ops.Space: space_usage,
+    Txn: execute_read_only_txn,
+    ops.History: read_history,
+    ops.Space: read_space_usage,
 }

@@ -1,50 +1,57 @@
-"""Answer gets of the present state."""
+"""Gets at the current revision. This is the hottest read path, so results are cached."""
+
+from collections.abc import Sequence
 
 from dkv.errors import Code
-from dkv.kv.key_index import ABSENT, is_live, latest_id
+from dkv.kv.key_index import is_live, latest_id
+from dkv.kv.response import OperationFailure, pack_get_response, pack_result
 from dkv.kv.state import State
 from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
-from dkv.packing import new_packer, pack, pack_array_header
 from dkv.protocol.ops import Get
 
-ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB
-_DENIAL_US = 20  # of work, mostly the gateway's, which builds an error for each
-_NIL = pack(None)
-_pack = new_packer()
+# Response size is charged as work, which limits the responses of one turn to about 1 MiB.
+RESPONSE_BYTES_PER_US = 100
+# The cost of a denied get, most of which is the gateway building the error.
+_DENIAL_US = 20
+_NO_RESULT = pack_result(None)
 
 
-def get(state: State, ops: tuple[Get, ...], caller: Caller, end_us: int) -> tuple[bytes, int]:
-    """Answer gets until `state.budget.spent_us` reaches `end_us`, but at least one. Returns the packed
-    answer, and how many of the last gets it lacks."""
-    index = state.key_index
-    cache = state.get_cache
-    parts: list[bytes] = []
-    check = state.access.check
-    errors: list[tuple[int, int, int, str]] = []
+def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tuple[bytes, int]:
+    """Execute as many gets as the work budget allows, but at least one.
+
+    Args:
+        state: The state to read.
+        ops: The gets of one request.
+        caller: The sender of the request.
+        limit_us: The value of `state.budget.spent_us` at which to stop.
+
+    Returns:
+        The serialized response, and the number of gets at the end of `ops` that were not executed.
+    """
+    budget = state.budget
+    results: list[bytes] = []
+    errors: list[OperationFailure] = []
     for op in ops:
-        key = op.key
-        latest = index.get(key)
-        if denial := check(caller, op):
-            why = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""
-            errors.append((len(parts), int(Code.DENIED), 0, why))
-            state.budget.charge(_DENIAL_US + len(why) // 4)
-            latest = ABSENT
-        packed = cache.get(key, latest)
-        if packed is None:
-            packed = _NIL
-            if is_live(latest):
-                packed = _pack(state.version(latest_id(latest)).to_get_result())
-                cache.put(key, latest, packed)
-        parts.append(packed)
-        state.budget.charge(1 + len(packed) // ANSWER_BYTES_PER_US)
-        if state.budget.spent_us >= end_us:
+        if denial := state.access.check(caller, op):
+            message = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""
+            errors.append(OperationFailure(len(results), Code.DENIED, message=message))
+            budget.charge(_DENIAL_US + len(message) // 4)
+            result = _NO_RESULT
+        else:
+            latest = state.key_index.get(op.key)
+            result = state.get_cache.get(op.key, latest) or _load_result(state, op.key, latest)
+        results.append(result)
+        budget.charge(1 + len(result) // RESPONSE_BYTES_PER_US)
+        if budget.spent_us >= limit_us:
             break
-    # As `pack_response`, from packed results.
-    start = (
-        b"\x93"
-        + (_pack(errors) if errors else _NIL)
-        + _pack(state.revision)
-        + pack_array_header(len(parts))
-    )
-    return start + b"".join(parts), len(ops) - len(parts)
+    return pack_get_response(state.revision, results, errors), len(ops) - len(results)
+
+
+def _load_result(state: State, key: bytes, latest: int) -> bytes:
+    """Read, serialize and cache a key's latest version. `latest` is its value in the key index."""
+    if not is_live(latest):
+        return _NO_RESULT
+    result = pack_result(state.version(latest_id(latest)).to_get_result())
+    state.get_cache.put(key, latest, result)
+    return result

@@ -1,16 +1,17 @@
-"""One page of a key's versions, the newest first.
+"""The `history` operation, which pages through one key's versions from newest to oldest.
 
-History ends with the value that the key had at the compacted revision. Older versions are not shown
-even if this replica has not deleted them yet, so that all nodes give the same answer. A page token
-is the id of the last version that was shown, and the cluster's nonce.
+The history stops at the value that the key had at the compacted revision. Older versions are hidden
+even if this replica has not purged them yet, so that all nodes return the same result.
+
+A page token is the id of the last returned version, followed by the nonce that identifies the
+cluster (see `dkv.kv.incarnation`).
 """
-
-from typing import Any
 
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES
 from dkv.kv.key_index import is_live, latest_id
 from dkv.kv.response import pack_response
+from dkv.kv.results import PageResult
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
@@ -20,29 +21,37 @@ from dkv.protocol.cursor import VERSION_ID_BYTES
 from dkv.protocol.errors import InvalidRequestError
 
 
-def key_history(state: State, op: ops.History) -> Steps[bytes]:
-    """Return the packed answer to `history`. Raises `InvalidRequestError`."""
+def read_history(state: State, op: ops.History) -> Steps[bytes]:
+    """Return the serialized response with one page of a key's history.
+
+    Raises:
+        InvalidRequestError: The page token is invalid, compacted or ahead of this replica.
+    """
     key = op.key
     token = b""
-    last = _last_shown(state, key, op.token) if op.token else None
-    items: list[tuple[Any, ...]] = []
-    room = MAX_LIST_BYTES
-    end_us = state.budget.spent_us + STEP_US
+    last = _resolve_token(state, key, op.token) if op.token else None
+    items: list[tuple[object, ...]] = []
+    remaining_bytes = MAX_LIST_BYTES
+    yield_at_us = state.budget.spent_us + STEP_US
     while version_id := _next_id(state, key, last):
-        if last and (len(items) >= op.limit or room <= 0):
+        if last and (len(items) >= op.limit or remaining_bytes <= 0):
             token = last.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
             break
         last = state.version(version_id)
         items.append(last.to_item())
-        room -= version_bytes(last)
-        if state.budget.spent_us >= end_us:
+        remaining_bytes -= version_bytes(last)
+        if state.budget.spent_us >= yield_at_us:
             yield
-            end_us = state.budget.spent_us + STEP_US
-    return pack_response(state.revision, ((items, token),))
+            yield_at_us = state.budget.spent_us + STEP_US
+    return pack_response(state.revision, [PageResult(items, token)])
 
 
-def _last_shown(state: State, key: bytes, token: bytes) -> Version:
-    """The id comes from a client, and `Store.version` takes a missing one for damage."""
+def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
+    """Return the version that a page token refers to.
+
+    The id is untrusted, so this uses `Store.scan`. `Store.version` would treat a missing id as disk
+    corruption.
+    """
     version_id = int.from_bytes(token[:VERSION_ID_BYTES])
     if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
         state.check_nonce(token[VERSION_ID_BYTES:])
@@ -61,7 +70,7 @@ def _last_shown(state: State, key: bytes, token: bytes) -> Version:
 
 
 def _next_id(state: State, key: bytes, last: Version | None) -> int:
-    """Return the id of the next version to show, or 0."""
+    """Return the id of the version to return after `last`, or 0 at the end of the history."""
     if last is None:
         latest = state.key_index.get(key)
         version_id = latest_id(latest)
@@ -71,4 +80,5 @@ def _next_id(state: State, key: bytes, last: Version | None) -> int:
         is_put = last.version != 1
     else:
         return 0
+    # A compacted tombstone is hidden, but the put that was live at the compaction is shown.
     return version_id if is_put or version_id > state.compacted_id else 0

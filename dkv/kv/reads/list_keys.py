@@ -1,99 +1,159 @@
-"""One page of a list, as of a revision.
+"""The `list` operation, which pages through a key range at a fixed point in history.
 
-No SQL statement stays open between two steps, and each step checks the compacted revision. So a
-compaction ends the page with the error `compacted`, and never makes it too short.
+That point is a version id, called `snapshot_id` here: versions with higher ids are invisible. No
+database cursor stays open between steps, and every step checks the compacted revision. A concurrent
+compaction therefore fails the read instead of silently shortening the page.
 """
 
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.key_index import unpack_latest
 from dkv.kv.response import pack_response
+from dkv.kv.results import FullListItem, ListItem, ListResult, ListResultWithTotal
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, STEP_US, Steps
-from dkv.kv.version import id_at, last_id_in
+from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US, Steps
+from dkv.kv.version import VERSION_OVERHEAD_BYTES, id_at, last_id_in
 from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
 
+_KEYS_PER_SEEK = STEP_US // OPERATION_US
+_KEY_LOOKUP_US = 2
+_LAST_SUB_REVISION = MAX_SUB_REVISIONS - 1
 
-class PageRead(NamedTuple):
-    """`result` is that of `list`. `room` is the number of bytes that are left of the answer."""
+
+class Page(NamedTuple):
+    """A page of keys, the revision at which it was read, and the unused part of the size limit."""
 
     revision: int
-    result: tuple[Any, ...]
-    room: int
+    result: ListResult
+    remaining_bytes: int
+
+
+class _PageToken(NamedTuple):
+    """The position at which a list continues. The field order is part of the token format.
+
+    Attributes:
+        revision: The revision of the first page.
+        next_key: The key at which the next page starts.
+        sub_revision: The position within the revision, which matters only inside a transaction.
+        nonce: Identifies the cluster (see `dkv.kv.incarnation`).
+    """
+
+    revision: int
+    next_key: bytes
+    sub_revision: int = _LAST_SUB_REVISION
+    nonce: bytes = b""
 
 
 def list_keys(state: State, op: ops.List) -> Steps[bytes]:
-    """Return the packed answer to `list`. Raises `InvalidRequestError`."""
+    """Return the serialized response with one page of keys. See `read_page` for errors."""
     page = yield from read_page(state, op, state.last_id, MAX_LIST_BYTES)
-    return pack_response(page.revision, (page.result,))
+    return pack_response(page.revision, [page.result])
 
 
-def read_page(state: State, op: ops.List, through: int, room: int) -> Steps[PageRead]:
-    """`op` has the arguments of `list`. The page is as of the id `through`, unless they name
-    a revision or have a token: all pages are as of the first one. Raises `InvalidRequestError`."""
+def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> Steps[Page]:
+    """Read one page of a key range.
+
+    Args:
+        state: The state to read.
+        op: The range and options.
+        snapshot_id: The point in history to read, unless `op` has a revision or a page token.
+        remaining_bytes: The size limit, which the last item may exceed.
+
+    Raises:
+        InvalidRequestError: The range or token is invalid, or the revision is not available.
+    """
     start = op.start
     end = op.end
     check_range(start, end)
     if op.revision:
         if state.incarnation.gaps.is_lost(op.revision):
             raise _lost_revision_error(state, op.revision)
-        through = last_id_in(op.revision)
+        snapshot_id = last_id_in(op.revision)
     if op.token:
-        through, start, nonce = _read_token(op.token, start, end)
-        state.check_nonce(nonce)
-    if through // MAX_SUB_REVISIONS > state.revision:
+        token = _unpack_token(op.token, start, end)
+        state.check_nonce(token.nonce)
+        snapshot_id = id_at(token.revision, token.sub_revision)
+        start = token.next_key
+    revision = snapshot_id // MAX_SUB_REVISIONS
+    if revision > state.revision:
         raise InvalidRequestError(
             Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
         )
-    end_us = _begin_step(state, through)
-    items: list[tuple[Any, ...]] = []
-    token = b""
-    for key in () if op.count_only else _keys(state, start, end, through):
-        if len(items) >= op.limit or room <= 0:
-            token = _pack_token(through, key, state.incarnation.nonce)
+
+    yield_at_us = _begin_step(state, snapshot_id)
+    items: list[ListItem] = []
+    next_token = b""
+    keys = () if op.count_only else _candidate_keys(state, start, end, snapshot_id)
+    for key in keys:
+        if len(items) >= op.limit or remaining_bytes <= 0:
+            next_token = _pack_token(snapshot_id, key, state.incarnation.nonce)
             break
-        version_id, created, count = unpack_latest(state.key_index.get(key))
+        version_id, created, put_count = unpack_latest(state.key_index.get(key))
         is_leased = key in state.leased_keys.lease_by_key
-        while version_id > through:  # versions do not change, so writes do not disturb the walk
-            newer = state.version(version_id)
-            version_id = newer.previous_id
-            if version_id <= through and newer.version == 1:
-                count = 0  # at most a tombstone precedes version 1, and that may be gone already
-            elif version_id <= through:
-                found = state.version(version_id)
-                created = found.created
-                count = found.version
-                is_leased = found.lease > 0
-            elif state.budget.spent_us >= end_us:
+        # Walk back to the visible version. Versions are immutable, so writes cannot interfere.
+        while version_id > snapshot_id:
+            successor = state.version(version_id)
+            version_id = successor.previous_id
+            if version_id <= snapshot_id and successor.version == 1:
+                # The key did not exist. Do not read its tombstone, which may have been purged.
+                put_count = 0
+            elif version_id <= snapshot_id:
+                version = state.version(version_id)
+                created = version.created
+                put_count = version.version
+                is_leased = version.lease > 0
+            elif state.budget.spent_us >= yield_at_us:
                 yield
-                end_us = _begin_step(state, through)
-        if count:
+                yield_at_us = _begin_step(state, snapshot_id)
+        if put_count:
             value = None if op.keys_only else state.version(version_id).value
-            more = state.version(version_id).to_item()[5:] if is_leased or op.full else ()
-            items.append((key, value, version_id // MAX_SUB_REVISIONS, created, count, *more))
-            room -= len(key) + len(value or b"") + 32
-        state.budget.charge(2)
-        if state.budget.spent_us >= end_us:
+            if is_leased or op.full:
+                item: ListItem = _read_full_item(state, version_id, value)
+            else:
+                item = ListItem(key, value, version_id // MAX_SUB_REVISIONS, created, put_count)
+            items.append(item)
+            remaining_bytes -= len(key) + len(value or b"") + VERSION_OVERHEAD_BYTES
+        state.budget.charge(_KEY_LOOKUP_US)
+        if state.budget.spent_us >= yield_at_us:
             yield
-            end_us = _begin_step(state, through)
+            yield_at_us = _begin_step(state, snapshot_id)
+
     total = len(items)
-    if op.count_only or (op.total and token):
-        total = yield from _count(state, start, end, through)
-    result = items, total if op.count_only else len(items), token
-    more = (total, state.revision) if op.total else ()
-    return PageRead(through // MAX_SUB_REVISIONS, (*result, *more), room)
+    if op.count_only or (op.total and next_token):
+        total = yield from _count_keys(state, start, end, snapshot_id)
+    count = total if op.count_only else len(items)
+    if op.total:
+        result: ListResult = ListResultWithTotal(items, count, next_token, total, state.revision)
+    else:
+        result = ListResult(items, count, next_token)
+    return Page(revision, result, remaining_bytes)
+
+
+def _read_full_item(state: State, version_id: int, value: bytes | None) -> FullListItem:
+    version = state.version(version_id)
+    return FullListItem(
+        key=version.key,
+        value=value,
+        revision=version.revision,
+        created=version.created,
+        version=version.version,
+        author=version.author,
+        wall_ms=version.wall_ms,
+        lease=version.lease,
+    )
 
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
-    if not state.is_bootstrapped:  # the gap is provisional, and the revision may turn out valid
+    if not state.is_bootstrapped:
+        # The revision gap is still provisional, so the revision may turn out to be valid.
         return InvalidRequestError(
             Code.FUTURE_REVISION, "this node has not caught up with the restore yet"
         )
@@ -101,61 +161,68 @@ def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
     return InvalidRequestError(Code.COMPACTED, message)
 
 
-def _begin_step(state: State, through: int) -> int:
-    """Return the `work_us` at which a step ends. Raises `InvalidRequestError` if the id is compacted."""
-    if through < state.compacted_id:
+def _begin_step(state: State, snapshot_id: int) -> int:
+    """Fail if the snapshot is compacted, and return the budget total at which to yield next."""
+    if snapshot_id < state.compacted_id:
         raise InvalidRequestError(
             Code.COMPACTED, f"history begins at revision {state.compacted_revision}"
         )
     return state.budget.spent_us + STEP_US
 
 
-def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[bytes]:
-    """As `Keys.between`, but entries may be applied between any two keys."""
-    count = STEP_US // OPERATION_US
+def _candidate_keys(state: State, start: bytes, end: bytes, snapshot_id: int) -> Iterator[bytes]:
+    """Iterate like `Keys.between`, but allow the state to change during the iteration."""
     while True:
-        deletions = state.keys.deletions.ids  # `between` may search the recent ones
-        state.budget.charge(min(len(deletions) - bisect_right(deletions, through), STEP_US) // 8)
-        keys = list(islice(state.keys.between(start, end, through), count))
+        # Each seek may scan the deletions that happened after the snapshot.
+        deletion_ids = state.keys.deletions.ids
+        deletion_count = len(deletion_ids) - bisect_right(deletion_ids, snapshot_id)
+        state.budget.charge(min(deletion_count, KEYS_PER_STEP) // 8)
+        keys = list(islice(state.keys.between(start, end, snapshot_id), _KEYS_PER_SEEK))
         yield from keys
-        if len(keys) < count:
+        if len(keys) < _KEYS_PER_SEEK:
             return
         start = keys[-1] + b"\0"
 
 
-def _count(state: State, start: bytes, end: bytes, through: int) -> Steps[int]:
-    steps = state.keys.count(start, end, through)
-    state.budget.charge(len(state.key_index) // STEP_US)
+def _count_keys(state: State, start: bytes, end: bytes, snapshot_id: int) -> Steps[int]:
+    steps = state.keys.count(start, end, snapshot_id)
+    # Counting the live keys takes about a microsecond per thousand keys.
+    state.budget.charge(len(state.key_index) // 1_000)
     try:
         while True:
             next(steps)
             state.budget.charge(STEP_US)
             yield
-            _begin_step(state, through)
-    except StopIteration as last:
-        return int(last.value)
+            _begin_step(state, snapshot_id)
+    except StopIteration as stop:
+        return int(stop.value)
 
 
-def _pack_token(version_id: int, key: bytes, nonce: bytes) -> bytes:
-    """Without a nonce the token has the form that older nodes read. Then the place in the revision
-    is needed only for a list inside a transaction."""
-    revision, sub = divmod(version_id, MAX_SUB_REVISIONS)
+def _pack_token(snapshot_id: int, next_key: bytes, nonce: bytes) -> bytes:
+    """Serialize a `_PageToken`, omitting trailing fields that have their default value."""
+    revision, sub_revision = divmod(snapshot_id, MAX_SUB_REVISIONS)
     if nonce:
-        return pack((revision, key, sub, nonce))
-    return pack((revision, key) if sub == MAX_SUB_REVISIONS - 1 else (revision, key, sub))
+        return pack((revision, next_key, sub_revision, nonce))
+    if sub_revision != _LAST_SUB_REVISION:
+        return pack((revision, next_key, sub_revision))
+    return pack((revision, next_key))
 
 
-def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any]:
-    """Return (id, first key, nonce) of a page token. Raises `InvalidRequestError` if it is not a page token,
-    or is one of another range."""
+def _unpack_token(packed: bytes, start: bytes, end: bytes) -> _PageToken:
+    """Parse a client's token, and verify that it points into the requested range."""
     try:
-        fields: list[Any] = [*unpack(token, max_array_len=4, max_map_len=0)]
-        revision, key, sub, nonce = fields + [MAX_SUB_REVISIONS - 1, b""][len(fields) - 2 :]
+        token = _PageToken(*unpack(packed, max_array_len=4, max_map_len=0))
     except (ValueError, TypeError) as error:
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token") from error
-    is_typed = type(revision) is type(sub) is int and type(key) is bytes
-    if not (is_typed and 0 <= revision <= INT_MAX and 0 <= sub < MAX_SUB_REVISIONS):
+    is_valid = (
+        type(token.revision) is int
+        and type(token.sub_revision) is int
+        and type(token.next_key) is bytes
+        and 0 <= token.revision <= INT_MAX
+        and 0 <= token.sub_revision < MAX_SUB_REVISIONS
+    )
+    if not is_valid:
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token")
-    if key < start or (end and key >= end):
+    if token.next_key < start or (end and token.next_key >= end):
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is of another range")
-    return id_at(revision, sub), key, nonce
+    return token

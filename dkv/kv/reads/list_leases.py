@@ -1,83 +1,89 @@
-"""One page of all leases, or of the keys of one lease.
+"""The `leases` operation, which pages through all leases or through the keys of one lease.
 
-Only a lease's owner and admins see its keys, and only those that they may read. The list of a
-restricted name has only its own leases.
+A lease's keys are visible only to its owner and to admins, and only if the caller may read them. A
+principal that is restricted by grants sees only its own leases in the list.
+
+A page token is the next lease id or key, followed by the nonce that identifies the cluster (see
+`dkv.kv.incarnation`).
 """
 
 from bisect import bisect_left
-from typing import Any
 
 from dkv.kv.response import pack_response
+from dkv.kv.results import LeaseRow, PageResult
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_LIST_BYTES, take_within_size
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 
-_SHOWN_KEYS = 4  # per lease, in the list of all leases
+# The list of all leases shows this many keys of each lease.
+_PREVIEW_KEY_COUNT = 4
+_LEASE_ID_BYTES = 8
+# At a microsecond per key, a page may cost as much as the largest possible lease.
+_PAGE_BUDGET_US = MAX_KEYS_PER_LEASE
 
 
 def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
-    """Return the packed answer to `leases`. A token is the next lease, or the next key, and then
-    the cluster's nonce. Raises `InvalidRequestError`."""
+    """Return the serialized response with one page of leases.
+
+    Raises:
+        InvalidRequestError: The page token belongs to another cluster.
+    """
     nonce = state.incarnation.nonce
-    token = op.token
-    lease = op.lease
-    if token:
-        state.check_nonce(token[len(token) - len(nonce) :])
-    token = token.removesuffix(nonce)
-    if lease:
-        items, token = _one(state, caller, lease, token)
+    if op.token:
+        state.check_nonce(op.token[len(op.token) - len(nonce) :])
+    position = op.token.removesuffix(nonce)
+    if op.lease:
+        page = _read_lease(state, caller, op.lease, position)
     else:
-        items, token = _all(state, caller, int.from_bytes(token))
-    return pack_response(state.revision, ((items, token and token + nonce),))
+        page = _read_all_leases(state, caller, int.from_bytes(position))
+    if page.token:
+        page.token += nonce
+    return pack_response(state.revision, [page])
 
 
-def _one(state: State, caller: Caller, lease: int, start: bytes) -> tuple[list[Any], bytes]:
+def _read_lease(state: State, caller: Caller, lease: int, start_key: bytes) -> PageResult:
     if lease not in state.leases.by_id:
-        return [], b""
+        return PageResult([], token=b"")
     keys = _visible_keys(state, caller, lease)
-    keys = keys[bisect_left(keys, start) :]
+    keys = keys[bisect_left(keys, start_key) :]
     count = len(take_within_size(MAX_LIST_BYTES, keys, len))
-    return [_item(state, lease, keys[:count])], keys[count] if count < len(keys) else b""
+    next_key = keys[count] if count < len(keys) else b""
+    return PageResult([_build_row(state, lease, keys[:count])], token=next_key)
 
 
-def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
-    items: list[Any] = []
+def _read_all_leases(state: State, caller: Caller, start_lease: int) -> PageResult:
+    rows: list[LeaseRow] = []
     size = 0
-    end_us = state.budget.spent_us + MAX_KEYS_PER_LEASE
+    limit_us = state.budget.spent_us + _PAGE_BUDGET_US
     is_restricted = state.access.is_restricted(caller)
-    for lease in state.leases.ids.iter_from(start):
+    for lease in state.leases.ids.iter_from(start_lease):
+        # A page must not end at a hidden lease, because the token would leak that lease's id.
         if is_restricted and state.leases.by_id[lease].owner != caller.name:
             state.budget.charge(1)
-            continue  # before the page may end, because the token is a lease's id
-        if state.budget.spent_us >= end_us or size >= MAX_LIST_BYTES:
-            return items, lease.to_bytes(8)
-        keys = _visible_keys(state, caller, lease)[:_SHOWN_KEYS]
-        items.append(_item(state, lease, keys))
+            continue
+        if state.budget.spent_us >= limit_us or size >= MAX_LIST_BYTES:
+            return PageResult(rows, token=lease.to_bytes(_LEASE_ID_BYTES))
+        keys = _visible_keys(state, caller, lease)[:_PREVIEW_KEY_COUNT]
+        rows.append(_build_row(state, lease, keys))
         size += sum(map(len, keys))
-    return items, b""
+    return PageResult(rows, token=b"")
 
 
 def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]:
-    is_foreign = state.leases.by_id[lease].owner != caller.name and not caller.is_admin
-    if is_foreign:
+    if state.leases.by_id[lease].owner != caller.name and not caller.is_admin:
         return ()
     keys = state.leased_keys.keys(lease)
-    rights = state.access.permissions_for(caller)
-    return (
-        tuple([key for key in keys if rights.covers(key, key + b"\0", False)]) if rights else keys
-    )
+    permissions = state.access.permissions_for(caller)
+    if permissions is None:
+        return keys
+    return tuple(key for key in keys if permissions.covers(key, key + b"\0", write=False))
 
 
-def _item(state: State, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:
-    state.budget.charge(OPERATION_US + state.leased_keys.count(lease))
-    ttl_ms, deadline, owner = state.leases.by_id[lease]
-    return (
-        lease,
-        ttl_ms,
-        max(deadline - state.cluster_time_ms, 0),
-        owner,
-        state.leased_keys.count(lease),
-        keys,
-    )
+def _build_row(state: State, lease: int, keys: tuple[bytes, ...]) -> LeaseRow:
+    record = state.leases.by_id[lease]
+    key_count = state.leased_keys.count(lease)
+    state.budget.charge(OPERATION_US + key_count)
+    remaining_ms = max(record.deadline - state.cluster_time_ms, 0)
+    return LeaseRow(lease, record.ttl_ms, remaining_ms, record.owner, key_count, keys)

@@ -1,74 +1,96 @@
-"""Answer `space` requests: number of keys, live bytes and bytes of history, by prefix.
+"""The `space` operation, which reports storage usage by key prefix, like `du`.
 
-Keys are grouped by the first levels of their names (`a/b/`). All versions are read in the order in
-which they were written, one slice per step. A part of the answer ends after a limited number of
-bytes or groups, and its token says where the next part begins. So no request keeps the state
-machine busy for long, and nothing is remembered between two parts.
+It scans all versions in write order and groups keys by their leading path components, such as
+`a/b/`. Each page covers a bounded part of the scan, and the client adds up the pages. No request
+runs for long, and the replica keeps no state between pages.
 
-Keys that are written meanwhile may be counted partly or not at all: the answer is for people.
+The result is only informational: keys written during the scan may be counted partly or not at all.
 """
 
-from typing import Any
+from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.key_index import latest_id
 from dkv.kv.response import pack_response
+from dkv.kv.results import PageResult, SpaceRow
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
-from dkv.kv.version import last_compacted_id
+from dkv.kv.version import Version
 from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_NAMES
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 
 _SEPARATOR = b"/"
+_SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES
 
 
-def space_usage(state: State, op: ops.Space) -> Steps[bytes]:
-    """Return the packed answer to `space`. Raises `InvalidRequestError`."""
-    prefix = op.prefix
-    after = -1
-    through = last_compacted_id(state.revision)
+class _PageToken(NamedTuple):
+    """The version ids left to scan, and the cluster's nonce (see `dkv.kv.incarnation`)."""
+
+    after_id: int
+    through_id: int
+    nonce: bytes = b""
+
+    def pack(self) -> bytes:
+        return pack(self if self.nonce else (self.after_id, self.through_id))
+
+
+def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
+    """Return the serialized response with the usage found in the next part of the scan.
+
+    Raises:
+        InvalidRequestError: The page token is malformed or belongs to another cluster.
+    """
+    after_id = -1
+    through_id = state.last_id
     if op.token:
-        after, through, nonce = _read_token(op.token)
-        state.check_nonce(nonce)
-    found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
-    token = b""
-    room = 2 * MAX_LIST_BYTES
-    while versions := state.store.scan(after, through=through):
+        token = _unpack_token(op.token)
+        state.check_nonce(token.nonce)
+        after_id = token.after_id
+        through_id = token.through_id
+    rows: dict[bytes, SpaceRow] = {}
+    next_token = b""
+    scanned_bytes = 0
+    while versions := state.store.scan(after_id, SLICE_BYTES, through_id):
         state.budget.charge(STEP_US)
         for version in versions:
-            key = version.key
-            value = version.value
-            if key.startswith(prefix):
-                levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: op.depth]
-                counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
-                is_latest = latest_id(state.key_index.get(key)) == version.id
-                is_live = is_latest and value is not None
-                counts[0] += is_live
-                counts[1 if is_live else 2] += len(key) + len(value or b"")
-        after = versions[-1].id
-        room = room - SLICE_BYTES
-        if room <= 0 or len(found) >= MAX_SPACE_NAMES:
-            token = _pack_token(after, through, state.incarnation.nonce)
+            if version.key.startswith(op.prefix):
+                prefix = _group_prefix(version.key, op)
+                _add_usage(state, rows.setdefault(prefix, SpaceRow(prefix)), version)
+        after_id = versions[-1].id
+        scanned_bytes += SLICE_BYTES
+        if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_NAMES:
+            next_token = _PageToken(after_id, through_id, state.incarnation.nonce).pack()
             break
         yield
-    groups = [(name, *counts) for name, counts in sorted(found.items())]
-    return pack_response(state.revision, ((groups, token),))
+    page = PageResult([rows[prefix] for prefix in sorted(rows)], next_token)
+    return pack_response(state.revision, [page])
 
 
-def _pack_token(after: int, through: int, nonce: bytes) -> bytes:
-    """Pack a page token. A cluster without a nonce leaves that field out."""
-    return pack((after, through, nonce) if nonce else (after, through))
+def _group_prefix(key: bytes, op: ops.Space) -> bytes:
+    """Return the requested prefix, extended by up to `op.depth` of the key's directories."""
+    *directories, _basename = key.removeprefix(op.prefix).split(_SEPARATOR)
+    return op.prefix + _SEPARATOR.join([*directories[: op.depth], b""])
 
 
-def _read_token(token: bytes) -> tuple[int, int, Any]:
-    """Return (id after which the part begins, last id, nonce). Raises `InvalidRequestError`."""
+def _add_usage(state: State, row: SpaceRow, version: Version) -> None:
+    size = len(version.key) + len(version.value or b"")
+    is_latest = latest_id(state.key_index.get(version.key)) == version.id
+    if is_latest and version.value is not None:
+        row.key_count += 1
+        row.live_bytes += size
+    else:
+        row.history_bytes += size
+
+
+def _unpack_token(packed: bytes) -> _PageToken:
     try:
-        after, through, *nonce = unpack(token, max_array_len=3, max_map_len=0, max_ext_len=0)
+        token = _PageToken(*unpack(packed, max_array_len=3, max_map_len=0, max_ext_len=0))
     except (ValueError, TypeError) as error:
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not the token of a part") from error
-    if type(after) is not int or type(through) is not int or not 0 <= after <= through <= INT_MAX:
+    has_integers = type(token.after_id) is int and type(token.through_id) is int
+    if not has_integers or not 0 <= token.after_id <= token.through_id <= INT_MAX:
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not the token of a part")
-    return after, through, nonce[0] if nonce else b""
+    return token

@@ -1,32 +1,34 @@
-"""Execute the reads of a transaction, each as of its place in history.
+"""Executes the reads in a transaction, and gets at a past revision.
 
-Replicas do not read while they apply a transaction (`dkv/kv/txn.py`). The node that answers the
-client does it afterwards, also for a retry. So answers that sessions remember stay small, and a
-read that fails on one node cannot make replicas differ.
+Applying a transaction leaves a placeholder for each read: the number of changes that precede the
+read (see `dkv.kv.txn`). The node that responds to the client later fills in the results from the
+history, and does so again for a retry. This keeps the responses cached in sessions small, and a
+read that fails on one node cannot make the replicas diverge.
 """
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from msgspec.structs import astuple
+
 from dkv.errors import Code
-from dkv.kv.reads.list_keys import PageRead, read_page
+from dkv.kv.reads.list_keys import Page, read_page
 from dkv.kv.response import pack_response
+from dkv.kv.results import BranchResult, TxnResult
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import TxnEvaluator
 from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
-from dkv.messages.entries import NO_CERTIFICATE
+from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.txn import Txn, classify_txn, read_txn
 
-FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
-_OF_ANOTHER = "another write had this sequence number"
-_Read = tuple[
-    ops.Get | ops.List, list[Any], int
-]  # a read, the results of its branch, and its place in them
+# The operation name under which the gateway sends a `Fill`. Clients cannot use it.
+FILL = "fill"
+_SEQUENCE_REUSED_MESSAGE = "another write had this sequence number"
 
 
 class Fill(NamedTuple):
@@ -41,10 +43,109 @@ class Fill(NamedTuple):
     response: bytes
 
 
-def older_get(state: State, op: ops.Get) -> Steps[bytes]:
-    """Return the packed answer to a get as of a revision. Raises `InvalidRequestError`."""
+class _PendingRead(NamedTuple):
+    """A read whose placeholder is `branch_results[op_index]`."""
+
+    op: ops.Get | ops.List
+    branch_results: list[Any]
+    op_index: int
+
+
+def get_at_revision(state: State, op: ops.Get) -> Steps[bytes]:
+    """Return the serialized response to a historical get. See `read_page` for errors."""
     page = yield from read_page(state, _as_list(op), state.last_id, MAX_TXN_READ_BYTES)
-    return pack_response(page.revision, (_item_of(page),))
+    return pack_response(page.revision, [_to_get_result(page)])
+
+
+def parse_txn(state: State, body: bytes) -> Txn:
+    """Parse a transaction with `read_txn`, and charge the work budget."""
+    txn = read_txn(body, state.validator)
+    state.budget.charge(sum(OPERATION_US for _part in txn.parts()))
+    return txn
+
+
+def fill_applied_txn(state: State, fill: Fill, caller: Caller) -> Steps[bytes]:
+    """Return the complete serialized response to a transaction that this replica has applied.
+
+    Raises:
+        InvalidRequestError: The response belongs to a different write, a read fails, or the caller
+            has lost its permissions since the transaction was applied.
+    """
+    txn = parse_txn(state, fill.body)
+    _errors, _revision, (raw_result,) = unpack_fast(fill.response)
+    reads = list(_find_reads(txn, raw_result))
+    result = TxnResult(*raw_result)
+    try:
+        # Lease ownership is not checked again, because it only affects the writes.
+        if reason := state.access.denial_reason(caller, txn):
+            raise InvalidRequestError(Code.DENIED, reason)
+        return (yield from _execute_reads(state, reads, result))
+    except InvalidRequestError as error:
+        outcome = "held" if result.succeeded else "did not hold"
+        message = f"the compares {outcome}, but the reads cannot be answered: {error.message}"
+        raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
+
+
+def execute_read_only_txn(state: State, txn: Txn) -> Steps[bytes]:
+    """Return the serialized response to an authorized transaction that bypasses the log.
+
+    Raises:
+        InvalidRequestError: The transaction contains a write, or a read fails.
+        OperationRejectedError: The transaction exceeds a limit or names an unavailable revision.
+    """
+    if classify_txn(txn).writes:
+        raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
+    branch = TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn)
+    result = TxnResult(branch.succeeded, branch.results, state.revision, change_count=0)
+    return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
+
+
+def _find_reads(txn: Txn, txn_result: object) -> Iterator[_PendingRead]:
+    """Yield the reads in the executed branches, given a `BranchResult` or its decoded array.
+
+    The result's shape is validated, because after a digest collision a session can return the
+    cached response of a different write (see `Session.deduplicate`).
+    """
+    match txn_result:
+        case BranchResult(succeeded, results) | [bool(succeeded), list(results), *_]:
+            branch = txn.then if succeeded else txn.otherwise
+        case _:
+            raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE)
+    if len(results) != len(branch):
+        raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE)
+    for index, (op, result) in enumerate(zip(branch, results, strict=True)):
+        if isinstance(op, Txn):
+            yield from _find_reads(op, result)
+        elif isinstance(op, ops.Get | ops.List):
+            if type(result) is not int or result < 0:
+                raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE)
+            yield _PendingRead(op, results, index)
+
+
+def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -> Steps[bytes]:
+    """Replace the placeholders in `result` with real results, and serialize the response."""
+    remaining_bytes = MAX_TXN_READ_BYTES
+    yield_at_us = state.budget.spent_us + STEP_US
+    # Gets run first. When the response is full, a list can return a short page, but a get fails.
+    for read in sorted(reads, key=lambda read: isinstance(read.op, ops.List)):
+        is_get = isinstance(read.op, ops.Get)
+        if is_get and remaining_bytes <= 0:
+            raise InvalidRequestError(
+                Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most"
+            )
+        if state.budget.spent_us >= yield_at_us:
+            yield
+            yield_at_us = state.budget.spent_us + STEP_US
+        preceding_changes = read.branch_results[read.op_index]
+        if preceding_changes < result.change_count:
+            snapshot_id = id_at(result.revision, preceding_changes) - 1
+        else:
+            snapshot_id = last_id_in(result.revision)
+        page = yield from read_page(state, _as_list(read.op), snapshot_id, remaining_bytes)
+        read.branch_results[read.op_index] = _to_get_result(page) if is_get else page.result
+        remaining_bytes = page.remaining_bytes
+        state.budget.charge(OPERATION_US)
+    return pack_response(result.revision, [result])
 
 
 def _as_list(op: ops.Get | ops.List) -> ops.List:
@@ -53,83 +154,9 @@ def _as_list(op: ops.Get | ops.List) -> ops.List:
     return ops.List(start=op.key, end=op.key + b"\0", revision=op.revision, full=True)
 
 
-def _item_of(page: PageRead) -> Any:
-    return page.result[0][0][1:] if page.result[0] else None
-
-
-def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
-    """Replace the placeholders in `outcome`, the result of a transaction, by what its reads see."""
-    revision, changes = outcome[2:]
-    room = MAX_TXN_READ_BYTES
-    end_us = state.budget.spent_us + STEP_US
-    # Gets come first: a list can end early if the answer is full, a get cannot.
-    for op, results, place in sorted(reads, key=lambda read: isinstance(read[0], ops.List)):
-        is_get = isinstance(op, ops.Get)
-        before = results[place]
-        if is_get and room <= 0:
-            raise InvalidRequestError(
-                Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most"
-            )
-        if state.budget.spent_us >= end_us:
-            yield
-            end_us = state.budget.spent_us + STEP_US
-        version_id = id_at(revision, before) - 1 if before < changes else last_id_in(revision)
-        page = yield from read_page(state, _as_list(op), version_id, room)
-        results[place] = _item_of(page) if is_get else page.result
-        room = page.room
-        state.budget.charge(OPERATION_US)
-    return pack_response(revision, (outcome,))
-
-
-def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
-    """Yield each read of the branches that were taken, and where its result belongs. Raises
-    `InvalidRequestError` if the outcome is that of another write (see `Session.judge`)."""
-    match outcome:
-        case [True, list(results), *_] if len(results) == len(txn.then):
-            branch = txn.then
-        case [False, list(results), *_] if len(results) == len(txn.otherwise):
-            branch = txn.otherwise
-        case _:
-            raise InvalidRequestError(Code.SEQUENCE_REUSED, _OF_ANOTHER)
-    for place, (op, result) in enumerate(zip(branch, results, strict=True)):
-        if isinstance(op, Txn):
-            yield from _reads(op, result)
-        elif isinstance(op, ops.Get | ops.List):
-            if type(result) is not int or result < 0:
-                raise InvalidRequestError(Code.SEQUENCE_REUSED, _OF_ANOTHER)
-            yield op, results, place
-
-
-def txn_of(state: State, body: bytes) -> Txn:
-    """Read a body, and count the work. Raises `InvalidRequestError`."""
-    txn = read_txn(body, state.checker)
-    state.budget.charge(sum(OPERATION_US for _part in txn.parts()))
-    return txn
-
-
-def of_executed(state: State, txn: Txn, answer: bytes, objection: str) -> Steps[bytes]:
-    """Return the whole answer to a transaction that this replica has applied. `objection`
-    says why its sender may not have it any more. Raises `InvalidRequestError`."""
-    _errors, _revision, (outcome,) = unpack_fast(answer)
-    reads = list(_reads(txn, outcome))
-    try:
-        if objection:
-            raise InvalidRequestError(Code.DENIED, objection)
-        return (yield from _fill(state, reads, outcome))
-    except InvalidRequestError as error:
-        branch = "held" if outcome[0] else "did not hold"
-        message = f"the compares {branch}, but the reads cannot be answered: {error.message}"
-        raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
-
-
-def read_only(state: State, txn: Txn) -> Steps[bytes]:
-    """Return the answer to a transaction without writes. Raises `InvalidRequestError` or
-    `OperationRejectedError`."""
-    if classify_txn(txn).writes:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
-    outcome = [
-        *TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn),
-        state.revision,
-        0,
-    ]
-    return (yield from _fill(state, list(_reads(txn, outcome)), outcome))
+def _to_get_result(page: Page) -> list[object] | None:
+    """Convert a single-key page to the result of a get, which is the item without its key."""
+    if not page.result.items:
+        return None
+    _key, *fields = astuple(page.result.items[0])
+    return fields

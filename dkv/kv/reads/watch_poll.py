@@ -1,141 +1,187 @@
-"""One poll of a watch: its range, how far it has come in history, and its answer.
+"""One long-poll request of a watch.
 
-A node remembers nothing between two polls. The cursor in the answer is all that the next one needs,
-at any node. Events and progress are in the same answer, so progress cannot overtake an event.
+A watch is a series of polls. The node keeps no state between them: each response has a cursor with
+which the next poll can continue on any node. Events and progress travel in the same response, so a
+progress notification can never overtake an event.
 """
 
 from itertools import islice
-from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.key_index import latest_id
+from dkv.kv.reads.range_index import KeyRange
 from dkv.kv.response import OperationRejectedError, pack_response
+from dkv.kv.results import WatchResult, WatchResultWithAccess
 from dkv.kv.state import State
+from dkv.kv.steps import STEP_US
 from dkv.kv.version import Version, last_id_in, version_bytes
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MS, WATCH_RESPONSE_BYTES
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
 
-FEW = 256  # so many keys or recent changes are searched faster than a slice of history
-_ONLY = ("", "puts", "deletes")
+# Searching up to this many keys or changes in memory is cheaper than scanning the store.
+MAX_DIRECT_LOOKUPS = 256
+_EVENT_FILTERS = ("", "puts", "deletes")
+
+# An event as an array of the client protocol.
+WireEvent = tuple[object, ...]
 
 
 class WatchPoll:
-    """`op` has the arguments of `watch`. Every change in the range up to the id `after` was
-    told, or is not wanted. Raises `InvalidRequestError` or `OperationRejectedError`."""
+    """A validated poll and its progress through the history.
+
+    Attributes:
+        op: The client's request.
+        range: The watched keys.
+        position: The version id up to which all changes have been delivered or filtered out.
+    """
 
     def __init__(self, state: State, op: ops.Watch) -> None:
-        self.range: tuple[bytes, bytes] = op.start, op.end
-        self._limit = op.limit
-        self._only = op.only
-        self._previous = op.previous
-        self._access: int = op.access
-        check_range(*self.range)
-        if self._only not in _ONLY:
+        """Validate a request and determine its start position.
+
+        Raises:
+            InvalidRequestError: The request's arguments are invalid.
+            OperationRejectedError: The start position is compacted or belongs to another cluster.
+        """
+        check_range(op.start, op.end)
+        if op.only not in _EVENT_FILTERS:
             raise InvalidRequestError(Code.BAD_REQUEST, "`only` must be puts or deletes")
-        self._has_many = False  # keys or changes, so `ids_by_keys` has failed
-        self.after = state.last_id
+        self.op = op
+        self.range: KeyRange = (op.start, op.end)
+        self.position = state.last_id
+        self._is_key_search_too_slow = False
         if op.cursor:
             if op.revision:
                 raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` excludes `revision`")
-            cluster, self.after = read_cursor(op.cursor)
+            cluster, self.position = read_cursor(op.cursor)
             if cluster != state.incarnation.cluster:
-                raise self.compacted(state)
+                raise self.compacted_error(state)
         elif op.revision:
-            self.after = min(last_id_in(op.revision - 1), INT_MAX)
-            if self.is_before_history(state, self.after + 1):
-                raise self.compacted(state)
+            self.position = min(last_id_in(op.revision - 1), INT_MAX)
+            if self.is_compacted(state, self.position + 1):
+                raise self.compacted_error(state)
             self._check_not_lost(state, op.revision)
 
     def _check_not_lost(self, state: State, start: int) -> None:
-        """Refuse a watcher that has seen writes which a restore has lost.
+        """Reject a client that has seen writes which were lost in a restore.
 
-        Cursors need no such check, because they name their cluster.
+        Cursors need no such check, because they contain the cluster id.
         """
         gaps = state.incarnation.gaps
         first = gaps.first_watchable(start)
         if gaps.is_far_ahead(start, state.revision):
             first = state.revision
         if first != start:
-            raise OperationRejectedError(Code.COMPACTED, first + bool(self._previous))
+            raise OperationRejectedError(Code.COMPACTED, self._earliest_start(first))
 
-    def _first_revision(self, state: State) -> int:
-        """The versions that the compacted revision has replaced are deleted, its own are not."""
-        return max(state.compacted_revision + bool(self._previous), 1)
+    def _earliest_start(self, oldest_revision: int) -> int:
+        """Return the first revision that this poll can watch, given where the history starts.
 
-    def is_before_history(self, state: State, version_id: int) -> bool:
-        """Whether compaction may delete what an event at this id needs."""
-        return version_id // MAX_SUB_REVISIONS < self._first_revision(state)
+        The oldest revision's own versions are available, but not the versions that they replaced.
+        """
+        return max(oldest_revision + 1 if self.op.previous else oldest_revision, 1)
 
-    def has_other_access(self, state: State) -> bool:
-        """Whether the caller has named a version of the rights, and it is not the state's."""
-        return self._access != 0 and self._access != state.access.version
+    def is_compacted(self, state: State, version_id: int) -> bool:
+        """Return whether compaction may delete data that the event for this version needs."""
+        return version_id // MAX_SUB_REVISIONS < self._earliest_start(state.compacted_revision)
 
-    def compacted(self, state: State) -> OperationRejectedError:
+    def compacted_error(self, state: State) -> OperationRejectedError:
+        """Return the error that reports the revision from which the client can watch instead."""
         first = state.incarnation.gaps.first_watchable(state.compacted_revision)
-        return OperationRejectedError(Code.COMPACTED, max(first + bool(self._previous), 1))
+        return OperationRejectedError(Code.COMPACTED, self._earliest_start(first))
 
-    def ids_by_keys(self, state: State) -> list[int] | None:
-        """Return all changes in the range that were not passed yet, by following the versions of
-        its keys. Returns None if there are many keys or changes, or compaction may hide some."""
-        (start, end), index = self.range, state.key_index
-        if self.after < state.compacted_id:
-            is_unchanged = end == start + b"\0" and 0 < latest_id(index.get(start)) <= self.after
-            return [] if is_unchanged else None
-        if self._has_many:
+    def has_stale_access_version(self, state: State) -> bool:
+        """Return whether the client also watches the access rules, and they have changed."""
+        return self.op.access != 0 and self.op.access != state.access.version
+
+    def advance(self, version_id: int) -> None:
+        """Move `position` forward to the given id, unless it is already further."""
+        if version_id > self.position:
+            self.position = version_id
+
+    def find_changes_by_key(self, state: State) -> list[int] | None:
+        """Find the changes after `position` by following the version chain of each watched key.
+
+        Returns:
+            The sorted ids of all pending changes in the range. None if the search would take too
+            long, or if compaction may have removed some changes.
+        """
+        start, end = self.range
+        if self.position < state.compacted_id:
+            is_single_key = end == start + b"\0"
+            if is_single_key and 0 < latest_id(state.key_index.get(start)) <= self.position:
+                return []
             return None
-        keys = [*islice(state.keys.between(start, end, self.after), FEW + 1)]
+        if self._is_key_search_too_slow:
+            return None
+        keys = list(islice(state.keys.between(start, end, self.position), MAX_DIRECT_LOOKUPS + 1))
         state.budget.charge(len(keys) // 2)
-        if len(keys) > FEW:
-            self._has_many = True
+        if len(keys) > MAX_DIRECT_LOOKUPS:
+            self._is_key_search_too_slow = True
             return None
-        ids = [version_id for key in keys if (version_id := latest_id(index[key])) > self.after]
-        end_us = state.budget.spent_us + MS
-        for version_id in ids:  # it grows meanwhile
-            if state.budget.spent_us > end_us:
-                self._has_many = True
+        latest_ids = [latest_id(state.key_index[key]) for key in keys]
+        ids = [version_id for version_id in latest_ids if version_id > self.position]
+        limit_us = state.budget.spent_us + STEP_US
+        # The list doubles as a work queue: the loop also visits the ids that it appends.
+        for version_id in ids:
+            if state.budget.spent_us > limit_us:
+                self._is_key_search_too_slow = True
                 return None
-            if (previous := state.version(version_id).previous_id) > self.after:
-                ids.append(previous)
+            previous_id = state.version(version_id).previous_id
+            if previous_id > self.position:
+                ids.append(previous_id)
         return sorted(ids)
 
-    def read(self, state: State, ids: list[int], through: int) -> tuple[list[Any], int]:
-        """Move on to the id `through`, or until an answer is full. `ids` are all changes in the
-        range on the way there. Returns the events, and the bytes that were read."""
-        events: list[tuple[Any, ...]] = []
+    def read(self, state: State, ids: list[int], through_id: int) -> tuple[list[WireEvent], int]:
+        """Read events, and advance to `through_id` or until the response is full.
+
+        Args:
+            state: The state to read.
+            ids: The sorted ids of all changes in the range between `position` and `through_id`.
+            through_id: The version id up to which `ids` is complete.
+
+        Returns:
+            The events that pass the filter, and the number of bytes read from the store.
+        """
+        events: list[WireEvent] = []
         size = 0
         for version_id in ids:
-            if len(events) >= self._limit or size >= WATCH_RESPONSE_BYTES:
-                through = version_id - 1
+            if len(events) >= self.op.limit or size >= WATCH_RESPONSE_BYTES:
+                through_id = version_id - 1
                 break
             version = state.store.version(version_id)
             size += version_bytes(version)
-            if self._only in ("", "puts" if version.version else "deletes"):
-                before = self._replaced(state, version)
-                size += version_bytes(before) if before else 0
-                events.append(
-                    (
-                        *version.to_item(),
-                        version_id % MAX_SUB_REVISIONS,
-                        before and before.to_item(),
-                    )
-                )
-        self.after = max(self.after, through)
+            if self.op.only in ("", "deletes" if version.value is None else "puts"):
+                previous = None
+                if self.op.previous and version.version != 1:
+                    previous = state.store.version(version.previous_id)
+                    size += version_bytes(previous)
+                events.append(_to_event(version, previous))
+        self.advance(through_id)
         return events, size
 
-    def _replaced(self, state: State, version: Version) -> Version | None:
-        is_wanted = self._previous and version.version != 1
-        return state.store.version(version.previous_id) if is_wanted else None
+    def pack_response(self, state: State, events: list[WireEvent]) -> bytes:
+        """Serialize a response with the given events and a cursor at `position`."""
+        cursor = Cursor(state.incarnation.cluster, self.position)
+        result = WatchResult(events, cursor.pack(), cursor.through, cursor.is_at_revision_end)
+        if self.op.access:
+            result = WatchResultWithAccess(
+                events,
+                result.cursor,
+                result.through,
+                result.is_at_revision_end,
+                state.access.version,
+            )
+        return pack_response(state.revision, [result])
 
-    def pack_response(self, state: State, events: list[tuple[Any, ...]]) -> bytes:
-        cursor = Cursor(state.incarnation.cluster, self.after)
-        result = events, cursor.pack(), cursor.through, cursor.is_at_revision_end
-        more = (state.access.version,) if self._access else ()
-        return pack_response(state.revision, ((*result, *more),))
+
+def _to_event(version: Version, previous: Version | None) -> WireEvent:
+    sub_revision = version.id % MAX_SUB_REVISIONS
+    return (*version.to_item(), sub_revision, previous.to_item() if previous else None)
 
 
 def watch_from_now(state: State, op: ops.Watch) -> bytes:
-    """Answer a watch without revision and cursor: it gets the cursor of the present."""
+    """Respond to a poll that has no revision or cursor with a cursor at the current revision."""
     return WatchPoll(state, op).pack_response(state, [])

@@ -185,9 +185,9 @@ CATALOGUE = (
             Edit(
                 state.State,
                 "commit",
-                "    self._base = self.meta()\n    self.store.commit(self._base, changed, ended)\n",
-                "    before = self._base\n    self._base = self.meta()\n"
-                "    self.store.commit(before, changed, ended)\n",
+                "    self._committed_meta = self.meta()\n    self.store.commit(self._committed_meta, updates, deleted_ids)\n",
+                "    before = self._committed_meta\n    self._committed_meta = self.meta()\n"
+                "    self.store.commit(before, updates, deleted_ids)\n",
             ),
         ),
     ),
@@ -554,7 +554,7 @@ CATALOGUE = (
                 Applier,
                 "_apply_request",
                 "state.sessions.record(",
-                "len(ops) > 1 or state.sessions.record(",
+                "count > 1 or state.sessions.record(",
             ),
         ),
     ),
@@ -879,8 +879,8 @@ CATALOGUE = (
             Edit(
                 listing,
                 "read_page",
-                "    end_us = _begin_step(state, through)\n    items",
-                "    end_us, end = 0, end if through >= state.compacted_id else start + bytes(1)\n"
+                "    yield_at_us = _begin_step(state, snapshot_id)\n    items",
+                "    yield_at_us, end = 0, end if snapshot_id >= state.compacted_id else start + bytes(1)\n"
                 "    _begin_step = lambda state, _row: state.budget.spent_us + STEP_US\n    items",
             ),
         ),
@@ -890,7 +890,7 @@ CATALOGUE = (
         "A put to a deleted key refers to that deletion if it still exists, and to nothing if it "
         "is already removed: replicas differ.",
         to.HISTORY,
-        (Edit(Applier, "_add", "previous <= state.compacted_id", "False"),),
+        (Edit(state.State, "add_version", "previous_id <= self.compacted_id", "False"),),
     ),
     Mutant(
         "compacted_before_it_is_done",

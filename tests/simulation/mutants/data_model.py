@@ -8,6 +8,7 @@ from dkv.kv.apply import Applier
 from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch_poll import WatchPoll
+from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
 from dkv.raft import election, lease_timer
 from dkv_actors.state_machine.watches import Watches
@@ -32,9 +33,9 @@ DATA_MODEL = (
         (
             Edit(
                 TxnEvaluator,
-                "_holds",
+                "_compare_holds",
                 '    if target == "count":',
-                '    keys = [key for key in keys if self.changes.get(key, (b"",))[0] is not None]\n'
+                '    keys = [k for k in keys if self.changes.get(k, KeyWrite(b"")).value != None]\n'
                 '    if target == "count":',
             ),
         ),
@@ -47,9 +48,9 @@ DATA_MODEL = (
             Edit(
                 Applier,
                 "_transact",
-                "    succeeded, results = decision.evaluate(txn)\n",
-                "    try:\n        succeeded, results = decision.evaluate(txn)\n"
-                "    except OperationRejectedError:\n        self._write(decision.changes)\n"
+                "    branch = evaluator.evaluate(txn)\n",
+                "    try:\n        branch = evaluator.evaluate(txn)\n"
+                "    except OperationRejectedError:\n        self._write(evaluator.changes)\n"
                 "        raise\n",
             ),
         ),
@@ -62,8 +63,8 @@ DATA_MODEL = (
             Edit(
                 Applier,
                 "_execute",
-                "state.checker.parse",
-                "Validator(state.limits, FEATURE_LEVEL_4).parse",
+                "state.validator.parse",
+                "type(state.validator)(state.limits, FEATURE_LEVEL_4).parse",
             ),
         ),
     ),
@@ -109,14 +110,7 @@ DATA_MODEL = (
         "plain_put_keeps_the_lease",
         "A put without a lease leaves its key attached, so the key is deleted with the old lease.",
         to.LEASES,
-        (
-            Edit(
-                Applier,
-                "_add",
-                "if lease or state.leased_keys.lease_by_key:",
-                "if lease or not count:",
-            ),
-        ),
+        (Edit(State, "add_version", "self.leased_keys.lease_by_key", "not put_count"),),
     ),
     Mutant(
         "left_counted_from_the_answer",
@@ -131,7 +125,7 @@ DATA_MODEL = (
         (
             Edit(
                 lease_list,
-                "_one",
+                "_read_lease",
                 "    count = ",
                 "    for key in {*state.leased_keys.keys(lease)} - {*keys}:\n"
                 "        state.leased_keys.attach(key, 0)\n    count = ",
@@ -143,7 +137,11 @@ DATA_MODEL = (
         "recent_changes_survive_a_snapshot",
         "Watches trust the changes in memory after a snapshot was installed, and miss its changes.",
         to.WATCHES_BEHIND,
-        (Edit(Watches, "replace_state", "self._begin_recording(state)", "state.changed = []"),),
+        (
+            Edit(
+                Watches, "replace_state", "self._begin_recording(state)", "state.start_recording()"
+            ),
+        ),
     ),
     Mutant(
         "deletion_at_compacted_dropped",
@@ -167,7 +165,8 @@ DATA_MODEL = (
                 WatchPoll,
                 "pack_response",
                 "    cursor = ",
-                "    self.after += MAX_SUB_REVISIONS * (self.after == state.last_id)\n    cursor = ",
+                "    self.position += MAX_SUB_REVISIONS * (self.position == state.last_id)\n"
+                "    cursor = ",
             ),
         ),
     ),
@@ -179,8 +178,8 @@ DATA_MODEL = (
             Edit(
                 WatchPoll,
                 "read",
-                "through = version_id - 1",
-                "through = last_id_in((version_id - 1) // MAX_SUB_REVISIONS)",
+                "through_id = version_id - 1",
+                "through_id = last_id_in((version_id - 1) // MAX_SUB_REVISIONS)",
             ),
         ),
     ),

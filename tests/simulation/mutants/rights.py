@@ -4,6 +4,7 @@ from dkv.cluster.address_book import AddressBook
 from dkv.kv import access
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
+from dkv.kv.txn import TxnEvaluator
 from dkv.protocol.txn import Txn
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
@@ -28,19 +29,19 @@ RIGHTS = (
         "move_only_reads_its_source",
         "A name that may only read a prefix can move its keys away.",
         play,
-        (Edit(access, "_check", "op.move", "False"),),
+        (Edit(access, "_check_operation", "op.move", "False"),),
     ),
     Mutant(
         "move_takes_a_foreign_lease",
         "A move attaches new keys to a lease of another name.",
         play,
-        (Edit(State, "check_access", ", self.leases.by_id", ""),),
+        (Edit(TxnEvaluator, "_copy", "if lease and ", "if False and "),),
     ),
     Mutant(
         "revoked_key_with_a_new_certificate",
         "A revoked key works again with a later certificate.",
         play,
-        (Edit(access.Access, "is_revoked", "caller.key in self._keys or ", ""),),
+        (Edit(access.Access, "is_revoked", "caller.key in self._revoked_keys or ", ""),),
     ),
     Mutant(
         "revoked_node_joins",
@@ -58,7 +59,7 @@ RIGHTS = (
         "retry_reads_without_a_grant",
         "The retry of a transaction gets its reads although the grant was removed.",
         play,
-        (Edit(txn, "of_executed", "if objection:", "if False:"),),
+        (Edit(txn, "fill_applied_txn", "state.access.denial_reason(caller, txn)", "None"),),
     ),
     Mutant(
         "grants_not_loaded",
@@ -70,6 +71,6 @@ RIGHTS = (
         "lease_shows_hidden_keys",
         "The owner of a lease sees the names of attached keys that it may not read.",
         nothing_leaks,
-        (Edit(list_leases, "_visible_keys", "if rights else", "if False else"),),
+        (Edit(list_leases, "_visible_keys", "permissions is None", "True"),),
     ),
 )

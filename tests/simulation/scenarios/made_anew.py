@@ -81,7 +81,7 @@ def restart_all(world: World, release: Release) -> None:
         world.start(name)
         world.run_until(world.is_serving)
     world.run_until(
-        lambda: {n.state.checker.level for n in world.nodes.values()} == {release.level}
+        lambda: {n.state.feature_level for n in world.nodes.values()} == {release.level}
     )
 
 

@@ -29,7 +29,7 @@ def test_a_replica_that_applied_differently_stops_and_the_others_go_on(victim: s
     world.run(SECOND)
     state = world.nodes[name].state
     smaller = LIMITS._replace(value_bytes_max=10)  # it refuses values that the others accept
-    state.checker = Validator(smaller, state.checker.level)
+    state.validator = Validator(smaller, state.feature_level)
     for number in range(40):
         world.ask(others[0], "put", key=b"%d" % number, value=b"a value of twenty by")
         world.run(SECOND // 10)

@@ -85,7 +85,7 @@ def test_watchers_are_told_while_the_feature_level_is_held(world: World) -> None
     hold(world, "n1", FEATURE_LEVEL_3)
     for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
         start = restore_cluster(world, data, salt)
-        assert world.nodes["n1"].state.checker.level == FEATURE_LEVEL_3
+        assert world.nodes["n1"].state.feature_level == FEATURE_LEVEL_3
         for revision in seen:
             assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
         assert write(world, 1) == watched_revisions(world, "n1", 6)

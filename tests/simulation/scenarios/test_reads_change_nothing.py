@@ -36,14 +36,14 @@ STEPS = 12
 LOCAL = {
     # They make reads faster, or measure them.
     "get_cache",
-    "changed",
+    "recorded_changes",
     "budget",
     # What was committed.
-    "_base",
+    "_committed_meta",
     "_unwritten",
     # Tools.
     "store",
-    "checker",
+    "validator",
 }
 
 

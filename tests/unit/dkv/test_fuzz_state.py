@@ -56,7 +56,7 @@ def read(replica: Replica, op: RawOp) -> bytes:
     if op[0] != "watch":
         reading = OpenRead(replica.state, (op,))
         return next(filter(None, (reading.step() for _ in range(1_000))))
-    replica.state.changed = None
+    replica.state.stop_recording()
     runner = JobRunner(replica.state)
     Watches(runner).add(AwaitChanges(1, 0, pack((op,)), Caller(""), 60_000))
     while not runner.out:
@@ -111,7 +111,7 @@ class Fuzzer(RandomOperations):
 
     def _read(self, op: RawOp) -> None:
         try:
-            self.one.state.checker.check(op)
+            self.one.state.validator.check(op)
         except InvalidRequestError:
             return
         result = self._read_both(op)

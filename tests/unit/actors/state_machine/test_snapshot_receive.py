@@ -85,7 +85,7 @@ class Receiver:
         self.replica = replica
         self.counters = Counters()
         self.runner = JobRunner(Replica(replica.limits).state)
-        self.runner.state._base = Meta(DISK)
+        self.runner.state._committed_meta = Meta(DISK)
         self.staging = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
         self.copying = SnapshotSender(CHUNK_BYTES)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.kv.access import UNRESTRICTED, _plan
+from dkv.kv.access import UNRESTRICTED, _argument_scopes
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
@@ -60,7 +60,7 @@ def test_a_new_argument_is_noticed(argument: Argument) -> None:
 def test_a_new_row_is_noticed_and_needs_all_keys_meanwhile() -> None:
     row = OperationKind("dump", "read", Role.READER, (), "array")
     assert undeclared(row) == ["dump"]
-    assert _plan(row) == ((0, Scope.ALL),)
+    assert _argument_scopes(row) == ((0, Scope.ALL),)
 
 
 def parts() -> list[tuple[str, Any]]:

@@ -1,0 +1,138 @@
+"""The results of operations that return more than a single value.
+
+Each result is serialized as an array of its fields, so the field order is part of the client
+protocol (docs/protocol.md). A subclass appends optional fields. In paginated results, `token`
+requests the next page and is empty on the last page.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec import Struct
+
+
+class Result(Struct, array_like=True, gc=False):
+    """The base class for results and their rows."""
+
+
+class DeleteRangeResult(Result):
+    """The number of deleted keys, and whether the range still contains keys."""
+
+    count: int
+    has_more: bool
+
+
+class CompactResult(Result):
+    """The oldest revision that is still readable."""
+
+    compacted_revision: int
+
+
+class OpenSessionResult(Result):
+    """A new session, and the idle time after which it expires."""
+
+    session_id: int
+    ttl_ms: int
+
+
+class BranchResult(Result):
+    """Whether a transaction's compares held, and the results of the branch that was executed."""
+
+    succeeded: bool
+    results: list[Any]
+
+
+class TxnResult(BranchResult):
+    """A top-level transaction's result, with the new revision and the number of changed keys."""
+
+    revision: int
+    change_count: int
+
+
+class HashResult(Result):
+    """The hexadecimal state hash after the log entry at `index`."""
+
+    index: int
+    state_hash: str
+
+
+class PageResult(Result):
+    """One page of `history`, `leases` or `space`."""
+
+    rows: Sequence[object]
+    token: bytes
+
+
+class ListItem(Result):
+    """A listed key. The fields are as in `Version`, but `value` is None in a keys-only list."""
+
+    key: bytes
+    value: bytes | None
+    revision: int
+    created: int
+    version: int
+
+
+class FullListItem(ListItem):
+    """A listed key with all its metadata. It is used on request, and for every leased key."""
+
+    author: str
+    wall_ms: int
+    lease: int
+
+
+class ListResult(Result):
+    """One page of `list`. `count` covers the page, or the whole range in a count-only list."""
+
+    items: list[ListItem]
+    count: int
+    token: bytes
+
+
+class ListResultWithTotal(ListResult):
+    """A page with the number of keys on this and all later pages, and the store's revision."""
+
+    total: int
+    current_revision: int
+
+
+class LeaseRow(Result):
+    """One lease. `keys` may be only a subset of its `key_count` keys."""
+
+    lease: int
+    ttl_ms: int
+    remaining_ms: int
+    owner: str
+    key_count: int
+    keys: tuple[bytes, ...]
+
+
+class SpaceRow(Result):
+    """The storage used under one prefix by live keys, and by old versions and tombstones."""
+
+    prefix: bytes
+    key_count: int = 0
+    live_bytes: int = 0
+    history_bytes: int = 0
+
+
+class WatchResult(Result):
+    """The result of one watch poll.
+
+    Attributes:
+        events: The matching changes, in order.
+        cursor: The position at which the next poll continues.
+        through: The last revision whose events have all been delivered.
+        is_at_revision_end: False if the response was cut off in the middle of a revision.
+    """
+
+    events: Sequence[object]
+    cursor: bytes
+    through: int
+    is_at_revision_end: bool
+
+
+class WatchResultWithAccess(WatchResult):
+    """A watch result for a client that also tracks `Access.version`."""
+
+    access_version: int
