@@ -1,16 +1,20 @@
-"""The messages between clients and nodes: one frame each, packed and read here.
+"""Encode and decode the ZeroMQ frames that clients and nodes exchange.
 
-    client → node    [2, id, session, first, lowest, ttl_ms, [operation, …]]
-    etcd port → node the same, and then the user for whom it acts: name, serial, password id
-    node → client    [2, [id, place, errors, revision, results], …]
+    client → node      [2, id, session, first, lowest, ttl_ms, [operation, …]]
+    etcd port → node   the same, followed by user, serial, password_id
+    node → client      [2, [id, place, errors, revision, results], …]
 
-docs/protocol.md explains the fields. A message may come from an attacker, so its memory is bounded
-while it is unpacked: nothing in it is a map, and a large frame has few arrays.
+The etcd port is the node's child process that serves the etcd API. Field names are those of
+docs/protocol.md. A request may come from an attacker, so decoding it must use bounded memory: maps
+are forbidden, and a large frame may contain only a few arrays.
 """
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from dkv.errors import Code
+from msgspec.msgpack import encode
+
+from dkv.errors import RULES, Applied, Code
 from dkv.limits import (
     DEFAULT_REQUEST_TTL_MS,
     INT_MAX,
@@ -19,15 +23,48 @@ from dkv.limits import (
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUEST_TTL_MS,
 )
-from dkv.packing import Unpacker, UnpackError, new, pack, unpack, unpack_fast
+from dkv.packing import Unpacker, UnpackError, pack, pack_array_header, unpack, unpack_fast
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import RawOp
 
-PROTOCOL_VERSION = 2  # the first element of every frame
+PROTOCOL_VERSION = 2
+
+# A request's header and the name of its first operation always fit into this many bytes.
+_PEEK_BYTES = 96
+# Decoding a frame of this size takes a few megabytes at most, whatever the frame contains.
+_SMALL_FRAME_BYTES = 64 * KIB
+# Besides one array per operation, a request has two: the frame and the list of operations.
+_ENVELOPE_ARRAYS = 2
+_HEADER_LENGTH = 6  # The number of elements before the list of operations.
+_HEADER_MAXIMUMS = {
+    "session": INT_MAX,
+    "first": INT_MAX,
+    "lowest": INT_MAX,
+    "ttl_ms": MAX_REQUEST_TTL_MS,
+}
+# The valid numbers of elements after the id: with no user, with a user, and with a password id.
+_FIELD_COUNTS = (5, 7, 8)
+
+_PACKED_VERSION = pack(PROTOCOL_VERSION)
+_REPLY_HEADER = pack_array_header(5)
+_REPLY_WITH_LAG_HEADER = pack_array_header(6)
 
 
+# -- Requests --------------------------------------------------------------------------------------
 class RequestMessage(NamedTuple):
-    """A client's message. `first` is the sequence number of its first operation in the session."""
+    """A client's message.
+
+    Attributes:
+        id: Chosen by the client, and repeated in the replies.
+        session: The client session that deduplicates these writes, or 0.
+        first: The sequence number of the first operation in the session.
+        lowest: The lowest sequence number that the client may still retry.
+        ttl_ms: How long the client waits for the reply.
+        ops: The operations, not yet validated.
+        user: The user on whose behalf the etcd port sends the message, or "".
+        serial: When that user's password or certificate was created, for revocation checks.
+        password_id: Identifies the password with which that user logged in.
+    """
 
     id: int
     session: int
@@ -40,91 +77,149 @@ class RequestMessage(NamedTuple):
     password_id: bytes = b""
 
 
+class UnreadableFrameError(Exception):
+    """A frame does not start with the protocol version and an id, so it cannot get a reply."""
+
+
+class ArrayLimit:
+    """Limits the arrays in one msgpack value. A decoded array takes 30 times its encoded size."""
+
+    def __init__(self, max_arrays: int) -> None:
+        self._remaining = max_arrays
+
+    def count_array(self, items: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Serve as msgpack's `list_hook`, and raise ValueError when the limit is exceeded."""
+        self._remaining -= 1
+        if self._remaining < 0:
+            raise ValueError("too many arrays")
+        return items
+
+
+def reject_type(*_value: Any) -> None:
+    """Serve as msgpack's hook for a type that the protocol forbids, and raise ValueError."""
+    raise ValueError("this type is not used")
+
+
 def pack_message(
-    number: int,
+    message_id: int,
     ops: tuple[RawOp, ...],
     session: int = 0,
     first: int = 0,
     lowest: int = 0,
     ttl_ms: int = DEFAULT_REQUEST_TTL_MS,
 ) -> bytes:
-    return pack((PROTOCOL_VERSION, number, session, first, lowest, ttl_ms, ops))
-
-
-class UnreadableFrameError(Exception):
-    """A frame does not begin like a message of this protocol, with an id. It gets no answer."""
-
-
-_PEEK_BYTES = 96  # the numbers of a message, and the name of its first operation, are in these
-_SMALL_BYTES = 64 * KIB  # so much of anything takes a few MB at most
-# The arrays in a larger frame: the frame, its operations, and each of them.
-_ARRAYS_MAX = MAX_OPERATIONS_PER_MESSAGE + 2
-_ARRAYS_OF_ONE = 3  # the same with one operation
-_FIELDS = (
-    ("session", INT_MAX),
-    ("first", INT_MAX),
-    ("lowest", INT_MAX),
-    ("ttl_ms", MAX_REQUEST_TTL_MS),
-)
-
-
-class ArrayLimit:
-    """Refuses a large frame with too many arrays, which take 30 times their packed size in
-    memory."""
-
-    def __init__(self, arrays_max: int) -> None:
-        self._left = arrays_max
-
-    def count_array(self, items: tuple[Any, ...]) -> tuple[Any, ...]:
-        self._left -= 1
-        if self._left < 0:
-            raise ValueError("too many arrays")
-        return items
+    """Encode a client's frame. See `RequestMessage` for the arguments."""
+    return pack((PROTOCOL_VERSION, message_id, session, first, lowest, ttl_ms, ops))
 
 
 def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestError]:
-    """Read a client's frame: the message's id, and the message or what is wrong with it. Its
-    operations are not checked yet, and there is at least one. Raises `UnreadableFrameError`."""
-    arrays_max = _ARRAYS_MAX if len(frame) <= MAX_MESSAGE_BYTES else _ARRAYS_OF_ONE
+    """Decode an untrusted frame from a client.
+
+    Returns:
+        The message id, and either the message or the error to reply with. A message has at least
+        one operation.
+
+    Raises:
+        UnreadableFrameError: The frame has no valid version and id.
+    """
+    list_hook = None
+    if len(frame) > _SMALL_FRAME_BYTES:
+        max_ops = MAX_OPERATIONS_PER_MESSAGE if len(frame) <= MAX_MESSAGE_BYTES else 1
+        list_hook = ArrayLimit(_ENVELOPE_ARRAYS + max_ops).count_array
     try:
-        found = unpack_fast(
+        version, message_id, *fields = unpack_fast(
             frame,
             use_list=False,
-            list_hook=None if len(frame) <= _SMALL_BYTES else ArrayLimit(arrays_max).count_array,
+            list_hook=list_hook,
             max_array_len=MAX_OPERATIONS_PER_MESSAGE,
             max_map_len=0,
-            max_ext_len=0,  # timestamps do not pass the hook
+            max_ext_len=0,  # Timestamps bypass `ext_hook`.
             ext_hook=reject_type,
         )
-        version, number, *fields = found
-    except Exception:  # see `UnpackError`
-        return read_id(frame), _why_unreadable(len(frame))
-    if version != PROTOCOL_VERSION or type(number) is not int or not 0 <= number <= INT_MAX:
+    except Exception:  # msgpack raises many unrelated exception types.
+        return read_id(frame), _describe_decode_failure(len(frame))
+    _check_version_and_id(version, message_id)
+    if len(fields) in _FIELD_COUNTS:
+        message = RequestMessage(message_id, *fields)
+        if _is_well_formed(message):
+            return message_id, message
+    return message_id, _describe_invalid_fields(fields)
+
+
+def read_id(frame: bytes) -> int:
+    """Decode only the message id of a frame, which may be very large.
+
+    Raises:
+        UnreadableFrameError: The frame has no valid version and id.
+    """
+    unpacker = Unpacker(max_buffer_size=_PEEK_BYTES)
+    unpacker.feed(frame[:_PEEK_BYTES])
+    try:
+        unpacker.read_array_header()
+        version = unpacker.unpack()
+        message_id: int = unpacker.unpack()
+    except Exception as error:
+        raise UnreadableFrameError from error
+    _check_version_and_id(version, message_id)
+    return message_id
+
+
+def peek_operations(frame: bytes) -> tuple[int, str]:
+    """Inspect only the first bytes of an untrusted frame.
+
+    Returns:
+        The declared number of operations, clamped to the valid range, and the name of the first
+        operation, or "" if the name is unreadable.
+    """
+    unpacker = Unpacker(max_buffer_size=_PEEK_BYTES)
+    unpacker.feed(frame[:_PEEK_BYTES])
+    count = 1
+    try:
+        unpacker.read_array_header()
+        for _ in range(_HEADER_LENGTH):
+            unpacker.skip()
+        count = min(max(unpacker.read_array_header(), 1), MAX_OPERATIONS_PER_MESSAGE)
+        unpacker.read_array_header()
+        name = unpacker.unpack()
+    except Exception:
+        return count, ""
+    return count, name if type(name) is str else ""
+
+
+def peek_user(frame: bytes) -> str:
+    """Decode only the `user` field of a frame. Return "" if there is none."""
+    unpacker = Unpacker(max_buffer_size=len(frame))
+    unpacker.feed(frame)
+    try:
+        unpacker.read_array_header()
+        for _ in range(_HEADER_LENGTH + 1):  # Skip the operations too.
+            unpacker.skip()
+        user = unpacker.unpack()
+    except Exception:
+        return ""
+    return user if type(user) is str else ""
+
+
+def _check_version_and_id(version: object, message_id: object) -> None:
+    if version != PROTOCOL_VERSION or type(message_id) is not int or not 0 <= message_id <= INT_MAX:
         raise UnreadableFrameError
-    if len(fields) == 5:
-        fields += ("", 0, b"")
-    elif len(fields) == 7:
-        fields.append(b"")
-    if len(fields) == 8:
-        session, first, lowest, ttl_ms, ops, user, serial, password_id = fields
-        if (
-            type(session) is type(first) is type(lowest) is type(ttl_ms) is type(serial) is int
-            and type(user) is str
-            and type(password_id) is bytes
-            and 0 <= serial < INT_MAX
-            and 0 <= session <= INT_MAX
-            and 0 <= first <= INT_MAX
-            and 0 <= lowest <= INT_MAX
-            and 0 <= ttl_ms <= MAX_REQUEST_TTL_MS
-            and type(ops) is tuple
-            and ops
-        ):
-            return number, new(RequestMessage, (number, *fields))
-    return number, _what_is_wrong(fields)
 
 
-def _why_unreadable(size: int) -> InvalidRequestError:
-    if size > MAX_MESSAGE_BYTES:
+def _is_well_formed(message: RequestMessage) -> bool:
+    return (
+        (type(message.session) is int and 0 <= message.session <= INT_MAX)
+        and (type(message.first) is int and 0 <= message.first <= INT_MAX)
+        and (type(message.lowest) is int and 0 <= message.lowest <= INT_MAX)
+        and (type(message.ttl_ms) is int and 0 <= message.ttl_ms <= MAX_REQUEST_TTL_MS)
+        and (type(message.ops) is tuple and len(message.ops) > 0)
+        and (type(message.serial) is int and 0 <= message.serial < INT_MAX)
+        and type(message.user) is str
+        and type(message.password_id) is bytes
+    )
+
+
+def _describe_decode_failure(frame_size: int) -> InvalidRequestError:
+    if frame_size > MAX_MESSAGE_BYTES:
         message = f"a message of more than {MAX_MESSAGE_BYTES} bytes has one operation"
         return InvalidRequestError(Code.TOO_LARGE, message)
     message = (
@@ -133,95 +228,99 @@ def _why_unreadable(size: int) -> InvalidRequestError:
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
 
-def reject_type(*_value: Any) -> None:
-    """The hook for types of msgpack that the protocol does not use."""
-    raise ValueError("this type is not used")
-
-
-def read_id(frame: bytes) -> int:
-    """Read only the id of a frame, which may be very large. Raises `UnreadableFrameError`."""
-    unpacker = Unpacker(max_buffer_size=_PEEK_BYTES)
-    unpacker.feed(frame[:_PEEK_BYTES])
-    try:
-        unpacker.read_array_header()
-        version = unpacker.unpack()
-        number = unpacker.unpack()
-    except Exception as error:
-        raise UnreadableFrameError from error
-    if version != PROTOCOL_VERSION or type(number) is not int or not 0 <= number <= INT_MAX:
-        raise UnreadableFrameError
-    return number
-
-
-def peek_operations(frame: bytes) -> tuple[int, str]:
-    """Read only how many operations a frame says it has, from 1 to MAX_OPERATIONS_PER_MESSAGE, and
-    the name of the first one, or "". The frame may be anything."""
-    unpacker = Unpacker(max_buffer_size=_PEEK_BYTES)
-    unpacker.feed(frame[:_PEEK_BYTES])
-    count = 1
-    try:
-        unpacker.read_array_header()
-        for _field in range(2 + len(_FIELDS)):  # with the version and the id
-            unpacker.skip()
-        count = min(max(unpacker.read_array_header(), 1), MAX_OPERATIONS_PER_MESSAGE)
-        unpacker.read_array_header()
-        name = unpacker.unpack()
-        return count, name if type(name) is str else ""
-    except Exception:  # see `UnpackError`
-        return count, ""
-
-
-def peek_user(frame: bytes) -> str:
-    """Read only the user for whom the etcd port sends a frame; "" if it names none."""
-    unpacker = Unpacker(max_buffer_size=len(frame))
-    unpacker.feed(frame)
-    try:
-        unpacker.read_array_header()
-        for _field in range(3 + len(_FIELDS)):  # with the version, the id and the operations
-            unpacker.skip()
-        user = unpacker.unpack()
-    except Exception:  # see `UnpackError`
-        return ""
-    return user if type(user) is str else ""
-
-
-def _what_is_wrong(fields: list[Any]) -> InvalidRequestError:
-    for (name, most), value in zip(_FIELDS, fields, strict=False):
-        if type(value) is not int or not 0 <= value <= most:
-            return InvalidRequestError(Code.BAD_REQUEST, f"`{name}` must be between 0 and {most}")
+def _describe_invalid_fields(fields: list[Any]) -> InvalidRequestError:
+    for (name, maximum), value in zip(_HEADER_MAXIMUMS.items(), fields, strict=False):
+        if type(value) is not int or not 0 <= value <= maximum:
+            return InvalidRequestError(
+                Code.BAD_REQUEST, f"`{name}` must be between 0 and {maximum}"
+            )
     message = "a message is [2, id, session, first, lowest, ttl_ms, [operation, …]]"
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
 
-class Reply(NamedTuple):
-    """The answer to some operations of a message, from `place` on.
+# -- Replies ---------------------------------------------------------------------------------------
+# An error on the wire. It is a map so that later releases can add keys; see `build_error`.
+ErrorMap = dict[str, Any]
 
-    `errors` are maps, None if there are none. A refused operation has None in `results` and an
-    error with its `place`. If an error has no `place`, it is that of the whole message. `revision`
-    is the store's when this was answered. `lag_ms` is set for serializable reads."""
+
+class Reply(NamedTuple):
+    """The reply to consecutive operations of one message.
+
+    Attributes:
+        id: The message id.
+        place: The index of the first of these operations in the message.
+        errors: The errors, or None. An error with the key "place" belongs to the operation at that
+            index, and any other error to the whole message.
+        revision: The store's revision when the operations were executed.
+        results: One result per operation, which is None if the operation was rejected.
+        lag_ms: For serializable reads, the time since the node's last contact with a leader.
+    """
 
     id: int
     place: int
-    errors: tuple[dict[str, Any], ...] | None
+    errors: tuple[ErrorMap, ...] | None
     revision: int
     results: tuple[Any, ...]
     lag_ms: int | None = None
 
 
-_REPLY_FIELDS = len(Reply._fields)
+def build_error(code: Code, message: str, applied: Applied, leader: str, **extra: Any) -> ErrorMap:
+    """Build an error for a reply.
+
+    Args:
+        code: The error code.
+        message: What went wrong, or "". The code's standard advice is appended.
+        applied: Whether the request took effect.
+        leader: The leader's name, or "" if no leader is known.
+        **extra: Keys that only some errors have, such as "place".
+    """
+    rule = RULES[code]
+    return {
+        "code": code.name.lower(),
+        "applied": applied,
+        "retry": rule.retry,
+        "leader": leader,
+        "words": f"{message}. {rule.message}" if message else rule.message,
+        **extra,
+    }
+
+
+def pack_reply(message_id: int, op_index: int, response: bytes) -> bytes:
+    """Encode a reply without decoding the results.
+
+    Args:
+        message_id: See `Reply.id`.
+        op_index: See `Reply.place`.
+        response: The packed array [errors, revision, results].
+    """
+    # Short msgpack arrays can be concatenated by replacing their one-byte headers.
+    return _REPLY_HEADER + encode((message_id, op_index))[1:] + response[1:]
+
+
+def append_lag(reply: bytes, lag_ms: int | None) -> bytes:
+    """Add the field `lag_ms` to a reply that `pack_reply` has encoded."""
+    return _REPLY_WITH_LAG_HEADER + reply[1:] + encode(lag_ms)
+
+
+def pack_reply_frame(replies: Sequence[bytes]) -> bytes:
+    """Combine encoded replies into one frame."""
+    return b"".join((pack_array_header(1 + len(replies)), _PACKED_VERSION, *replies))
 
 
 def read_replies(frame: bytes) -> list[Reply]:
-    """Return the replies in a node's frame. What is no reply is left out."""
+    """Decode a node's frame. Malformed replies, and fields that later releases add, are ignored."""
     try:
-        found = unpack(frame, use_list=False)
+        elements = unpack(frame, use_list=False)
     except UnpackError:
         return []
-    if type(found) is not tuple or not found or found[0] != PROTOCOL_VERSION:
+    if type(elements) is not tuple or not elements or elements[0] != PROTOCOL_VERSION:
         return []
+    field_count = len(Reply._fields)
     replies = []
-    for each in found[1:]:
-        is_long = type(each) is tuple and len(each) >= _REPLY_FIELDS - 1
-        if is_long and type(each[0]) is type(each[1]) is int and type(each[4]) is tuple:
-            replies.append(Reply(*each[:_REPLY_FIELDS]))
+    for fields in elements[1:]:
+        if type(fields) is not tuple or len(fields) < field_count - 1:  # `lag_ms` is optional.
+            continue
+        reply = Reply(*fields[:field_count])
+        if type(reply.id) is int and type(reply.place) is int and type(reply.results) is tuple:
+            replies.append(reply)
     return replies

@@ -8,7 +8,7 @@ from dkv.ids import INSECURE_PRINCIPAL, check_name
 from dkv.limits import ClusterLimits
 from dkv.protocol.schema import RawOp, Role
 from dkv.security.certificate import CLIENT_ROLES
-from dkv_actors.gateway.pending import EVERYBODY, Principal
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 
 Prefixes = Iterable[str | bytes]
 _KEY_BYTES = 32
@@ -19,11 +19,11 @@ class Certificates:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
-        self.owners = {INSECURE_PRINCIPAL: EVERYBODY}
+        self.owners = {INSECURE_PRINCIPAL: ANONYMOUS_ADMIN}
         self._serial = 0
 
     def issue(self, name: str | None, role: str | None) -> str:
-        """Return the `user` of a new certificate; without a name, that of `EVERYBODY`."""
+        """Return the `user` of a new certificate; without a name, that of `ANONYMOUS_ADMIN`."""
         if name is None:
             if role is not None:
                 raise Misconfigured('a client with a role needs a name: add name="…"')
@@ -35,7 +35,7 @@ class Certificates:
         self._serial = max(self._wall_ms(), self._serial + 1)
         rank = Role[(role or "writer").upper()]
         key = os.urandom(_KEY_BYTES)
-        not_after = EVERYBODY.not_after
+        not_after = ANONYMOUS_ADMIN.not_after
         self.owners[key.hex()] = Principal(name, rank, not_after, key=key, serial=self._serial)
         return key.hex()
 
@@ -47,7 +47,7 @@ class Certificates:
         """Return the operation that revokes all certificates that `name` has so far."""
         if name == INSECURE_PRINCIPAL or all(each.name != name for each in self.owners.values()):
             raise Misconfigured(f"no client has the name {name!r}: use `cluster.client(name=…)`")
-        return "access_revoke", name, self._serial, EVERYBODY.not_after
+        return "access_revoke", name, self._serial, ANONYMOUS_ADMIN.not_after
 
 
 def build_grants(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[RawOp]:

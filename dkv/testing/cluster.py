@@ -23,17 +23,17 @@ from dkv.protocol.frames import (
     PROTOCOL_VERSION,
     RequestMessage,
     UnreadableFrameError,
+    build_error,
     read_message,
     read_replies,
 )
 from dkv.testing.certificates import build_grants
 from dkv.testing.node import MemoryNode
-from dkv_actors.gateway import replies
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 _IDENTITY = ("name", "role", "read", "write")
 _POLL_MS = 5  # replies that a method of the cluster has caused are sent after this time
-_LOST = (replies.error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
+_LOST = (build_error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
 
 
 class ClientOptions(TypedDict, total=False):

@@ -26,7 +26,7 @@ from dkv.protocol.schema import RawOp, Role
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.gateway.pending import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT, Principal
 from dkv_actors.unsent import UnsentResponses
 from tests.support.outcome import Outcome, outcomes
 

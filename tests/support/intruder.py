@@ -14,7 +14,7 @@ from dkv.packing import pack
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, Role
-from dkv_actors.gateway.pending import Principal
+from dkv_actors.gateway.principal import Principal
 from tests.support.operator import key_of
 from tests.support.thief import AUTHOR
 

@@ -619,8 +619,8 @@ class World(Members, Network):
         leader = self.leader()
         return leader is not None and all(
             node.actors is not None
-            and node.actors.gateway._turn.led.is_bootstrapped
-            and node.actors.gateway._turn.led.leader == leader
+            and node.actors.gateway._turn.cluster.is_bootstrapped
+            and node.actors.gateway._turn.cluster.leader == leader
             for node in map(self.nodes.__getitem__, names or self.running())
         )
 

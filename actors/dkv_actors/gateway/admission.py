@@ -1,20 +1,17 @@
-"""Checks clients' messages: which operations are in them, and whether this client may use them.
+"""Authenticate, decode and validate clients' messages, and check the sender's role.
 
-A message may come from an attacker until it is checked. Rights follow from the User-Id of its
-connection (the Curve key, and the certificate that was shown for it), never from anything that the
-client writes into the message. They are checked for where a message goes: one with a session goes
-into the log as a whole, so its sender must be a writer, whatever is in it.
+A message is untrusted until it has passed these checks. Its sender is identified by the ZAP User-Id
+of the connection, which is the client's CURVE key, and by the certificate that was presented for
+that key. A key whose certificate is revoked becomes unauthenticated again, and every reply to it
+reports the revocation.
 
-A key whose certificate is revoked is a guest again, and is told why whatever it sends.
-
-Only the node's own child, the etcd port, may name a user in a message. The message then has that
-user's rights instead of the child's.
+The only sender that may state an identity inside a message is the etcd port, the node's child
+process that serves the etcd API. Such a message has the permissions of the stated user.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
-from itertools import count, groupby
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -31,7 +28,7 @@ from dkv.limits import (
 )
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
-from dkv.packing import new
+from dkv.protocol import ops
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.frames import (
     RequestMessage,
@@ -41,363 +38,405 @@ from dkv.protocol.frames import (
     read_id,
     read_message,
 )
-from dkv.protocol.ops import OPERATIONS, from_wire, named_arguments
-from dkv.protocol.schema import OperationKind, RawOp, Role
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Operation, OperationKind, RawOp, Role
 from dkv.protocol.txn import WriteFlags, copies_values
 from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
-from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, PendingRequest, Principal, ReplyAddress
+from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, ETCD_PORT, Principal
 
-# Returns the owner of a certificate, given its text, the connection's Curve key (Z85) and Unix
-# seconds. Raises `InvalidRequestError` with one of the certificate codes.
+# Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
+# seconds. It returns the certificate's owner, or raises `InvalidRequestError`.
 Verifier = Callable[[bytes, str, int], Principal]
 
+# All unauthenticated clients share one set of limits. No certificate can have this name.
+UNAUTHENTICATED_ACCOUNT = "the group of guests"
 
-class Refusal(NamedTuple):
-    """An operation or message that is refused, and why. `name` has asked for it, if the sender is
-    known, and `op` is its first operation, if that was read."""
+_DEFAULT_FLAGS = WriteFlags()
+# Using a session needs the same role as opening one. The name appears in error messages.
+_SESSION_USE = replace(ops.OpenSession.kind, name="a session")
+_RAW_OPEN_SESSION = ops.OpenSession().to_wire()
+# Each new session may evict another session of the same principal.
+_MAX_NEW_SESSIONS_PER_MESSAGE = 16
+_SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
+
+
+class RejectedRequest(NamedTuple):
+    """An operation or a whole message that was not admitted.
+
+    Attributes:
+        reply_to: The destination of the error reply.
+        code: The error code.
+        message: The explanation.
+        sender: The principal's name, if known.
+        raw_op: The first operation, if the message was decoded.
+    """
 
     reply_to: ReplyAddress
     code: Code
     message: str
-    name: str = ""
-    op: Any = None
-
-
-GUESTS = "the group of guests"  # they share one account; no certificate can have this name
-_PLAIN = WriteFlags()
-_SESSION = replace(OPERATIONS["open_session"], name="a session")
-_OPEN = ("open_session",)
-_SESSIONS_MAX = 16  # that one message may open; each may end another one of the same name
-_SCALARS = frozenset((bytes, int, str, bool, type(None)))
+    sender: str = ""
+    raw_op: RawOp = ()
 
 
 class Admission:
+    """Turns frames from clients into pending or rejected requests.
+
+    Args:
+        limits: The cluster's size limits.
+        verify: Verifies certificates. None disables security, so that all clients are admins.
+        counters: Counts the rejections.
+
+    Attributes:
+        validator: The validator for the cluster's current feature level (see `dkv.release`).
+        access: This node's copy of the grants, revocations and users.
+        is_access_current: False while the node is catching up, so that `access` may be outdated.
+    """
+
     def __init__(self, limits: ClusterLimits, verify: Verifier | None, counters: Counters) -> None:
-        """If `verify` is None, there is no security, and all clients are admins."""
-        self._limits = limits
-        self.checker = Validator(limits, BOOTSTRAP_LEVEL)
-        self.is_level_stale = True  # see `LeaderChanged`
-        self.access = UNRESTRICTED  # see `AccessChanged`
+        self.validator = Validator(limits, BOOTSTRAP_LEVEL)
+        self.access = UNRESTRICTED
         self.is_access_current = verify is None
-        self._newest = Validator(limits, INT_MAX)
+        self._limits = limits
+        self._is_level_stale = True
+        self._max_level_validator = Validator(limits, INT_MAX)
         self._verify = verify
         self._counters = counters
-        self._principals: OrderedDict[str, Principal] = OrderedDict()  # also revoked ones
+        # An LRU cache of verified certificates by User-Id. It includes revoked certificates.
+        self._principals: OrderedDict[str, Principal] = OrderedDict()
 
-    def change_access(self, access: Access) -> frozenset[str]:
-        """Note the new grants and revocations. Returns the keys that are guests again."""
-        before = self.access
+    def update_access(self, access: Access) -> frozenset[str]:
+        """Store new access rules, and return the User-Ids whose certificates they newly revoke."""
+        previous = self.access
         self.access = access
-        if access.revoked == before.revoked:
+        if access.revoked == previous.revoked:
             return frozenset()
-        callers = [(user, owner.caller) for user, owner in self._principals.items()]
-        return frozenset(u for u, c in callers if access.is_revoked(c) and not before.is_revoked(c))
-
-    def revocation_of(self, principal: Principal) -> str:
-        """The sentence that says that this certificate is revoked; empty if it is not."""
-        return self.access.denial_reason(principal.caller, from_wire(_OPEN))
-
-    def set_access_current(self, is_current: bool) -> None:
-        """Note whether `access` is current. Without security, there is nothing to wait for."""
-        self.is_access_current = is_current or self._verify is None
-
-    def rise(self, level: int) -> None:
-        """Note the cluster's committed feature level: operations of it may be used now."""
-        if level != self.checker.level:
-            self.checker = Validator(self._limits, level)
-
-    def owner_of(self, user: str) -> Principal | None:
-        """Whose certificate this key has shown, unless it is revoked. Any thread may call this."""
-        owner = EVERYBODY if self._verify is None else self._principals.get(user)
-        return (
-            None
-            if owner and self.access.revoked and self.access.is_revoked(owner.caller)
-            else owner
+        return frozenset(
+            user_id
+            for user_id, principal in self._principals.items()
+            if access.is_revoked(principal.caller) and not previous.is_revoked(principal.caller)
         )
 
-    def account_of(self, user: str, frame: bytes) -> str:
-        """The name that a key's message counts for, in `ClientLimiter` and fair queues.
+    def set_access_current(self, is_current: bool) -> None:
+        """Record whether `access` is up to date. Without security, it always counts as such."""
+        self.is_access_current = is_current or self._verify is None
 
-        What the etcd port sends for a user counts for that user. The port has a connection for each
-        user, so this also decides who pays for unsent responses.
+    def set_feature_level(self, level: int, is_stale: bool = False) -> None:
+        """Record the cluster's committed feature level, and whether it may have risen since."""
+        self._is_level_stale = is_stale
+        if level != self.validator.level:
+            self.validator = Validator(self._limits, level)
+
+    def revocation_reason(self, principal: Principal) -> str:
+        """Return the error message if the principal's credentials are revoked, otherwise ""."""
+        # This operation needs no grant, so only a revocation can deny it.
+        return self.access.denial_reason(principal.caller, ops.OpenSession())
+
+    def find_principal(self, user_id: str) -> Principal | None:
+        """Return a key's principal, or None if it is unauthenticated or revoked. Thread-safe."""
+        principal = ANONYMOUS_ADMIN if self._verify is None else self._principals.get(user_id)
+        if principal and self.access.revoked and self.access.is_revoked(principal.caller):
+            return None
+        return principal
+
+    def find_account(self, user_id: str, frame: bytes) -> str:
+        """Return the principal name that limits and fair queues charge for a frame.
+
+        A frame that the etcd port sends for a user is charged to that user. The port has one
+        connection per user, so this also decides who is charged for unsent replies.
         """
         if self._verify is None:
             return ""
-        owner = self.owner_of(user)
-        if owner is ETCD_PORT and (name := peek_user(frame)) in self.access.users:
-            return name
-        return owner.name if owner else GUESTS
+        principal = self.find_principal(user_id)
+        if principal is ETCD_PORT and (user := peek_user(frame)) in self.access.users:
+            return user
+        return principal.name if principal else UNAUTHENTICATED_ACCOUNT
 
-    def read(self, msg: FromClient, now: Instant) -> Iterable[PendingRequest | Refusal]:
-        """What is in a client's message, admitted or refused. Empty for a message that gets no
-        answer at all."""
-        principal = self._principal(msg.user_id, now)
+    def admit(self, msg: FromClient, now: Instant) -> Sequence[PendingRequest | RejectedRequest]:
+        """Return the requests in a frame. A frame without a readable message id has none."""
+        principal = self._find_unexpired_principal(msg.user_id, now)
         message: RequestMessage | InvalidRequestError
         try:
             if principal is None and not self._is_worth_decoding(msg):
-                number = read_id(msg.frame)
-                message = self._not_shown(msg.user_id)
+                message_id = read_id(msg.frame)
+                message = self._unauthenticated_error(msg.user_id)
             else:
-                number, message = read_message(msg.frame)
+                message_id, message = read_message(msg.frame)
         except UnreadableFrameError:
             self._counters.add("client_messages_malformed")
             return ()
-        whole = new(ReplyAddress, (msg.client, number, 0, True, msg.address))
+        reply_to = ReplyAddress(msg.client, message_id, ip_address=msg.address)
         try:
             if isinstance(message, InvalidRequestError):
                 raise message
             if principal is None:
-                principal = self._present(msg.user_id, message, now)
+                principal = self._authenticate(msg.user_id, message, now)
             if message.user:
-                principal = self._user(principal, message)
-            if len(msg.frame) > self._limits.request_bytes_max:
-                size = len(msg.frame)
-                most = self._limits.request_bytes_max
-                why = f"the message has {size} bytes, the limit is {most}"
-                raise InvalidRequestError(Code.TOO_LARGE, why)
+                principal = self._impersonate_user(principal, message)
+            max_bytes = self._limits.request_bytes_max
+            if len(msg.frame) > max_bytes:
+                reason = f"the message has {len(msg.frame)} bytes, the limit is {max_bytes}"
+                raise InvalidRequestError(Code.TOO_LARGE, reason)
             if message.session:
-                return (self._check_numbered(whole, principal, message, now.us),)
+                return (self._admit_session_writes(reply_to, principal, message, now.us),)
             if len(message.ops) == 1:
-                kind = self._check_one(principal, message.ops[0])
-                return (self._admit(whole, principal, message, kind, message.ops, now.us),)
-            return [*self._check_parts(whole, principal, message, now.us)]
+                op = self._parse_and_authorize(principal, message.ops[0])
+                return (self._admit_group(reply_to, principal, message, [op], now.us),)
+            return self._admit_groups(reply_to, principal, message, now.us)
         except InvalidRequestError as error:
-            op = None if isinstance(message, InvalidRequestError) else message.ops[0]
-            return (self._refuse(whole, error, principal or self._principals.get(msg.user_id), op),)
+            raw_op = () if isinstance(message, InvalidRequestError) else message.ops[0]
+            sender = principal or self._principals.get(msg.user_id)
+            return (self._reject(reply_to, error, sender, raw_op),)
 
-    def refuse(self, msg: FromClient, code: Code, message: str) -> Iterable[Refusal]:
-        """Refuse a client's message without a look at its operations."""
+    def reject_frame(self, msg: FromClient, code: Code, reason: str) -> RejectedRequest | None:
+        """Reject a frame without decoding it. Return None if it has no readable message id."""
         try:
-            whole = ReplyAddress(msg.client, read_id(msg.frame))
+            reply_to = ReplyAddress(msg.client, read_id(msg.frame))
         except UnreadableFrameError:
             self._counters.add("client_messages_malformed")
-            return ()
-        return (self._refuse(whole, InvalidRequestError(code, message)),)
+            return None
+        return self._reject(reply_to, InvalidRequestError(code, reason))
 
-    # -- operations ------------------------------------------------------------------------------
-    def _check_numbered(
-        self, whole: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
+    # -- Validation --------------------------------------------------------------------------------
+    def _admit_session_writes(
+        self, reply_to: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
     ) -> PendingRequest:
-        """Check a message with a session. It stays one, because a retry must be the same again. So
-        an invalid operation among others goes into the log with them, and is refused there. It
-        needs the rights for it all the same: it may be valid there, if the level rises before."""
-        ops = message.ops
-        check = self.checker.check
-        _check_rights(principal, _SESSION, ops[0])
-        _check_sequences(message)
+        """Admit a message with a session as a single request.
+
+        The message cannot be split, because a retry must be identical. It enters the Raft log as a
+        whole, so its sender must be a writer whatever it contains. An invalid operation among
+        others is rejected only when it is applied. The sender still needs that operation's role,
+        because the operation becomes valid if the feature level rises in the meantime.
+        """
+        _check_role(principal, _SESSION_USE)
+        _check_sequence_numbers(message)
+        writes: list[Operation | RawOp] = []
         kinds: dict[str, OperationKind] = {}
-        for op in ops:
+        for raw_op in message.ops:
             try:
-                kinds[op[0]] = check(op)
+                op = self.validator.parse(raw_op)
             except InvalidRequestError:
-                if len(ops) == 1 or not _is_flat(op):
+                if len(message.ops) == 1 or not _is_flat(raw_op):
                     raise
-                if op[0] in OPERATIONS:
-                    kinds[op[0]] = OPERATIONS[op[0]]
+                writes.append(raw_op)
+                if kind := OPERATIONS.get(ops.operation_name(raw_op)):
+                    kinds[kind.name] = kind
+            else:
+                writes.append(op)
+                kind = op.kind
+                kinds[kind.name] = kind
         if not kinds:
-            check(ops[0])  # no operation is known: this raises
+            # All operations are unknown, so this raises the error for the first one.
+            self.validator.check(message.ops[0])
         for kind in kinds.values():
             if not kind.is_sequenced:
-                why = f"{kind.name} has no sequence: send it without a session"
-                raise InvalidRequestError(Code.BAD_REQUEST, why)
-            _check_rights(principal, kind, ops[0])
-        traits = classify_writes(ops, self._newest)
-        first = next(iter(kinds.values()))
-        return PendingRequest(whole, principal, message, first, ops, traits, now_us)
+                reason = f"{kind.name} has no sequence: send it without a session"
+                raise InvalidRequestError(Code.BAD_REQUEST, reason)
+            _check_role(principal, kind)
+        flags = classify_writes(writes, self._max_level_validator)
+        first_kind = next(iter(kinds.values()))
+        first_op = writes[0] if isinstance(writes[0], Operation) else None
+        return PendingRequest(
+            reply_to, principal, message, first_kind, message.ops, first_op, flags, now_us
+        )
 
-    def _check_parts(
-        self, whole: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
-    ) -> Iterator[PendingRequest | Refusal]:
-        """Check a message without a session: neighbours of one kind are answered together, all
-        other operations one by one."""
-        if len(message.ops) > _SESSIONS_MAX:
-            opened = sum(op == _OPEN for op in message.ops)
-            if opened > _SESSIONS_MAX:
-                why = f"a message opens {_SESSIONS_MAX} sessions at most, this one {opened}"
-                raise InvalidRequestError(Code.BAD_REQUEST, why)
-        checked = [self._check_one(principal, op) for op in message.ops]
-        place = 0
-        for _same, group in groupby(zip(count(), checked, message.ops, strict=False), _group_of):
-            kinds = [kind for _place, kind, _op in group]
-            end = place + len(kinds)
-            is_whole = len(kinds) == len(checked)
-            reply_to = ReplyAddress(whole.client, whole.id, place, is_whole, whole.address)
-            yield self._admit(
-                reply_to, principal, message, kinds[0], message.ops[place:end], now_us
-            )
-            place = end
+    def _admit_groups(
+        self, reply_to: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
+    ) -> list[PendingRequest | RejectedRequest]:
+        """Split a message without a session into groups of similar, adjacent operations."""
+        _check_new_session_count(message)
+        requests: list[PendingRequest | RejectedRequest] = []
+        group: list[Operation] = []
+        group_key = None
 
-    def _admit(
+        def finish_group(end: int) -> None:
+            if group:
+                is_whole = len(group) == len(message.ops)
+                address = replace(reply_to, op_index=end - len(group), is_whole_message=is_whole)
+                requests.append(self._admit_group(address, principal, message, group, now_us))
+                group.clear()
+
+        for index, raw_op in enumerate(message.ops):
+            try:
+                op = self._parse_and_authorize(principal, raw_op)
+            except InvalidRequestError as error:
+                finish_group(index)
+                address = replace(reply_to, op_index=index, is_whole_message=False)
+                requests.append(self._reject(address, error, principal, raw_op))
+                continue
+            key = _grouping_key(op)
+            if key is None or key != group_key:
+                finish_group(index)
+                group_key = key
+            group.append(op)
+        finish_group(len(message.ops))
+        return requests
+
+    def _admit_group(
         self,
         reply_to: ReplyAddress,
         principal: Principal,
         message: RequestMessage,
-        kind: OperationKind | InvalidRequestError,
-        ops: tuple[RawOp, ...],
+        group: list[Operation],
         now_us: int,
-    ) -> PendingRequest | Refusal:
-        """Admit or refuse neighbours of one kind. `kind` is what `_check_one` says of the first."""
-        try:
-            if isinstance(kind, InvalidRequestError):
-                raise kind
-            traits = classify_writes(ops, self._newest) if kind.route == "write" else _PLAIN
-        except InvalidRequestError as error:
-            return self._refuse(reply_to, error, principal, ops[0])
-        return PendingRequest(reply_to, principal, message, kind, ops, traits, now_us)
+    ) -> PendingRequest | RejectedRequest:
+        """Create the request for the operations that start at `reply_to.op_index`."""
+        raw_ops = message.ops[reply_to.op_index : reply_to.op_index + len(group)]
+        kind = group[0].kind
+        flags = _DEFAULT_FLAGS
+        if kind.route == "write":
+            try:
+                flags = classify_writes(group, self._max_level_validator)
+            except InvalidRequestError as error:
+                return self._reject(reply_to, error, principal, raw_ops[0])
+        return PendingRequest(reply_to, principal, message, kind, raw_ops, group[0], flags, now_us)
 
-    def _check_one(self, principal: Principal, op: RawOp) -> OperationKind | InvalidRequestError:
-        try:
-            kind = self.checker.check(op)
-            _check_rights(principal, kind, op)
-        except InvalidRequestError as error:
-            return error
-        return kind
+    def _parse_and_authorize(self, principal: Principal, raw_op: RawOp) -> Operation:
+        op = self.validator.parse(raw_op)
+        _check_role(principal, op.kind)
+        if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
+            reason = f"the certificate is {principal.name}'s, so only that node may join"
+            raise InvalidRequestError(Code.DENIED, reason)
+        return op
 
-    def _refuse(
+    def _reject(
         self,
         reply_to: ReplyAddress,
         error: InvalidRequestError,
-        by: Principal | None = None,
-        op: Any = None,
-    ) -> Refusal:
+        sender: Principal | None = None,
+        raw_op: RawOp = (),
+    ) -> RejectedRequest:
         # The traceback refers to stack frames that hold both the error and the client's message.
         # That cycle would keep megabytes per rejected message until the next garbage collection.
         error.__traceback__ = None
-        if self.is_level_stale and isinstance(
-            error, FeatureLevelError
-        ):  # the client must not give up
-            error = InvalidRequestError(
-                Code.NOT_READY, "the cluster's feature level is not known here yet"
-            )
+        if self._is_level_stale and isinstance(error, FeatureLevelError):
+            # The cluster may already support the feature, so the error must be retryable.
+            reason = "the cluster's feature level is not known here yet"
+            error = InvalidRequestError(Code.NOT_READY, reason)
         self._counters.add(f"refused_{error.code.name.lower()}")
-        return Refusal(reply_to, error.code, error.message, by.name if by else "", op)
+        sender_name = sender.name if sender else ""
+        return RejectedRequest(reply_to, error.code, error.message, sender_name, raw_op)
 
-    # -- principals and guests -------------------------------------------------------------------
-    def _principal(self, user: str, now: Instant) -> Principal | None:
-        principal = self.owner_of(user)
-        if principal is None or principal is EVERYBODY:
+    # -- Authentication ----------------------------------------------------------------------------
+    def _find_unexpired_principal(self, user_id: str, now: Instant) -> Principal | None:
+        principal = self.find_principal(user_id)
+        if principal is None or principal is ANONYMOUS_ADMIN:
             return principal
-        if principal.not_after < now.wall_ms // 1000:  # its last second counts, as in `_present`
-            del self._principals[user]
+        # As in the verifier, a certificate is still valid during the second `not_after`.
+        if principal.not_after < now.wall_ms // 1000:
+            del self._principals[user_id]
             return None
-        self._principals.move_to_end(user)
+        self._principals.move_to_end(user_id)
         return principal
 
-    def _is_worth_decoding(self, request: FromClient) -> bool:
-        """Whether to decode a frame of an unauthenticated client, judged by its first bytes."""
-        if len(request.frame) > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
+    def _is_worth_decoding(self, msg: FromClient) -> bool:
+        """Decide from its first bytes whether to decode a frame of an unauthenticated client."""
+        if len(msg.frame) > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             return False
         # The audit log records what a revoked certificate tried to do.
-        is_revoked = request.user_id in self._principals
-        count, name = peek_operations(request.frame)
-        return count == 1 and (name == "present" or is_revoked)
+        is_revoked = msg.user_id in self._principals
+        op_count, op_name = peek_operations(msg.frame)
+        return op_count == 1 and (op_name == "present" or is_revoked)
 
-    def _present(self, user: str, message: RequestMessage, now: Instant) -> Principal:
-        """Read a guest's message, which may only present its certificate. Raises `InvalidRequestError` for
-        anything else."""
+    def _authenticate(self, user_id: str, message: RequestMessage, now: Instant) -> Principal:
+        """Verify the certificate that an unauthenticated client presents; reject anything else."""
         assert self._verify is not None
-        match message:
-            case RequestMessage(ops=(("present", bytes(text)),)):
-                principal = self._verify(text, user, now.wall_ms // 1000)
+        match message.ops:
+            case [("present", bytes(certificate))]:
+                principal = self._verify(certificate, user_id, now.wall_ms // 1000)
             case _:
-                raise self._not_shown(user)
-        self._principals[user] = principal
+                raise self._unauthenticated_error(user_id)
+        self._principals[user_id] = principal
         if len(self._principals) > MAX_CONNECTIONS:
             self._principals.popitem(last=False)
-        if self.revocation_of(principal):
-            raise self._not_shown(user)
+        if self.revocation_reason(principal):
+            raise self._unauthenticated_error(user_id)
         return principal
 
-    def _user(self, sender: Principal, message: RequestMessage) -> Principal:
-        """Return the user for whom a message is sent. Raises `InvalidRequestError`."""
+    def _impersonate_user(self, sender: Principal, message: RequestMessage) -> Principal:
+        """Return the user on whose behalf the etcd port has sent a message."""
         if sender is not ETCD_PORT:
-            raise InvalidRequestError(
-                Code.DENIED, "only a secured node's own etcd port acts for users"
-            )
+            reason = "only a secured node's own etcd port acts for users"
+            raise InvalidRequestError(Code.DENIED, reason)
         role = self.access.user_role(message.user)
         if not role:
-            raise InvalidRequestError(
-                Code.DENIED, f"there is no user {message.user[:MAX_NAME_BYTES]!r}"
-            )
-        user = sender._replace(
+            reason = f"there is no user {message.user[:MAX_NAME_BYTES]!r}"
+            raise InvalidRequestError(Code.DENIED, reason)
+        user = Principal(
             name=message.user,
             role=Role[role.upper()],
+            not_after=sender.not_after,
             serial=message.serial,
             key=message.password_id,
             user_role=role,
         )
-        if why := self.revocation_of(user):
-            raise InvalidRequestError(Code.DENIED, why)
+        if reason := self.revocation_reason(user):
+            raise InvalidRequestError(Code.DENIED, reason)
         return user
 
-    def _not_shown(self, user: str) -> InvalidRequestError:
-        """The refusal of a guest's message."""
-        if user in self._principals and (why := self.revocation_of(self._principals[user])):
-            return InvalidRequestError(Code.DENIED, why)
-        return InvalidRequestError(
-            Code.CERTIFICATE_NEEDED, "this connection has not shown a certificate"
+    def _unauthenticated_error(self, user_id: str) -> InvalidRequestError:
+        principal = self._principals.get(user_id)
+        if principal and (reason := self.revocation_reason(principal)):
+            return InvalidRequestError(Code.DENIED, reason)
+        reason = "this connection has not shown a certificate"
+        return InvalidRequestError(Code.CERTIFICATE_NEEDED, reason)
+
+
+def _grouping_key(op: Operation) -> str | None:
+    """Return a key that is equal for operations that may share a request, or None to stay alone."""
+    if type(op) is ops.Get:
+        if op.revision:
+            return None
+        return "serializable get" if op.serializable else "linearizable get"
+    if op.kind.route != "write" or type(op) is ops.Txn or copies_values(op):
+        return None
+    return "lease renewal" if type(op) is ops.Renew else "simple write"
+
+
+def _is_flat(raw_op: object) -> bool:
+    """Return whether an invalid operation is safe to put into the Raft log.
+
+    Nested arrays could exceed the decoder's depth limit inside a log entry.
+    """
+    return type(raw_op) is tuple and bool(raw_op) and _SCALAR_TYPES.issuperset(map(type, raw_op))
+
+
+def _check_role(principal: Principal, kind: OperationKind) -> None:
+    """Raise `InvalidRequestError` unless the principal may use this kind of operation."""
+    if kind.allows_nodes:
+        if not principal.is_node and principal.role < Role.ADMIN:
+            raise InvalidRequestError(Code.DENIED, f"{kind.name} needs a node's certificate")
+    elif principal.is_node and kind.name != "present":
+        reason = (
+            f"{principal.name}'s certificate is a node's, so it may only join; "
+            f"{kind.name} needs a client's certificate"
         )
-
-
-def _group_of(placed: tuple[int, OperationKind | InvalidRequestError, RawOp]) -> Any:
-    """Neighbours of the same kind are answered together: simple writes, renewals, and gets of the
-    present with one consistency."""
-    place, kind, op = placed
-    if isinstance(kind, InvalidRequestError):
-        return place
-    if kind.name == "get":
-        if len(op) > 3 and op[3]:
-            return place
-        return "old get" if len(op) > 2 and op[2] else "get"
-    if kind.route != "write" or kind.name == "txn" or copies_values(from_wire(op)):
-        return place
-    return "renew" if kind.name == "renew" else "write"
-
-
-def _is_flat(op: Any) -> bool:
-    """Whether an invalid operation may go into the log. Nested arrays could be too deep there."""
-    return type(op) is tuple and bool(op) and _SCALARS.issuperset(map(type, op))
-
-
-def _check_rights(principal: Principal, kind: OperationKind, op: RawOp) -> None:
-    if kind.allows_nodes or principal.is_node:
-        _check_node(principal, kind, op)
+        raise InvalidRequestError(Code.DENIED, reason)
     if principal.role < kind.role:
-        message = (
+        reason = (
             f"{principal.name} has the role {principal.role.name.lower()}; "
             f"{kind.name} needs {kind.role.name.lower()}"
         )
-        raise InvalidRequestError(Code.DENIED, message)
+        raise InvalidRequestError(Code.DENIED, reason)
 
 
-def _check_node(principal: Principal, kind: OperationKind, op: RawOp) -> None:
-    """Check the rights of nodes' certificates: they may only let their own node join. What nodes
-    ask for is open to them and to admins."""
-    if not kind.allows_nodes:
-        if kind.name != "present":
-            message = f"{principal.name}'s certificate is a node's, so it may only join"
-            raise InvalidRequestError(
-                Code.DENIED, f"{message}; {kind.name} needs a client's certificate"
-            )
-    elif not principal.is_node:
-        if principal.role < Role.ADMIN:
-            raise InvalidRequestError(Code.DENIED, f"{kind.name} needs a node's certificate")
-    elif named_arguments(op).get("name", principal.name) != principal.name:
-        raise InvalidRequestError(
-            Code.DENIED, f"the certificate is {principal.name}'s, so only that node may join"
+def _check_new_session_count(message: RequestMessage) -> None:
+    session_count = message.ops.count(_RAW_OPEN_SESSION)
+    if session_count > _MAX_NEW_SESSIONS_PER_MESSAGE:
+        reason = (
+            f"a message opens {_MAX_NEW_SESSIONS_PER_MESSAGE} sessions at most, "
+            f"this one {session_count}"
         )
+        raise InvalidRequestError(Code.BAD_REQUEST, reason)
 
 
-def _check_sequences(message: RequestMessage) -> None:
-    """Check the sequences of a message. Raises `InvalidRequestError` if they contradict each other."""
-    first = message.first
-    lowest = message.lowest
-    if first < 1 or lowest < 1:
+def _check_sequence_numbers(message: RequestMessage) -> None:
+    if message.first < 1 or message.lowest < 1:
         raise InvalidRequestError(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
-    if lowest > first:
+    if message.lowest > message.first:
         raise InvalidRequestError(Code.STALE, "`first` is below `lowest`, so it was settled before")
-    if first + len(message.ops) - lowest > SEQUENCE_WINDOW:
-        why = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"
-        raise InvalidRequestError(Code.SEQUENCE_WINDOW, why)
+    if message.first + len(message.ops) - message.lowest > SEQUENCE_WINDOW:
+        reason = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"
+        raise InvalidRequestError(Code.SEQUENCE_WINDOW, reason)

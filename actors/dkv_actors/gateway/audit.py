@@ -1,99 +1,116 @@
-"""Logs and counts what clients were denied, and what admins ask for.
+"""The audit log: denied requests and administrative actions.
 
     denied  web at 10.0.0.7: put key='config/db': web may not write ...
     admin   alice at 10.0.0.2: access_grant name='web' prefix='apps/web/' write=True
 
-An admin's request is logged before it is executed. A line at its answer would be missing if the
-admin did not wait for that. Each kind of line has its own limit, so refusals cannot hide actions.
-A line names only the arguments that are listed here, and so never a value.
+An administrative action is logged before it is executed, because the admin may disconnect before
+the reply. Denials and actions have separate rate limits, so that a flood of denials cannot hide an
+action. Only allowlisted arguments are logged, and never the value of a key.
 """
 
 from typing import Any
 
 from dkv.counters import Counters
-from dkv.errors import Code
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.messages.messages import Reason
+from dkv.protocol import ops
 from dkv.protocol.ops import OPERATIONS, UNKNOWN, operation_name
-from dkv.protocol.schema import Role
+from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 from dkv_actors.gateway.turn import Turn
 
-# `tail` changes nothing and shows no values, and a dashboard asks for it all the time.
-ACTIONS = frozenset([name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN]) - {
-    "tail"
-}
-_OF_KEYS = ("key", "start", "end", "prefix", "to", "lease", "revision", "keep")
-_OF_ACCESS = ("name", "role", "write", "on", "serial", "until")
-_SHOWN = frozenset((*_OF_KEYS, *_OF_ACCESS, "peer_address", "client_address", "learner", "force"))
-_SHOWN_BYTES_MAX = 128  # of one argument
+# `tail` is exempt: it changes nothing, reveals no values, and a dashboard polls it constantly.
+AUDITED_OPERATIONS = frozenset(
+    name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN and name != "tail"
+)
+_KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
+_ACCESS_ARGUMENTS = {"name", "role", "write", "on", "serial", "until"}
+_MEMBER_ARGUMENTS = {"peer_address", "client_address", "learner", "force"}
+_LOGGED_ARGUMENTS = _KEY_ARGUMENTS | _ACCESS_ARGUMENTS | _MEMBER_ARGUMENTS
+_MAX_ARGUMENT_LENGTH = 128
 
 
-def _text_of(op: Any) -> str:
-    """An operation with its arguments, shortened and escaped. It may be invalid."""
-    name = operation_name(op)
-    if name == UNKNOWN:
-        return "an unknown operation"
-    words = [name]
-    for argument, value in zip(OPERATIONS[name].arguments, op[1:], strict=False):
-        if argument.name not in _SHOWN or type(value) is not argument.type:
-            continue
-        if name in ("access_revoke", "access_unrevoke") and argument.name == "key":
-            value = value.hex()
-        if isinstance(value, bytes | str):
-            more = "..." if len(value) > _SHOWN_BYTES_MAX else ""
-            value = ascii(value[:_SHOWN_BYTES_MAX]).removeprefix("b") + more
-        words.append(f"{argument.name}={value}")
-    return " ".join(words)
+class AuditLog:
+    """Logs and counts denials and administrative actions."""
+
+    def __init__(self, turn: Turn, counters: Counters) -> None:
+        self._counters = counters
+        self._denials = _RateLimitedLog(turn, "warning", "denied", MAX_DENIED_LINES_PER_S)
+        self._actions = _RateLimitedLog(turn, "info", "admin", MAX_ADMIN_LINES_PER_S)
+        self._last_snapshot_client = b""
+
+    def record_denial(
+        self, sender: str, reply_to: ReplyAddress, raw_op: RawOp, explanation: str
+    ) -> None:
+        """Record that an operation was denied, or a whole message that starts with it."""
+        self._counters.add("denied")
+        self._denials.write(sender, reply_to, raw_op, explanation)
+
+    def record_actions(self, request: PendingRequest) -> None:
+        """Record the audited operations in a request. A snapshot is logged once, not per page."""
+        if isinstance(request.op, ops.Snapshot):
+            if request.op.after and request.client == self._last_snapshot_client:
+                return
+            self._last_snapshot_client = request.client
+        for raw_op in request.unpack_writes() or (request.raw_op,):
+            if operation_name(raw_op) in AUDITED_OPERATIONS:
+                self._counters.add("admin_actions")
+                self._actions.write(request.principal.name, request.reply_to, raw_op)
 
 
-class _Lines:
-    """The lines of one reason: at most `most` in a second, and beyond that the first of each name,
-    so that nobody can hide another. The next line says how many were left out."""
+class _RateLimitedLog:
+    """Writes a limited number of lines per second, and reports how many it has suppressed.
 
-    def __init__(self, turn: Turn, severity: str, reason: Reason, most: int) -> None:
+    Each sender's first line in a second is always written, so one sender cannot hide another.
+    """
+
+    def __init__(self, turn: Turn, severity: str, reason: Reason, lines_per_s: int) -> None:
         self._turn = turn
         self._severity = severity
-        self._most = most
         self._reason: Reason = reason
-        self._room = self._until_us = self._left_out = 0
-        self._names: set[str] = set()  # that have a line in this second
+        self._lines_per_s = lines_per_s
+        self._window_end_us = 0
+        self._lines_in_window = 0
+        self._senders_in_window: set[str] = set()
+        self._suppressed_count = 0
 
-    def add(self, name: str, reply_to: ReplyAddress, op: Any, why: str) -> None:
-        if self._turn.now.us >= self._until_us:
-            self._names, self._room, self._until_us = set(), self._most, self._turn.now.us + SECOND
-        if self._room <= 0 and name in self._names:
-            self._left_out += 1
+    def write(
+        self, sender: str, reply_to: ReplyAddress, raw_op: RawOp, explanation: str = ""
+    ) -> None:
+        if self._turn.now.us >= self._window_end_us:
+            self._window_end_us = self._turn.now.us + SECOND
+            self._lines_in_window = 0
+            self._senders_in_window.clear()
+        if self._lines_in_window >= self._lines_per_s and sender in self._senders_in_window:
+            self._suppressed_count += 1
             return
-        message = f"{name} at {reply_to.address or 'an unknown address'}: {_text_of(op)}"
-        message += f": {why}" if why else ""
-        message += f" (and {self._left_out} more like this)" if self._left_out else ""
-        self._names.add(name)
-        self._room = self._room - 1
-        self._left_out = 0
+        address = reply_to.ip_address or "an unknown address"
+        message = f"{sender} at {address}: {_format_operation(raw_op)}"
+        if explanation:
+            message += f": {explanation}"
+        if self._suppressed_count:
+            message += f" (and {self._suppressed_count} more like this)"
+        self._senders_in_window.add(sender)
+        self._lines_in_window += 1
+        self._suppressed_count = 0
         self._turn.log(self._severity, self._reason, message)
 
 
-class Audit:
-    def __init__(self, turn: Turn, counters: Counters) -> None:
-        self._counters = counters
-        self._denied = _Lines(turn, "warning", "denied", MAX_DENIED_LINES_PER_S)
-        self._actions = _Lines(turn, "info", "admin", MAX_ADMIN_LINES_PER_S)
-        self._snapshot_reader = b""  # the connection that has last asked for a part of a snapshot
-
-    def refused(self, name: str, reply_to: ReplyAddress, op: Any, code: Code, why: str) -> None:
-        """Note it if an operation of `name` was denied, or a whole message that begins with it."""
-        if code is Code.DENIED:
-            self._counters.add("denied")
-            self._denied.add(name, reply_to, op, why)
-
-    def accepted(self, pending: PendingRequest) -> None:
-        """Note the ACTIONS in a request. A snapshot has one line, not one for each part."""
-        for name, op in zip(pending.names, pending.writes() or (pending.op,), strict=True):
-            if name == "snapshot":
-                if pending.client == self._snapshot_reader and any(op[2:3]):
-                    continue
-                self._snapshot_reader = pending.client
-            if name in ACTIONS:
-                self._counters.add("admin_actions")
-                self._actions.add(pending.principal.name, pending.reply_to, op, "")
+def _format_operation(raw_op: RawOp) -> str:
+    """Format a possibly invalid operation, with its arguments truncated and escaped."""
+    name = operation_name(raw_op)
+    if name == UNKNOWN:
+        return "an unknown operation"
+    values = ops.explicit_arguments(raw_op)
+    parts = [name]
+    for argument in OPERATIONS[name].arguments:
+        value: Any = values.get(argument.name)
+        if argument.name not in _LOGGED_ARGUMENTS or type(value) is not argument.type:
+            continue
+        if name in ("access_revoke", "access_unrevoke") and argument.name == "key":
+            value = value.hex()  # This is a public key, not a key in the store.
+        if isinstance(value, bytes | str):
+            suffix = "..." if len(value) > _MAX_ARGUMENT_LENGTH else ""
+            value = ascii(value[:_MAX_ARGUMENT_LENGTH]).removeprefix("b") + suffix
+        parts.append(f"{argument.name}={value}")
+    return " ".join(parts)

@@ -1,66 +1,84 @@
-"""Decides whose turn it is when clients ask for more than a node can do at once.
+"""Hierarchical fair queuing, for when clients request more than a node can do at once.
 
-This is hierarchical fair queuing. The users that have something waiting share the node equally, and
-the connections of a user share its part. So a flood delays only its sender, a user gains nothing by
-many connections, and what costs little hardly waits.
+Users with queued items share the node equally, and a user's connections split that user's share.
+A flood therefore delays only its sender, extra connections gain nothing, and cheap items hardly
+wait.
 
-Urgent items, which are lease renewals, go before the other items of the same user. They are charged
-to that user like any other, so a sender takes nothing from others by choosing them.
+Urgent items, which are lease renewals, overtake the other items of the same user. They are charged
+to that user like any other item, so marking items as urgent takes nothing from other users.
 """
 
 from collections import deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
+
+from msgspec import Struct
 
 T = TypeVar("T")
 K = TypeVar("K")
 
-# The cost by which a user's urgent items may get ahead of its others. Beyond it, both kinds get
-# half. Without security all clients are one user, and strict priority would let one starve them.
-URGENT_LEAD_MAX = 4_096
+# The cost by which a user's urgent items may get ahead of its regular items. Beyond that, both get
+# half. Without security all clients are one user, and strict priority would allow starvation.
+MAX_URGENT_LEAD = 4_096
 
-Flow = tuple[bytes, bool]  # a connection, and whether these are its urgent items
+
+class Flow(NamedTuple):
+    """Identifies a FIFO sequence of items: the urgent or the regular items of one connection."""
+
+    client: bytes
+    is_urgent: bool
+
+
+class _HeapEntry(Struct, Generic[K], order=True):
+    finish_time: int
+    key: K
+    expected_cost: int
 
 
 class _Schedule(Generic[K]):
     """Orders competitors, either users or flows, so that each is served an equal cost.
 
-    A competitor is due when its next item would be finished at an equal share of the speed. The
-    clock counts the cost that was served, but never passes a waiting competitor. Otherwise a
-    newcomer would wait for all those whose cost was underestimated.
+    Competitors are ordered by the virtual time at which their next item would finish if all had an
+    equal share. Virtual time advances by the cost served, but never passes a waiting competitor.
+    Otherwise a newcomer would wait for every competitor whose cost was underestimated.
     """
 
     def __init__(self) -> None:
-        self.heap: list[tuple[int, K, int]] = []  # when it is due, who, and the expected cost
-        self._clock = 0
+        self.heap: list[_HeapEntry[K]] = []
+        self._virtual_time = 0
 
-    def add(self, key: K, expected: int, debt: int) -> None:
-        due = self._clock + (expected + debt) * (len(self.heap) + 1)
-        heappush(self.heap, (due, key, expected))
+    def add(self, key: K, expected_cost: int, debt: int) -> None:
+        finish_time = self._virtual_time + (expected_cost + debt) * (len(self.heap) + 1)
+        heappush(self.heap, _HeapEntry(finish_time, key, expected_cost))
 
-    def charge_first(self, cost: int, next_expected: int | None) -> int:
-        """Charge the first competitor for an item, and remove it unless it has a next one.
+    def charge_first(self, cost: int, next_cost: int | None) -> int:
+        """Charge the first competitor for an item.
+
+        Args:
+            cost: The actual cost of the item.
+            next_cost: The expected cost of the competitor's next item. None removes the competitor.
 
         Returns:
-            The debt with which it leaves: what the item has cost beyond the estimate.
+            The debt of a removed competitor: how far the item's cost exceeded the estimate.
         """
         heap = self.heap
-        due, key, expected = heap[0]
+        first = heap[0]
+        excess_cost = cost - first.expected_cost
         debt = 0
-        if next_expected is None:
+        if next_cost is None:
             heappop(heap)
-            debt = max(cost - expected, 0)
+            debt = max(excess_cost, 0)
         else:
-            due += (cost - expected + next_expected) * len(heap)
-            heapreplace(heap, (due, key, next_expected))
-        self._clock += cost
-        if heap and heap[0][0] < self._clock:
-            self._clock = heap[0][0]
+            finish_time = first.finish_time + (excess_cost + next_cost) * len(heap)
+            heapreplace(heap, _HeapEntry(finish_time, first.key, next_cost))
+        self._virtual_time += cost
+        if heap:
+            self._virtual_time = min(self._virtual_time, heap[0].finish_time)
         return debt
 
-    def keep(self, is_wanted: Callable[[K], bool]) -> None:
-        self.heap = [each for each in self.heap if is_wanted(each[1])]
+    def retain(self, predicate: Callable[[K], bool]) -> None:
+        self.heap = [entry for entry in self.heap if predicate(entry.key)]
         heapify(self.heap)
 
 
@@ -73,104 +91,109 @@ class _User:
         self.urgent_lead = 0
 
     def next_schedule(self) -> _Schedule[Flow]:
-        """Return the schedule to serve next. It is empty only if both are."""
-        if not self.regular.heap or (self.urgent.heap and self.urgent_lead < URGENT_LEAD_MAX):
+        """Return the schedule to serve next. It is empty only if both schedules are empty."""
+        if not self.regular.heap or (self.urgent.heap and self.urgent_lead < MAX_URGENT_LEAD):
             return self.urgent
         return self.regular
 
 
-class Queued(Generic[T]):
-    """A waiting item, the user who pays for it, and its expected cost."""
-
-    def __init__(self, item: T, name: str, cost: int) -> None:
-        self.item = item
-        self.name = name
-        self.cost = cost
+class _QueueEntry(Struct, Generic[T]):
+    item: T
+    user_name: str
+    expected_cost: int
 
 
 class FairQueue(Generic[T]):
-    """The queue. `flows` has the waiting items, and is empty if there are none.
+    """A queue that is fair between users, and between the connections of each user.
 
     Args:
-        serve: Handles an item whose turn has come, and returns its actual cost. What exceeds the
-            expected cost delays the next item of its flow and of its user.
+        serve: Handles a dequeued item and returns its actual cost. Any excess over the expected
+            cost delays the next item of the same flow and of the same user.
+
+    Attributes:
+        flows: The queued entries by flow. The dict is empty if nothing is queued.
     """
 
     def __init__(self, serve: Callable[[T], int]) -> None:
-        self.flows: dict[Flow, deque[Queued[T]]] = {}
+        self.flows: dict[Flow, deque[_QueueEntry[T]]] = {}
         self._serve = serve
         self._users: dict[str, _User] = {}
         self._schedule: _Schedule[str] = _Schedule()
-        # Of those with nothing waiting. Otherwise, sending one item at a time would avoid them.
+        # Idle flows and users keep their excess cost as a debt. Otherwise a client could avoid
+        # paying for it by sending one item at a time.
         self._flow_debts: dict[Flow, int] = {}
         self._user_debts: dict[str, int] = {}
 
-    def add(self, flow: Flow, name: str, item: T, cost: int) -> None:
-        """Let an item of the user `name` wait after the others of its flow, at an expected cost."""
-        queued = Queued(item, name, cost)
+    def add(self, flow: Flow, user_name: str, item: T, expected_cost: int) -> None:
+        """Append an item to a flow, at the expense of the given user."""
+        entry = _QueueEntry(item, user_name, expected_cost)
         if flow in self.flows:
-            self.flows[flow].append(queued)
+            self.flows[flow].append(entry)
         else:
-            self.flows[flow] = deque([queued])
-            self._schedule_flow(flow, queued)
+            self.flows[flow] = deque([entry])
+            self._schedule_flow(flow, entry)
+
+    def items(self) -> list[T]:
+        """Return all queued items."""
+        return [entry.item for entries in self.flows.values() for entry in entries]
 
     def serve(self, budget: int) -> None:
-        """Serve items until they have cost at least `budget`, or none is left."""
+        """Serve items until their total cost reaches `budget`, or the queue is empty."""
         while budget > 0 and self.flows:
-            _due, name, _expected = self._schedule.heap[0]
-            user = self._users[name]
+            user_name = self._schedule.heap[0].key
+            user = self._users[user_name]
             schedule = user.next_schedule()
-            _due, flow, _expected = schedule.heap[0]
-            items = self.flows[flow]
-            cost = self._serve(items.popleft().item)
+            flow = schedule.heap[0].key
+            entries = self.flows[flow]
+            cost = self._serve(entries.popleft().item)
             budget -= cost
 
-            has_more = bool(items) and items[0].name == name
-            if debt := schedule.charge_first(cost, items[0].cost if has_more else None):
+            has_next = bool(entries) and entries[0].user_name == user_name
+            if debt := schedule.charge_first(cost, entries[0].expected_cost if has_next else None):
                 self._flow_debts[flow] = debt
             if schedule is user.regular:
                 user.urgent_lead = max(user.urgent_lead - cost, 0)
             elif user.regular.heap:
                 user.urgent_lead += cost
 
-            if following := user.next_schedule().heap:
-                _due, _flow, expected = following[0]
-                self._schedule.charge_first(cost, expected)
+            if next_flows := user.next_schedule().heap:
+                self._schedule.charge_first(cost, next_flows[0].expected_cost)
             else:
-                self._user_debts[name] = self._schedule.charge_first(cost, None)
-                del self._users[name]
+                self._user_debts[user_name] = self._schedule.charge_first(cost, None)
+                del self._users[user_name]
 
-            if not items:
+            if not entries:
                 del self.flows[flow]
-            elif not has_more:  # the connection has authenticated, so another user pays from here
-                self._schedule_flow(flow, items[0])
+            elif not has_next:
+                # The connection has authenticated, so its next items belong to a different user.
+                self._schedule_flow(flow, entries[0])
         if not self.flows:
             self._user_debts.clear()
 
-    def keep(self, is_wanted: Callable[[T], bool]) -> None:
-        """Remove all items but those that are wanted. This looks at each item once."""
-        for flow, items in list(self.flows.items()):
-            self.flows[flow] = deque([each for each in items if is_wanted(each.item)])
+    def retain(self, predicate: Callable[[T], bool]) -> None:
+        """Remove the items for which `predicate` is false."""
+        for flow, entries in list(self.flows.items()):
+            self.flows[flow] = deque(entry for entry in entries if predicate(entry.item))
             if not self.flows[flow]:
                 del self.flows[flow]
-        for name, user in list(self._users.items()):
+        for user_name, user in list(self._users.items()):
             for schedule in (user.urgent, user.regular):
-                schedule.keep(lambda each: each in self.flows)
+                schedule.retain(lambda flow: flow in self.flows)
             if not user.next_schedule().heap:
-                del self._users[name]
-        self._schedule.keep(lambda each: each in self._users)
+                del self._users[user_name]
+        self._schedule.retain(lambda user_name: user_name in self._users)
 
-    def forget_debts(self, connections: set[bytes]) -> None:
-        """Forget what closed connections owe. Their users still owe it."""
-        for connection in connections:
+    def forget_debts(self, clients: set[bytes]) -> None:
+        """Forget the debts of closed connections. The debts of their users remain."""
+        for client in clients:
             for is_urgent in (False, True):
-                self._flow_debts.pop((connection, is_urgent), 0)
+                self._flow_debts.pop(Flow(client, is_urgent), 0)
 
-    def _schedule_flow(self, flow: Flow, first: Queued[T]) -> None:
-        if first.name not in self._users:
-            self._users[first.name] = _User()
-            self._schedule.add(first.name, first.cost, self._user_debts.pop(first.name, 0))
-        user = self._users[first.name]
-        _connection, is_urgent = flow
-        schedule = user.urgent if is_urgent else user.regular
-        schedule.add(flow, first.cost, self._flow_debts.pop(flow, 0))
+    def _schedule_flow(self, flow: Flow, head: _QueueEntry[T]) -> None:
+        user_name = head.user_name
+        if user_name not in self._users:
+            self._users[user_name] = _User()
+            self._schedule.add(user_name, head.expected_cost, self._user_debts.pop(user_name, 0))
+        user = self._users[user_name]
+        schedule = user.urgent if flow.is_urgent else user.regular
+        schedule.add(flow, head.expected_cost, self._flow_debts.pop(flow, 0))

@@ -1,20 +1,23 @@
-"""The gateway actor: takes clients' messages and answers them.
+"""The gateway actor, which receives clients' requests and replies to them.
 
-`Intake` decides when a message is read, and `Admission` checks what is in it. Each part then
-belongs to one of four objects, by the part of the cluster that answers it (`route` in
-dkv/protocol/operations.py): `ClientWrites`, `ClientReads`, `LeaderRequests`, `LocalRequests`. Polls of
-watches belong to `ClientWatches`. `Answers` sends the replies. This class passes letters to them,
-decides whether the node has room for a request, and then calls only those that have work.
+`Intake` decides when a message is decoded, and `Admission` validates it. The gateway then checks
+that the node has capacity, and routes each request to one component:
 
-The state machine checks grants and revocations for writes and reads. What does not pass it is
-checked here, by this node's state, which may lag. So a change of the members and `tail` are
-*confirmed* first: they wait for a linearizable read. A node that is still catching up
-(`dkv.cluster.catch_up`) refuses requests that only its own state would authorize.
+    ClientWrites     writes, through the Raft log
+    ClientReads      reads, to this node's state machine
+    ClientWatches    long polls of watches, to this node's state machine
+    LeaderRequests   membership requests, to the leader
+    LocalRequests    requests about this node
+
+The state machine checks permissions for reads and writes. All other requests are authorized here,
+against this node's possibly stale copy of the access rules. Membership changes and `tail` therefore
+first wait for a *read barrier*, a linearizable read that brings the copy up to date. A node that is
+still catching up rejects requests that only its own copy would authorize.
 """
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.counters import Counters
 from dkv.errors import Code
@@ -40,63 +43,67 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
+from dkv.protocol import ops
 from dkv.protocol.schema import Role
-from dkv_actors.gateway import replies
 from dkv_actors.gateway.admission import Admission
-from dkv_actors.gateway.answers import Answers
-from dkv_actors.gateway.audit import ACTIONS
-from dkv_actors.gateway.intake import TURN_COST, Intake
+from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
+from dkv_actors.gateway.availability import Availability
+from dkv_actors.gateway.intake import TURN_BUDGET, Intake
 from dkv_actors.gateway.leader_requests import KeyReader, LeaderRequests
+from dkv_actors.gateway.local_requests import LocalRequests
 from dkv_actors.gateway.pending import (
-    EVERYBODY,
-    HOLD_US,
+    RECHECK_INTERVAL_US,
     PendingRequest,
-    PendingRequests,
-    code_of_leader,
+    Rejection,
+    RequestTracker,
+    parse_leader_code,
 )
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
-from dkv_actors.gateway.serving import Serving
-from dkv_actors.gateway.status_requests import LocalRequests
+from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.gateway.watches import ClientWatches, is_poll
+from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.net.connections import KeyHolder
 from dkv_actors.unsent import UnsentResponses
 
-# Clients need these to find another node, and operators to see why this one is not ready.
+# Clients need these operations to find another node, and operators to diagnose this node.
 _SERVED_WHILE_CATCHING_UP = frozenset(("present", "members", "status", "withdraw"))
-_CATCHING_UP = "this node is catching up, and does not know the current permissions yet"
+_CATCHING_UP = Rejection(
+    Code.NOT_READY, "this node is catching up, and does not know the current permissions yet"
+)
 _STOP_GRACE_US = 2 * SECOND
-REVOKED_GRACE_US = 500 * MS  # for the last replies to a revoked key, before its connections end
+# How long a revoked key stays connected, so that it can receive its last replies.
+REVOKED_GRACE_US = 500 * MS
 
 
-def _needs_leader(pending: PendingRequest) -> bool:
-    """Whether it is a write or a linearizable read."""
-    route = pending.operation.route
-    if route == "read":
-        return not (pending.is_serializable or is_poll(pending))
-    return route == "write"
-
-
-def _needs_local_permissions(pending: PendingRequest) -> bool:
-    """Whether only this node's own state decides if the request is allowed."""
-    return not _needs_leader(pending) and pending.operation.name not in _SERVED_WHILE_CATCHING_UP
-
-
-def _needs_confirmation(pending: PendingRequest, leader: str) -> bool:
-    """A node without a leader cannot confirm. It answers `tail` as it does serializable reads,
-    because people then want to know what it has."""
-    principal = pending.principal
-    operation = pending.operation
-    is_risky = operation.is_mutation or (operation.name == "tail" and bool(leader))
-    is_admin = principal.role is Role.ADMIN and principal is not EVERYBODY
-    return pending.was_denied or (is_risky and (is_admin or principal.is_node))
+class _ScheduledDisconnect(NamedTuple):
+    due_us: int
+    user_ids: frozenset[str]
 
 
 class Gateway:
-    """The actor. `others` returns the facts of the node and of its other actors, by their names.
-    A request that takes longer than `slow_us` is logged (0: none is)."""
+    """The actor that serves clients.
+
+    Args:
+        node: This node's name.
+        limits: The cluster's limits, which clients can query.
+        admission: Authenticates and validates requests.
+        get_node_status: Returns the status of the node and of its other actors, by name.
+        applied_entries: The recently applied log entries, for `tail`.
+        unsent: Tracks the replies that clients have not read yet.
+        counters: The gateway's event counters.
+        seed: The cluster's bootstrap settings, for joining nodes.
+        read_key: Verifies a member's certificate and returns its key.
+        slow_us: Log requests that take longer than this. 0 disables the log.
+
+    Attributes:
+        deadline: When `handle` must be called even if no message arrives, in microseconds.
+        stats: The request statistics.
+        readiness: The probe behind `/readyz`.
+    """
 
     name = Local.GATEWAY
 
@@ -105,294 +112,331 @@ class Gateway:
         node: str,
         limits: ClusterLimits,
         admission: Admission,
-        others: Callable[[], dict[str, Any]],
-        applied: AppliedEntries,
+        get_node_status: Callable[[], dict[str, Any]],
+        applied_entries: AppliedEntries,
         unsent: UnsentResponses,
         counters: Counters,
         seed: ClusterSeed,
         read_key: KeyReader,
         slow_us: int = 0,
     ) -> None:
+        self.deadline = NEVER_US
         self.counters = counters
-        self._node = node
-        self._admission = admission
-        self._others = others
-        self._turn = turn = Turn()
-        self._pending_requests = requests = PendingRequests()
-        self._answers = answers = Answers(turn, requests, admission, counters, slow_us)
-        self.stats = answers.stats
+        self.stats = RequestStats(slow_us)
         self.unsent = unsent
         self.readiness = ReadinessProbe()
-        self._serving = Serving(turn)
-        self._intake = Intake(turn, admission, answers, unsent, self._accept)
-        self._watches = ClientWatches(turn, requests, answers, unsent, self._begin)
+        self._node = node
+        self._admission = admission
+        self._get_node_status = get_node_status
+
+        turn = Turn()
+        tracker = RequestTracker()
+        self._audit = AuditLog(turn, counters)
+        replies = ReplySender(turn, tracker, admission, self.stats, self._audit)
+        self._turn = turn
+        self._tracker = tracker
+        self._replies = replies
+        self._availability = Availability(turn)
+        self._intake = Intake(turn, admission, replies, unsent, self._accept)
+        self._watches = ClientWatches(turn, tracker, replies, unsent, self._dispatch)
         self._reads = ClientReads(
-            node, turn, requests, answers, self._watches, self.readiness, self._begin
+            node, turn, tracker, replies, self._watches, self.readiness, self._dispatch
         )
-        self._writes = ClientWrites(turn, requests, answers, self._reads.ready, counters)
-        self._leader_requests = LeaderRequests(turn, requests, answers, read_key, self._begin)
+        self._writes = ClientWrites(turn, tracker, replies, self._reads, counters)
+        self._leader_requests = LeaderRequests(turn, tracker, replies, read_key, self._dispatch)
         self._local_requests = LocalRequests(
-            node, turn, requests, answers, admission, unsent, applied, limits, seed, self._status
+            node,
+            turn,
+            tracker,
+            replies,
+            admission,
+            unsent,
+            applied_entries,
+            limits,
+            seed,
+            self._collect_status,
         )
-        self._ended: deque[bytes] = deque()  # connections whose requests must be dropped
-        self._revoked: deque[tuple[int, frozenset[str]]] = deque()  # when to cut off which keys
-        self._check_us = 0
-        self._stopping: tuple[Code, str] | None = None  # the refusal, after `Stop`
-        self._stop_us = NEVER_US  # when to say `Stopped` at the latest, if that is still to be said
-        self.deadline = NEVER_US
+
+        self._closed_clients: deque[bytes] = deque()
+        self._disconnects: deque[_ScheduledDisconnect] = deque()
+        self._next_connection_check_us = 0
+        self._shutdown_rejection: Rejection | None = None  # Set once `Stop` has arrived.
+        self._stop_deadline_us = NEVER_US  # Finite only between `Stop` and `Stopped`.
         self._handlers: dict[type, Callable[[Any], None]] = {
             FromClient: self._intake.receive,
-            Applied: self._writes.applied,
-            ReadResponse: self._reads.answered,
-            ReadIndexResponse: self._reads.confirmed,
-            AdminResponse: self._leader_requests.answered,
-            Refused: self._refused,
-            LeaderChanged: self._leader_changed,
-            LeaderAlive: self._leader_heard,
-            Identified: self._local_requests.identified,
-            AccessChanged: self._access_changed,
-            Installed: self._installed,
-            PeerList: self._roster_changed,
-            Probe: self._probe,
-            Stop: self._stop,
+            Applied: self._writes.handle_applied,
+            ReadResponse: self._reads.handle_read_response,
+            ReadIndexResponse: self._reads.handle_read_index,
+            AdminResponse: self._leader_requests.handle_admin_response,
+            Identified: self._local_requests.handle_identified,
+            PeerList: self._local_requests.handle_peer_list,
+            Refused: self._handle_refused,
+            LeaderChanged: self._handle_leader_changed,
+            LeaderAlive: self._handle_leader_alive,
+            AccessChanged: self._handle_access_changed,
+            Installed: self._handle_snapshot_installed,
+            Probe: self._handle_probe,
+            Stop: self._handle_stop,
         }
 
-    def holder_of(self, user: str) -> KeyHolder | None:
-        """Whose share the connections of this key count for. Any thread may call this."""
-        owner = self._admission.owner_of(user) if user else None
-        return owner and KeyHolder("" if owner.role is Role.ADMIN else owner.name, owner.is_node)
+    def find_key_holder(self, user_id: str) -> KeyHolder | None:
+        """Return whose connection limit applies to a key; None if unauthenticated. Thread-safe."""
+        principal = self._admission.find_principal(user_id) if user_id else None
+        if principal is None:
+            return None
+        # Admins have no limit of their own.
+        return KeyHolder("" if principal.role is Role.ADMIN else principal.name, principal.is_node)
 
-    def connection_ended(self, client: bytes) -> None:
-        """Nobody waits for the answers to this connection's requests; called on any thread."""
-        self._ended.append(client)
+    def notify_connection_closed(self, client: bytes) -> None:
+        """Schedule the requests of a closed connection to be dropped. Thread-safe."""
+        self._closed_clients.append(client)
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
-        turn = self._turn
-        intake = self._intake
-        requests = self._pending_requests
-        turn.now = now
-        turn.out = []
-        intake.budget = TURN_COST
+        """Process a batch of messages and all due timers, and return the messages to send."""
+        self._turn.begin(now)
         for msg in batch:
             self._handlers[type(msg)](msg)
+
         due_us = NEVER_US
-        # After the letters: a message may have been read just before its connection ended.
-        if self._ended or self.unsent.is_congested:
+        # This comes after the messages, which may be from a connection that has just closed.
+        if self._closed_clients or self.unsent.is_congested:
             due_us = self._check_connections()
-        if self._revoked:
-            due_us = min(due_us, self._cut_off_revoked())
-        if intake.queue.flows:
-            intake.queue.serve(intake.budget)
-        if now.us >= requests.wake_us:
+        if self._disconnects:
+            due_us = min(due_us, self._disconnect_revoked_keys())
+        has_backlog = self._intake.finish_turn()
+        if now.us >= self._tracker.wake_us:
             self._check_batches()
-        if self._reads.new or self._reads.ready:
-            self._reads.send()
-        if self._writes.is_waiting:
-            due_us = min(due_us, self._writes.propose_waiting())
+        self._reads.flush()
+        if self._writes.has_unproposed:
+            due_us = min(due_us, self._writes.flush())
         if self._local_requests.due_us < NEVER_US:
-            self._local_requests.end_turn()
+            self._local_requests.flush()
             due_us = min(due_us, self._local_requests.due_us)
         if now.us >= self._watches.deadline:
-            self._watches.end_some()
-        if self._watches.deadline < due_us:
-            due_us = self._watches.deadline
-        if not self._serving.is_served:
-            due_us = min(due_us, self._serving.remind())
-        if self._stop_us < NEVER_US:
-            if now.us >= self._stop_us or not (requests.count or self._watches.polls):
-                self._stop_us = NEVER_US
-                turn.out.append((Local.NODE, Stopped(self.name.value)))
-            due_us = min(due_us, self._stop_us)
-        if turn.replies:
-            replies.send(turn.replies, turn.out)
-        self.deadline = 0 if intake.queue.flows else min(due_us, requests.wake_us)
-        return turn.out
+            self._watches.process_cancellations()
+        if not self._availability.is_available:
+            due_us = min(due_us, self._availability.log_outage())
+        if self._stop_deadline_us < NEVER_US:
+            due_us = min(due_us, self._continue_shutdown())
+        self._replies.flush()
 
-    # -- clients ---------------------------------------------------------------------------------
-    def _accept(self, pending: PendingRequest) -> int:
-        """Pass a request to the object that answers it, or refuse it. Returns what it costs."""
-        operation = pending.operation
-        if obstacle := self._obstacle(pending):
-            self.counters.add(f"refused_{obstacle[0].name.lower()}")
-            self._answers.refuse(pending, obstacle[0], obstacle[1])
-            return pending.cost - pending.weight
-        if not ACTIONS.isdisjoint(pending.names):
-            self._answers.audit.accepted(pending)
-        if operation.route == "write":
-            self._pending_requests.open(pending)
-            self._writes.add(pending)
-        elif operation.route == "read" and not (operation.is_long_poll and is_poll(pending)):
-            self._pending_requests.open(pending)
-            (self._reads.ready if pending.is_serializable else self._reads.new).append(pending)
+        due_us = min(due_us, self._watches.deadline, self._tracker.wake_us)
+        self.deadline = 0 if has_backlog else due_us
+        return self._turn.outbox
+
+    def status(self) -> dict[str, Any]:
+        """Return the gateway's section of the node status."""
+        access = self._admission.access
+        rejection = self._availability.rejection
+        return {
+            "now_us": self._turn.now.us,
+            "in_flight": self._tracker.op_count,
+            "in_flight_bytes": self._tracker.size,
+            "waits": rejection.message if rejection else "",
+            "grants": sum(len(permissions.grants) for permissions in access.principals.values()),
+            "revocations": len(access.revoked),
+            "took": self.stats.duration_buckets(),
+            "counters": self.counters.as_dict(),
+        }
+
+    def _collect_status(self) -> dict[str, Any]:
+        return {**self._get_node_status(), "gateway": self.status()}
+
+    # -- Routing -----------------------------------------------------------------------------------
+    def _accept(self, request: PendingRequest) -> int:
+        """Route or reject an admitted request, and return the cost to charge its sender."""
+        if rejection := self._find_rejection(request):
+            self.counters.add(f"refused_{rejection.code.name.lower()}")
+            self._replies.reject(request, rejection.code, rejection.message)
+            return request.cost - request.weight
+        if not AUDITED_OPERATIONS.isdisjoint(request.op_names):
+            self._audit.record_actions(request)
+        route = request.kind.route
+        if route == "write":
+            self._writes.add(request)
+        elif route != "read" or is_watch_poll(request):
+            self._dispatch(request)
+        elif request.is_serializable:
+            self._reads.add_local(request)
         else:
-            self._begin(pending)
-        return pending.cost
+            self._reads.add_linearizable(request)
+        return request.cost
 
-    def _begin(self, pending: PendingRequest) -> None:
-        """Pass on what is neither a write nor a read. A request comes here again after its
-        confirmation, and before a retry. A revocation needs no confirmation: refusing is safe."""
-        if why := self._admission.revocation_of(pending.principal):
-            self._answers.refuse(pending, Code.DENIED, why)
-        elif self._stopping:
-            self._answers.refuse(pending, *self._stopping)
-        elif not pending.is_confirmed and _needs_confirmation(pending, self._turn.led.leader):
-            read = pending.as_confirmation(self._turn.now.us)
-            self._pending_requests.open(read)
-            self._reads.new.append(read)
-        elif pending.operation.name == "withdraw":
-            self._watches.withdraw(pending)
-        elif pending.operation.route == "here":
-            self._local_requests.add(pending)
-        elif pending.operation.route == "lead":
-            self._leader_requests.add(pending)
+    def _dispatch(self, request: PendingRequest) -> None:
+        """Authorize and route a request that is neither a write nor an ordinary read.
+
+        This runs again after the request's read barrier, and before each retry.
+        """
+        # Rejecting is always safe, so a known revocation needs no barrier.
+        if reason := self._admission.revocation_reason(request.principal):
+            self._replies.reject(request, Code.DENIED, reason)
+        elif rejection := self._shutdown_rejection:
+            self._replies.reject(request, rejection.code, rejection.message)
+        elif _needs_barrier(request, has_leader=bool(self._turn.cluster.leader)):
+            self._reads.add_linearizable(request.create_barrier(self._turn.now.us))
+        elif isinstance(request.op, ops.Withdraw):
+            self._watches.withdraw(request, request.op)
+        elif request.kind.route == "here":
+            self._local_requests.add(request)
+        elif request.kind.route == "lead":
+            self._leader_requests.add(request)
         else:
-            self._watches.add(pending)
+            self._watches.add(request)
 
-    def _obstacle(self, pending: PendingRequest) -> tuple[Code, str] | None:
-        """Why the gateway cannot accept this request now; None if it can. What it answers at once
-        needs no room. Neither does `status` while the node is full: people want to know why."""
-        if self._stopping:
-            return self._stopping
-        operation = pending.operation
-        shares = self._pending_requests.shares
-        if operation.route != "here" and not self._turn.led.is_bootstrapped:
-            return self._serving.obstacle
-        # A request waits for an election. But a node that has just started may only not have been
-        # found yet, while the others serve: there the client is better off.
-        if self._serving.is_starting and _needs_leader(pending):
-            return self._serving.obstacle
-        if not self._admission.is_access_current and _needs_local_permissions(pending):
-            return Code.NOT_READY, _CATCHING_UP
-        message = shares.rejection_reason(pending.client, pending.account)
-        if not message:
+    def _find_rejection(self, request: PendingRequest) -> Rejection | None:
+        """Return why the node cannot accept a request now, or None if it can."""
+        if self._shutdown_rejection:
+            return self._shutdown_rejection
+        kind = request.kind
+        if kind.route != "here" and not self._turn.cluster.is_bootstrapped:
+            return self._availability.rejection
+        # Requests normally wait for an election. But a node that has just started may simply not
+        # have heard from the leader yet, and then the client is better off with another node.
+        if self._availability.is_starting and _needs_leader(request):
+            return self._availability.rejection
+        if not self._admission.is_access_current and _needs_local_permissions(request):
+            return _CATCHING_UP
+
+        limiter = self._tracker.limiter
+        reason = limiter.rejection_reason(request.client, request.account)
+        if not reason:
             return None
-        if operation.name == "renew":  # so that a user's own overload does not expire its leases
-            is_full = not shares.fits_reserve(pending.client, pending.account, pending.cost)
-        elif operation.name == "status":
-            is_full = shares.connection_usage(pending.client) >= MAX_REQUESTS_PER_CONNECTION
+        if kind.name == "renew":
+            # A principal's own overload must not make its leases expire.
+            is_busy = not limiter.fits_reserve(request.client, request.account, request.cost)
+        elif kind.name == "status":
+            # Operators need the status most when the node is overloaded.
+            is_busy = limiter.connection_usage(request.client) >= MAX_REQUESTS_PER_CONNECTION
         else:
-            is_full = operation.route != "here" or operation.is_long_poll
-        return (Code.BUSY, message) if is_full else None
+            # A request that gets an immediate reply takes no capacity.
+            is_busy = kind.route != "here" or kind.is_long_poll
+        return Rejection(Code.BUSY, reason) if is_busy else None
 
+    # -- Timers. A method that returns an int returns when it must be called again. ----------------
     def _check_connections(self) -> int:
-        """Drop what ended connections have asked for, for it would take the places of others; and
-        note which replies have left. Returns when to do so again. It looks at all requests under
-        way, so a client that comes and goes all the time must not cause it in every turn."""
+        """Release the capacity that closed connections and delivered replies still occupy.
+
+        This scans all requests in flight. It is rate-limited, so that a client cannot slow down
+        the node by reconnecting constantly.
+        """
         now_us = self._turn.now.us
-        if now_us < self._check_us:
-            return self._check_us
-        self._check_us = now_us + HOLD_US
-        if clients := {self._ended.popleft() for _ in range(len(self._ended))}:
-            self._intake.drop(clients)
-            self._reads.drop(clients)
-            self._writes.drop(clients)
-            self._watches.drop(clients)
-            self._local_requests.drop(clients)
-            self._pending_requests.end(clients)
+        if now_us < self._next_connection_check_us:
+            return self._next_connection_check_us
+        self._next_connection_check_us = now_us + RECHECK_INTERVAL_US
+        if clients := {self._closed_clients.popleft() for _ in range(len(self._closed_clients))}:
+            self._intake.drop_clients(clients)
+            self._reads.drop_clients(clients)
+            self._writes.drop_clients(clients)
+            self._watches.drop_clients(clients)
+            self._local_requests.drop_clients(clients)
+            self._tracker.drop_clients(clients)
             for client in clients:
                 self.unsent.drop(client)
         self.unsent.refresh()
-        return self._check_us if self.unsent.is_congested else NEVER_US
+        return self._next_connection_check_us if self.unsent.is_congested else NEVER_US
 
-    def _cut_off_revoked(self) -> int:
-        """End the connections of revoked keys whose time is over. Returns when to do so again."""
-        while self._revoked and self._revoked[0][0] <= self._turn.now.us:
-            self._turn.out.append((Local.EVENT_LOOP, CloseConnections(self._revoked.popleft()[1])))
-        return self._revoked[0][0] if self._revoked else NEVER_US
+    def _disconnect_revoked_keys(self) -> int:
+        while self._disconnects and self._disconnects[0].due_us <= self._turn.now.us:
+            msg = CloseConnections(self._disconnects.popleft().user_ids)
+            self._turn.outbox.append((Local.EVENT_LOOP, msg))
+        return self._disconnects[0].due_us if self._disconnects else NEVER_US
 
-    # -- answers of other actors -----------------------------------------------------------------
-    def _refused(self, msg: Refused) -> None:
-        self._writes.release(msg.batch)
-        batch = self._pending_requests.remove(msg.batch)
-        if batch is None:
-            self.readiness.answered(msg, self._turn)
-        else:
-            batch.owner.refused(batch, code_of_leader(msg.code))
+    def _continue_shutdown(self) -> int:
+        is_drained = not self._tracker.op_count and not self._watches.polls
+        if is_drained or self._turn.now.us >= self._stop_deadline_us:
+            self._stop_deadline_us = NEVER_US
+            self._turn.outbox.append((Local.NODE, Stopped(self.name.value)))
+        return self._stop_deadline_us
 
-    # -- deadlines, retries and changes of the leader --------------------------------------------
     def _check_batches(self) -> None:
-        """Answer requests whose deadline has passed, and have the others sent again when it is
-        time. If there are many, it takes several turns."""
+        """Fail expired requests, and retry the batches that are due."""
         now_us = self._turn.now.us
-        room = TURN_COST
-        for number in self._pending_requests.due(now_us):
-            if room <= 0:
-                self._pending_requests.wake_us = now_us
-                break
-            batch = self._pending_requests.batches[number]
-            room -= len(batch.members)
-            waiting = self._answers.drop_late(batch.members)
-            if not waiting:
-                self._pending_requests.remove(number)
-            elif batch.retry_us > now_us or not self._turn.led.leader:
-                if batch.retry_us <= now_us:
-                    batch.retry_us = now_us + HOLD_US
-                self._pending_requests.schedule(batch)
+        for number, batch in self._tracker.collect_due_batches(now_us, TURN_BUDGET).items():
+            open_requests = self._replies.fail_expired(batch.requests)
+            if not open_requests:
+                self._tracker.pop_batch(number)
+            elif batch.retry_us > now_us:
+                self._tracker.schedule(batch, batch.retry_us)
+            elif not self._turn.cluster.leader:
+                self._tracker.schedule(batch, now_us + RECHECK_INTERVAL_US)
             else:
-                batch.owner.retry(number, batch, waiting)
-
-    def _leader_changed(self, msg: LeaderChanged) -> None:
-        """Note who leads. If the leader is new, send again what may be lost with the old one."""
-        before = self._turn.led
-        self._turn.led = msg
-        self._admission.rise(msg.feature_level)
-        self._admission.is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
-        self._serving.leader_changed(before)
-        if msg.leader and (msg.leader, msg.term) != (before.leader, before.term):
-            self._retry_all()
-
-    def _installed(self, _letter: Installed) -> None:
-        """A snapshot was installed. It may contain writes that this node proposed, whose results
-        will therefore never come. Proposed again, they are answered from their session."""
-        self._retry_all()
+                batch.owner.retry(number, batch, open_requests)
 
     def _retry_all(self) -> None:
-        """Send again, in this turn, every batch that may be sent again."""
-        self._writes.release_all()
-        for batch in self._pending_requests.batches.values():
+        """Make every batch that may be retried due immediately."""
+        self._writes.reset_window()
+        for batch in self._tracker.batches.values():
             if batch.retry_us != NEVER_US:
-                batch.retry_us = self._turn.now.us
-                self._pending_requests.schedule(batch)
+                self._tracker.schedule(batch, self._turn.now.us)
 
-    def _leader_heard(self, msg: LeaderAlive) -> None:
-        self._watches.leader_heard(msg)
-        self._answers.heard_us = self._turn.now.us
+    # -- Messages from other actors ----------------------------------------------------------------
+    def _handle_refused(self, msg: Refused) -> None:
+        self._writes.release_window(msg.batch)
+        batch = self._tracker.pop_batch(msg.batch)
+        if batch is None:
+            self.readiness.handle_response(msg, self._turn)
+        else:
+            batch.owner.handle_rejection(batch, parse_leader_code(msg.code))
 
-    def _access_changed(self, msg: AccessChanged) -> None:
+    def _handle_leader_changed(self, msg: LeaderChanged) -> None:
+        previous = self._turn.cluster
+        self._turn.cluster = msg
+        is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
+        self._admission.set_feature_level(msg.feature_level, is_level_stale)
+        self._availability.update(previous)
+        if msg.leader and (msg.leader != previous.leader or msg.term != previous.term):
+            # Requests that were sent to the previous leader may be lost.
+            self._retry_all()
+
+    def _handle_snapshot_installed(self, _msg: Installed) -> None:
+        # The snapshot may include writes that this node proposed, so `Applied` will never arrive
+        # for them. A retry gets the response that their session has cached.
+        self._retry_all()
+
+    def _handle_leader_alive(self, msg: LeaderAlive) -> None:
+        self._watches.handle_leader_alive(msg)
+        self._replies.record_leader_contact()
+
+    def _handle_access_changed(self, msg: AccessChanged) -> None:
         self._admission.set_access_current(msg.is_current)
         if msg.access.revoked != self._admission.access.revoked:
-            self._turn.out.append((Local.CONSENSUS, msg))
-        if users := self._admission.change_access(msg.access):
-            self._revoked.append((self._turn.now.us + REVOKED_GRACE_US, users))
+            self._turn.outbox.append((Local.CONSENSUS, msg))
+        if user_ids := self._admission.update_access(msg.access):
+            due_us = self._turn.now.us + REVOKED_GRACE_US
+            self._disconnects.append(_ScheduledDisconnect(due_us, user_ids))
 
-    def _roster_changed(self, msg: PeerList) -> None:
-        self._local_requests.peer_list = msg
+    def _handle_probe(self, msg: Probe) -> None:
+        rejection = self._shutdown_rejection or self._availability.rejection
+        self.readiness.start(msg, self._tracker.next_batch_number(), rejection, self._turn)
 
-    def _stop(self, _letter: Stop) -> None:
-        if not self._stopping:
-            self._stopping = Code.STOPPING, f"{self._node} is stopping"
-            self._stop_us = self._turn.now.us + _STOP_GRACE_US
-            self._local_requests.end_tails(*self._stopping)
-            self._watches.end_all(*self._stopping)
+    def _handle_stop(self, _msg: Stop) -> None:
+        if self._shutdown_rejection:
+            return
+        self._shutdown_rejection = Rejection(Code.STOPPING, f"{self._node} is stopping")
+        self._stop_deadline_us = self._turn.now.us + _STOP_GRACE_US
+        self._local_requests.cancel_tails(self._shutdown_rejection)
+        self._watches.cancel_all(self._shutdown_rejection)
 
-    # -- facts -----------------------------------------------------------------------------------
-    def _probe(self, msg: Probe) -> None:
-        _code, obstacle = self._stopping or self._serving.obstacle or (Code.OK, "")
-        number = self._pending_requests.draw()
-        self._turn.out += self.readiness.begin(msg, number, obstacle)
 
-    def _status(self) -> dict[str, Any]:
-        return {**self._others(), "gateway": self.status()}
+def _needs_leader(request: PendingRequest) -> bool:
+    """Return whether a request is a write or a linearizable read."""
+    if request.kind.route == "read":
+        return not (request.is_serializable or is_watch_poll(request))
+    return request.kind.route == "write"
 
-    def status(self) -> dict[str, Any]:
-        access = self._admission.access
-        return {
-            "now_us": self._turn.now.us,
-            "in_flight": self._pending_requests.count,
-            "in_flight_bytes": self._pending_requests.bytes,
-            "waits": (self._serving.obstacle or (Code.OK, ""))[1],
-            "grants": sum([len(each.grants) for each in access.principals.values()]),
-            "revocations": len(access.revoked),
-            "took": self.stats.took(),
-            "counters": self.counters.as_dict(),
-        }
+
+def _needs_local_permissions(request: PendingRequest) -> bool:
+    """Return whether a request is authorized only against this node's own state."""
+    return not _needs_leader(request) and request.kind.name not in _SERVED_WHILE_CATCHING_UP
+
+
+def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
+    """Return whether the access rules must be brought up to date before a request is authorized."""
+    if request.has_passed_barrier:
+        return False
+    # A barrier needs a leader. Without one, `tail` is served like a serializable read, because
+    # operators then need to see what this node has applied.
+    is_sensitive = request.kind.is_mutation or (request.kind.name == "tail" and has_leader)
+    principal = request.principal
+    is_revocable_admin = principal.role is Role.ADMIN and principal is not ANONYMOUS_ADMIN
+    return request.was_denied or (is_sensitive and (is_revocable_admin or principal.is_node))

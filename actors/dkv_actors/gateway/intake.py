@@ -1,16 +1,19 @@
-"""Decides when the gateway reads a client's message.
+"""Decide when the gateway decodes each client message, and apply backpressure.
 
-A turn reads messages as they come, until their cost has used up its budget. The others wait in a
-`FairQueue`, unread: the first bytes of a frame say how many operations it has. Renewals of leases
-go before the other messages of their user, even those of their own connection. Anybody can begin a
-message with one, so it counts against its user's share like any other.
+In each turn (one call of `Gateway.handle`), messages are decoded in arrival order until their cost
+exhausts the turn's budget. The rest wait undecoded in a `FairQueue`, with a cost that is estimated
+from their first bytes.
 
-A message that finds no room to wait is refused with `busy`, which costs next to nothing. So the
-client port reads as fast as clients send, and one that ignores its window is slowed down, not ended
-(actors/dkv_actors/net/unread_limit.py).
+Lease renewals overtake the other messages of the same principal, even on the same connection. They
+still count against the principal's limit, or any message could bypass the limit by starting with a
+renewal.
+
+If the queue is full, a message is rejected with `busy`, which is very cheap. The node can therefore
+read as fast as clients send, and a client that sends too much is throttled, not disconnected.
 """
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.limits import (
@@ -24,112 +27,127 @@ from dkv.protocol.frames import peek_operations
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import estimate_part_count
 from dkv_actors.client_limiter import ClientLimiter
-from dkv_actors.gateway.admission import GUESTS, Admission
-from dkv_actors.gateway.answers import Answers
-from dkv_actors.gateway.fair_queue import FairQueue
-from dkv_actors.gateway.pending import COST_BYTES, PendingRequest
+from dkv_actors.gateway.admission import UNAUTHENTICATED_ACCOUNT, Admission
+from dkv_actors.gateway.fair_queue import FairQueue, Flow
+from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, TXN_PARTS_PER_COST_UNIT, PendingRequest
+from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.unsent import UnsentResponses
 
-TURN_COST = 256  # some milliseconds, here and in the state machine
-_MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
-_RENEWALS_BYTES = 20 * MAX_OPERATIONS_PER_MESSAGE  # a message that is full of renewals has less
-_TAKES_NOTHING = "this connection does not read its replies"
+# The cost, in small operations, that one turn admits. It amounts to a few milliseconds of work.
+TURN_BUDGET = 256
+# The memory that a queued message needs in addition to its frame.
+_MESSAGE_OVERHEAD_BYTES = 512
+# A frame that contains only lease renewals never exceeds this size.
+_MAX_RENEWAL_FRAME_BYTES = 20 * MAX_OPERATIONS_PER_MESSAGE
 
-_Waiting = tuple[FromClient, str]  # with the name that it counts for
+
+class _QueuedMessage(NamedTuple):
+    """A queued message, the principal that is charged for it, and its size in memory."""
+
+    msg: FromClient
+    account: str
+    size: int
 
 
 class Intake:
-    """`accept` takes each request that admission has let pass, and returns what it has cost. The
-    gateway sets `budget` to TURN_COST at the start of each turn, and serves `queue` with what is
-    left of it."""
+    """Schedules the decoding of client messages.
+
+    The callback `accept` receives each admitted request, and returns the cost to charge for it.
+    """
 
     def __init__(
         self,
         turn: Turn,
         admission: Admission,
-        answers: Answers,
+        replies: ReplySender,
         unsent: UnsentResponses,
         accept: Callable[[PendingRequest], int],
     ) -> None:
-        self.budget = 0
-        self.queue: FairQueue[_Waiting] = FairQueue(self._read_waiting)
         self._turn = turn
         self._admission = admission
-        self._answers = answers
+        self._replies = replies
         self._unsent = unsent
         self._accept = accept
-        self._room = ClientLimiter(
+        self._budget = TURN_BUDGET
+        self._queue: FairQueue[_QueuedMessage] = FairQueue(self._process_queued)
+        self._limiter = ClientLimiter(
             "messages waiting",
-            connection=CLIENT_WINDOW_BYTES + MAX_REQUESTS_PER_CONNECTION * _MESSAGE_BYTES,
+            connection=CLIENT_WINDOW_BYTES + MAX_REQUESTS_PER_CONNECTION * _MESSAGE_OVERHEAD_BYTES,
             principal=MAX_WAITING_BYTES // 2,
             node=MAX_WAITING_BYTES,
             admits_light_users=True,
         )
 
     def receive(self, msg: FromClient) -> None:
-        """Read a message now, let it wait, or refuse it. One small message of each flow may use
-        its user's reserve, so that a user's flood keeps out neither its renewals nor its other
-        connections."""
+        """Process a message immediately, queue it, or reject it."""
         client = msg.client
-        frame = msg.frame
-        name = self._unsent.principals[client] = self._admission.account_of(msg.user_id, frame)
-        if self.budget > 0 and not self.queue.flows:
-            self.budget -= self._read(msg)
+        account = self._admission.find_account(msg.user_id, msg.frame)
+        self._unsent.principals[client] = account
+        if self._budget > 0 and not self._queue.flows:
+            self._budget -= self._process(msg)
             return
-        operations, first = peek_operations(frame)
+        op_count, first_op_name = peek_operations(msg.frame)
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
-        flow = (client, first == "renew" and name != GUESTS)
-        size = len(frame) + _MESSAGE_BYTES
-        if message := self._room.rejection_reason(client, name):
-            may_use_reserve = len(frame) <= _RENEWALS_BYTES and flow not in self.queue.flows
-            if not (may_use_reserve and self._room.fits_reserve(client, name, size)):
-                self._refuse(msg, message)
+        is_urgent = first_op_name == "renew" and account != UNAUTHENTICATED_ACCOUNT
+        flow = Flow(client, is_urgent)
+        size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES
+        if reason := self._limiter.rejection_reason(client, account):
+            # One small message per flow may use the principal's reserve, so that a flood blocks
+            # neither the principal's lease renewals nor its other connections.
+            is_small = len(msg.frame) <= _MAX_RENEWAL_FRAME_BYTES
+            may_use_reserve = is_small and flow not in self._queue.flows
+            if not (may_use_reserve and self._limiter.fits_reserve(client, account, size)):
+                self._reject_as_busy(msg, reason)
                 return
-        self._room.add(client, name, size)
-        self.queue.add(flow, name, (msg, name), operations + len(frame) // COST_BYTES)
+        self._limiter.add(client, account, size)
+        expected_cost = op_count + len(msg.frame) // BYTES_PER_COST_UNIT
+        self._queue.add(flow, account, _QueuedMessage(msg, account, size), expected_cost)
 
-    def drop(self, clients: set[bytes]) -> None:
-        """Forget connections that have ended, with their messages."""
-        flows = {(client, is_urgent) for client in clients for is_urgent in (False, True)}
-        self.queue.forget_debts(clients)
+    def finish_turn(self) -> bool:
+        """Spend the rest of the turn's budget on queued messages. Return whether any remain."""
+        if self._queue.flows:
+            self._queue.serve(self._budget)
+        self._budget = TURN_BUDGET
+        return bool(self._queue.flows)
 
-        def is_wanted(waiting: _Waiting) -> bool:
-            msg, name = waiting
-            if msg.client in clients:
-                self._room.add(msg.client, name, -len(msg.frame) - _MESSAGE_BYTES)
-            return msg.client not in clients
+    def drop_clients(self, clients: set[bytes]) -> None:
+        """Discard the queued messages of closed connections."""
+        self._queue.forget_debts(clients)
+        if not any(flow.client in clients for flow in self._queue.flows):
+            return
+        for item in self._queue.items():
+            if item.msg.client in clients:
+                self._limiter.add(item.msg.client, item.account, -item.size)
+        self._queue.retain(lambda item: item.msg.client not in clients)
 
-        if not flows.isdisjoint(self.queue.flows):
-            self.queue.keep(is_wanted)
+    def _process_queued(self, item: _QueuedMessage) -> int:
+        self._limiter.add(item.msg.client, item.account, -item.size)
+        return self._process(item.msg)
 
-    def _read_waiting(self, waiting: _Waiting) -> int:
-        msg, name = waiting
-        self._room.add(msg.client, name, -len(msg.frame) - _MESSAGE_BYTES)
-        return self._read(msg)
-
-    def _read(self, msg: FromClient) -> int:
-        """Pass on the requests in a message, and return what it has cost. Requests are small, so
-        also their refusals could fill the memory if nobody reads them. A message with a refusal may
-        have been full of transactions, up to its fault."""
-        unsent = self._unsent
-        if unsent.is_congested and unsent.is_blocked(msg.client):
-            self._refuse(msg, _TAKES_NOTHING)
+    def _process(self, msg: FromClient) -> int:
+        """Decode a message, pass on its requests, and return their cost."""
+        # Even error replies are larger than requests, so they can fill the memory if the client
+        # never reads them. Send such a client one error per message instead of one per operation.
+        if self._unsent.is_congested and self._unsent.is_blocked(msg.client):
+            self._reject_as_busy(msg, "this connection does not read its replies")
             return 1
         cost = 0
-        is_refused = False
-        for part in self._admission.read(msg, self._turn.now):
-            if isinstance(part, PendingRequest):
-                cost += self._accept(part)
+        has_rejection = False
+        for request in self._admission.admit(msg, self._turn.now):
+            if isinstance(request, PendingRequest):
+                cost += self._accept(request)
             else:
-                self._answers.refuse_unread(part)
-                is_refused = True
-        if is_refused or not cost:
-            operations, first = peek_operations(msg.frame)
-            cost += operations + estimate_part_count(msg.frame) // 4
-            cost += OPERATIONS[first].weight if first in OPERATIONS else 0
+                self._replies.reject_unadmitted(request)
+                has_rejection = True
+        if has_rejection or not cost:
+            # Charge for rejected messages too: parsing them may have been expensive.
+            op_count, first_op_name = peek_operations(msg.frame)
+            cost += op_count + estimate_part_count(msg.frame) // TXN_PARTS_PER_COST_UNIT
+            if first_op_name in OPERATIONS:
+                cost += OPERATIONS[first_op_name].weight
         return cost
 
-    def _refuse(self, msg: FromClient, message: str) -> None:
-        for refusal in self._admission.refuse(msg, Code.BUSY, message):
-            self._answers.refuse_unread(refusal)
+    def _reject_as_busy(self, msg: FromClient, reason: str) -> None:
+        if request := self._admission.reject_frame(msg, Code.BUSY, reason):
+            self._replies.reject_unadmitted(request)

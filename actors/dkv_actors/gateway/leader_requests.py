@@ -1,11 +1,12 @@
-"""Sends admin requests to the leader, such as changes of the membership, and reads its answers.
+"""Forward administrative requests, such as membership changes, to the leader.
 
-The gateway sends a change once. It sends it again only after a definite refusal for a passing
-reason, because a change may have been made although its answer was lost.
+A change is resent only after the leader has definitely rejected it for a transient reason. If the
+response is merely missing, the change may have taken effect.
 """
 
 from collections.abc import Callable
-from typing import Any
+
+from msgspec.structs import asdict, replace
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, Misconfigured
@@ -15,117 +16,134 @@ from dkv.limits import MS, NEVER_US
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
+from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import named_arguments
-from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
-    HOLD_US,
+    RECHECK_INTERVAL_US,
+    TRANSIENT_CODES,
     PendingBatch,
     PendingRequest,
-    PendingRequests,
-    code_of_leader,
+    RequestTracker,
+    parse_leader_code,
 )
+from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.turn import Turn
 
-_ADDRESSES = ("peer_address", "client_address")
-_UNREADABLE = "the leader's answer cannot be read"
-_PASSING = frozenset((Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING))
-# Reads the key in a member's certificate: its text, the member's name, Unix seconds.
+# Verifies a member's certificate and returns its public key. The arguments are the certificate,
+# the member's name, and the Unix time in seconds.
 KeyReader = Callable[[bytes, str, int], bytes]
+
+_RETRYABLE_CODES = TRANSIENT_CODES | {Code.CHANGE_PENDING}
 
 
 class LeaderRequests:
-    """`begin` takes a request that is not open, and gives it to `add` or refuses it."""
+    """Handles the operations that the leader executes.
+
+    The callback `dispatch` authorizes a request again, and then rejects it or passes it to `add`.
+    """
 
     def __init__(
         self,
         turn: Turn,
-        pending_requests: PendingRequests,
-        answers: Answers,
+        tracker: RequestTracker,
+        replies: ReplySender,
         read_key: KeyReader,
-        begin: Callable[[PendingRequest], None],
+        dispatch: Callable[[PendingRequest], None],
     ) -> None:
         self._turn = turn
-        self._pending_requests = pending_requests
-        self._answers = answers
+        self._tracker = tracker
+        self._replies = replies
         self._read_key = read_key
-        self._begin = begin
+        self._dispatch = dispatch
 
-    def add(self, pending: PendingRequest) -> None:
+    def add(self, request: PendingRequest) -> None:
         """Send a request to the leader, through this node's consensus actor."""
-        self._pending_requests.open(pending)
+        self._tracker.open(request)
         try:
-            question = self._question(pending)
+            payload = self._pack_admin_request(request)
         except InvalidRequestError as error:
-            self._answers.fail(pending, error.code, error.message)
+            self._replies.fail(request, error.code, error.message)
             return
-        # What changes nothing is asked again if the leader changes, because it may be lost.
-        retry_us = NEVER_US if pending.operation.is_mutation else pending.deadline_us
-        number = self._pending_requests.hold(self, [pending], retry_us)
-        pending.posted += 1
-        ttl_ms = max((pending.deadline_us - self._turn.now.us) // MS, 1)
-        self._turn.out.append((Local.CONSENSUS, AdminCall(number, ttl_ms, 0, question)))
+        # A batch with a finite retry time is resent when the leader changes. Only reads may be.
+        retry_us = NEVER_US if request.kind.is_mutation else request.deadline_us
+        number = self._tracker.add_batch(self, [request], retry_us)
+        request.attempts += 1
+        ttl_ms = max((request.deadline_us - self._turn.now.us) // MS, 1)
+        msg = AdminCall(batch=number, ttl_ms=ttl_ms, round=0, request=payload)
+        self._turn.outbox.append((Local.CONSENSUS, msg))
 
-    def _question(self, pending: PendingRequest) -> bytes:
-        """Pack a client's admin request. Raises `InvalidRequestError` if a certificate or an address in it is
-        not valid: once committed, every member must be able to read it."""
-        name = pending.operation.name
-        principal = pending.principal
-        fields = _with_addresses(named_arguments(pending.op))
-        key = principal.key if principal.is_node else b""
-        certificate = principal.certificate
-        if name == "member_update" and fields["certificate"]:
-            certificate = fields["certificate"]
-            key = self._read_key(certificate, fields["name"], self._turn.now.wall_ms // 1_000)
-        return pack_request(AdminRequest(name, fields, principal.name, key, certificate))
+    def retry(self, number: int, _batch: PendingBatch, requests: list[PendingRequest]) -> None:
+        """Start over with authorization, because the certificate may have been revoked by now."""
+        self._tracker.pop_batch(number)
+        for request in requests:
+            self._tracker.close(request)
+            request.has_passed_barrier = False
+            self._dispatch(request)
 
-    def retry(self, number: int, _batch: PendingBatch, waiting: list[PendingRequest]) -> None:
-        """Begin anew, because the client's certificate may have been revoked meanwhile."""
-        self._pending_requests.remove(number)
-        for pending in waiting:
-            self._pending_requests.close(pending)
-            pending.done = pending.is_confirmed = False
-            self._begin(pending)
+    def handle_rejection(self, batch: PendingBatch, code: Code, message: str = "") -> None:
+        """Schedule a retry after a short delay."""
+        (request,) = batch.requests
+        request.record_rejected_attempt(code, message)
+        self._tracker.add_batch(self, [request], self._turn.now.us + RECHECK_INTERVAL_US)
 
-    def refused(self, batch: PendingBatch, code: Code, message: str = "") -> None:
-        """Ask again in a moment."""
-        (pending,) = batch.members
-        pending.refused += 1
-        pending.refused_code = code
-        pending.refused_words = message
-        self._pending_requests.hold(self, [pending], self._turn.now.us + HOLD_US)
-
-    def answered(self, msg: AdminResponse) -> None:
-        """Pass the answer on. If it cannot be read, perhaps because it is of a newer version, the
-        outcome is unknown."""
-        batch = self._pending_requests.remove(msg.batch, self)
+    def handle_admin_response(self, msg: AdminResponse) -> None:
+        """Relay the leader's response to the client, or retry after a transient error."""
+        batch = self._tracker.pop_batch(msg.batch, self)
         if batch is None:
             return
-        (pending,) = batch.members
+        (request,) = batch.requests
         try:
-            answer = unpack(msg.result)
-            packed = pack_response(0, (answer,))
-        except ValueError:  # no msgpack, or nested too deeply to be packed again
-            answer = None
-            packed = b""
-        code = code_of_leader(msg.code)
-        message = answer if isinstance(answer, str) else ""
-        if msg.code == Code.OK and isinstance(answer, dict):
-            self._answers.answer(pending, packed)
-        elif msg.code == Code.OK:
-            self._answers.fail(pending, Code.TIMEOUT, _UNREADABLE, "unknown")
+            result = unpack(msg.result)
+            response = pack_response(0, (result,))
+        except (ValueError, RecursionError):
+            # The result is not msgpack, or is nested too deeply to be repacked.
+            result = None
+            response = b""
+        code = parse_leader_code(msg.code)
+        message = result if isinstance(result, str) else ""
+        if msg.code == Code.OK and isinstance(result, dict):
+            self._replies.complete(request, response)
+        elif msg.code == Code.OK:  # The leader may run a newer release with a different format.
+            self._replies.fail(
+                request, Code.TIMEOUT, "the leader's answer cannot be read", "unknown"
+            )
         elif msg.applied != "no":
-            self._answers.fail(pending, code, message, "unknown")
-        elif code in _PASSING:
-            self.refused(batch, code, message)
+            self._replies.fail(request, code, message, "unknown")
+        elif code in _RETRYABLE_CODES:
+            self.handle_rejection(batch, code, message)
         else:
-            self._answers.fail(pending, code, message)
+            self._replies.fail(request, code, message)
+
+    def _pack_admin_request(self, request: PendingRequest) -> bytes:
+        """Encode a request for the leader.
+
+        Raises:
+            InvalidRequestError: An address or a certificate is invalid. Such a value must never be
+                committed, because every member has to be able to parse it.
+        """
+        op = request.op
+        assert op is not None
+        if isinstance(op, ops.MemberAdd | ops.MemberUpdate | ops.Join):
+            op = replace(
+                op,
+                peer_address=_normalize_address(op.peer_address, "peer_address"),
+                client_address=_normalize_address(op.client_address, "client_address"),
+            )
+        principal = request.principal
+        key = principal.key if principal.is_node else b""
+        certificate = principal.certificate
+        if isinstance(op, ops.MemberUpdate) and op.certificate:
+            certificate = op.certificate
+            key = self._read_key(certificate, op.name, self._turn.now.wall_ms // 1_000)
+        return pack_request(
+            AdminRequest(op.kind.name, asdict(op), principal.name, key, certificate)
+        )
 
 
-def _with_addresses(fields: dict[str, Any]) -> dict[str, Any]:
-    """The fields, with each address in its normal form."""
-    given = {name: fields[name] for name in _ADDRESSES if fields.get(name)}
+def _normalize_address(address: str, argument_name: str) -> str:
+    if not address:
+        return ""
     try:
-        return fields | {name: str(parse_address(a, f"`{name}`")) for name, a in given.items()}
+        return str(parse_address(address, f"`{argument_name}`"))
     except Misconfigured as error:
         raise InvalidRequestError(Code.BAD_REQUEST, str(error)) from error

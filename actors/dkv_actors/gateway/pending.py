@@ -1,16 +1,17 @@
-"""The operations that the gateway has accepted and not answered yet, and when to retry them.
+"""Track the requests that are in flight at the gateway, and when to retry them.
 
-They can be found by batch, and retries of the same writes by their place in a session. A client
-may be told "refused" only if every proposal of its writes was refused, by a consensus actor that
-neither appended nor forwarded it. So each `Pending` counts its proposals and their refusals.
+A write may be reported as "not applied" only if every attempt to propose it was rejected by a
+consensus actor that neither appended nor forwarded it. Each `PendingRequest` therefore counts its
+attempts and their rejections.
 """
 
+from copy import copy
 from typing import NamedTuple, Protocol
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dkv.errors import RULES, Code
-from dkv.ids import INSECURE_PRINCIPAL
 from dkv.kv.reads.txn import FILL
 from dkv.limits import (
     KIB,
@@ -20,99 +21,113 @@ from dkv.limits import (
     MS,
     NEVER_US,
 )
-from dkv.messages.entries import (
-    NO_CERTIFICATE,
-    Caller,
-    Request,
-    compute_digest,
-    join_request,
-)
+from dkv.messages.entries import Request, compute_digest, join_request
 from dkv.packing import new_packer, pack, unpack_fast
+from dkv.protocol import ops
 from dkv.protocol.frames import RequestMessage
-from dkv.protocol.ops import OPERATIONS, UNKNOWN
-from dkv.protocol.schema import OperationKind, RawOp, Role
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Operation, OperationKind, RawOp
 from dkv.protocol.txn import WriteFlags
 from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 
-_pack = new_packer()
-COST_BYTES = 4 * KIB  # so many bytes of a request cost as much as one operation
-RANGE_OPERATION_WEIGHT = 249  # a write that may visit 4,096 keys costs so many operations more
-HOLD_US = 50 * MS  # how often to check what waits: for a leader, for room, or to be dropped
-TRANSIENT = frozenset((Code.NO_LEADER, Code.NOT_LEADER))
-CONFIRM_US = 1_000 * MS  # less than a client waits, so that it hears in time to ask another node
-_LAGS = "this node could not learn in time which grants and revocations hold now"
-_RETRY_US = 500 * MS  # it doubles three times
-_BYTES_PER_US = 4  # retries wait longer for many bytes: a slow disk needs this time to write them
-# access to an enum's member is slow
-_NO_LEADER = Code.NO_LEADER
-_ADMIN = Role.ADMIN
+# Queues and limits measure requests in cost units. One small operation costs one unit.
+BYTES_PER_COST_UNIT = 4 * KIB
+TXN_PARTS_PER_COST_UNIT = 4
+# The extra cost of a write that may visit 4,096 keys.
+RANGE_OPERATION_WEIGHT = 249
+# How often to recheck requests that wait for a leader or for capacity.
+RECHECK_INTERVAL_US = 50 * MS
+# This is shorter than a client's timeout, so that the client still has time to try another node.
+BARRIER_TIMEOUT_US = 1_000 * MS
+TRANSIENT_CODES = frozenset((Code.NO_LEADER, Code.NOT_LEADER))
+
+_FIRST_RETRY_DELAY_US = 500 * MS
+_MAX_BACKOFF_DOUBLINGS = 3
+# A retry also waits for as long as a slow disk needs to write all bytes in flight.
+_SLOW_DISK_BYTES_PER_US = 4
 _WEIGHTS = {name: kind.weight for name, kind in OPERATIONS.items() if kind.weight}
-_SERIALIZABLE = {  # the place of this argument, by operation
-    name: place
-    for name, kind in OPERATIONS.items()
-    for place, argument in enumerate(kind.arguments, 1)
-    if argument.name == "serializable" and kind.route == "read"
-}
-
-Place = tuple[str, int, int, bytes]  # author, session, first sequence and digest of writes
+_pack = new_packer()
 
 
-def code_of_leader(number: int) -> Code:
-    """The code of a leader's refusal. A newer leader may send one that is unknown here."""
+class Rejection(NamedTuple):
+    """The error code for a rejected request, with an optional explanation."""
+
+    code: Code
+    message: str = ""
+
+
+_NO_LEADER = Rejection(Code.NO_LEADER)
+_BARRIER_TIMED_OUT = Rejection(
+    Code.NOT_READY, "this node could not learn in time which grants and revocations hold now"
+)
+
+
+def parse_leader_code(number: int) -> Code:
+    """Convert a leader's error code. An unknown code from a newer release becomes NO_LEADER."""
     return Code(number) if number in RULES else Code.NO_LEADER
 
 
-class Principal(NamedTuple):
-    """The owner of the certificate that a connection has shown. `not_after` in Unix seconds."""
+class DedupKey(Struct, frozen=True, gc=False):
+    """Identifies writes in a client session. Only retries of the same writes have equal keys."""
 
-    name: str
-    role: Role
-    not_after: int
-    is_node: bool = False  # may only do what a node needs in order to join
-    key: bytes = b""  # the Curve key
-    certificate: bytes = b""  # if it is a node
-    serial: int = 0
-    user_role: str = ""  # see `Caller`
-
-    @property
-    def caller(self) -> Caller:
-        return Caller(self.name, self.role is _ADMIN, self.serial, self.key, self.user_role)
+    author: str
+    session: int
+    first_sequence: int
+    digest: bytes
 
 
-EVERYBODY = Principal(INSECURE_PRINCIPAL, Role.ADMIN, 2**62, serial=NO_CERTIFICATE.serial)
-ETCD_PORT = EVERYBODY._replace(name="etcd port")  # the node's child; no certificate has this name
+class ReplyAddress(Struct, frozen=True, gc=False):
+    """The destination of a reply.
 
-
-class ReplyAddress(NamedTuple):
-    """Where an answer goes: the connection, the message's id, and the place of the first operation
-    that is answered. `is_whole`: it is for all operations of the message. `address` is the
-    client's IP address, for the log."""
+    Attributes:
+        client: The routing id of the connection.
+        message_id: The id of the client's message.
+        op_index: The index in that message of the first operation that the reply covers.
+        is_whole_message: Whether the reply covers all operations of the message.
+        ip_address: The client's address, for the audit log.
+    """
 
     client: bytes
-    id: int
-    place: int = 0
-    is_whole: bool = True
-    address: str = ""
+    message_id: int
+    op_index: int = 0
+    is_whole_message: bool = True
+    ip_address: str = ""
 
 
 class PendingRequest:
-    """Operations of a client's message that are answered together, and have no answer yet.
+    """Operations of one client message that are executed together and await their reply.
 
-    They are the numbered writes of a message, or neighbours of one kind. `operation` is the kind of
-    the first one that is known, and `traits` say what one of the writes may do. `packed` is
-    what is sent to the state machines: a packed `Request` of writes, or the packed operations.
-    `names` are those of the operations in the table, or UNKNOWN. `place` is set for writes of a
-    session, which may be proposed again; only retries of the same writes have the same.
+    These are either all writes of a message with a session, or adjacent operations of one kind.
 
-    `cost` is what the request counts as in every share, queue and budget: its operations, one more
-    for each four parts of transactions and for each COST_BYTES, and the `weight` of work that its
-    size does not show. `client` and `account` are the connection and the name that it counts for.
-
-    Three times mark the progress, each 0 until then: `since_us`, it arrived; `posted_us`, it was
-    last sent to consensus; `ready_us`, it was committed here, or a read was confirmed. `posted` and
-    `refused` count the proposals and their refusals.
-
-    `confirms` is the request for which this one only waits; see `as_confirmation`.
+    Attributes:
+        reply_to: The destination of the reply.
+        principal: The sender.
+        client: The routing id of the sender's connection.
+        account: The principal name that limits and fair queues charge; "" without security.
+        kind: The description of the first known operation.
+        flags: What the writes may do.
+        op: The first operation. To save memory, it is None for writes that contain no reads.
+        raw_op: `op` as the client sent it, or an empty tuple.
+        op_names: The name of each operation, or UNKNOWN.
+        op_count: The number of operations.
+        is_serializable: Whether this is a read that may return stale data.
+        payload: What the state machine receives: a packed `Request`, or packed read operations.
+        size: The size of the payload in bytes.
+        dedup_key: Set for writes in a session.
+        weight: The part of `cost` that stands for execution work beyond the request's size.
+        cost: The total number of cost units.
+        deadline_us: When the client stops waiting.
+        received_us: When the request was admitted.
+        sent_us: When it was last sent to the consensus actor, or 0.
+        ready_us: When it was committed or received its read index, or 0.
+        attempts: How often it was sent to the consensus actor.
+        rejected_attempts: How many of these attempts were definitely rejected.
+        rejection: The error to report if the gateway gives up on the request.
+        done: Whether the request has been closed.
+        blocked_request: If this request is a read barrier, the request that waits for it.
+        has_passed_barrier: Whether a read barrier for this request has completed.
+        was_denied: Whether this is a watch that possibly stale permissions have denied once.
     """
 
     def __init__(
@@ -120,227 +135,278 @@ class PendingRequest:
         reply_to: ReplyAddress,
         principal: Principal,
         message: RequestMessage,
-        operation: OperationKind,
-        ops: tuple[RawOp, ...],
-        traits: WriteFlags,
+        kind: OperationKind,
+        raw_ops: tuple[RawOp, ...],
+        first_op: Operation | None,
+        flags: WriteFlags,
         now_us: int,
     ) -> None:
         self.reply_to = reply_to
         self.principal = principal
-        self.operation = operation
         self.client = reply_to.client
-        self.account = "" if principal is EVERYBODY else principal.name
-        self.traits = traits
-        self.op: RawOp = ops[0] if operation.route != "write" or traits.reads else ()
-        at = _SERIALIZABLE.get(operation.name, 0)
-        self.is_serializable = 0 < at < len(self.op) and bool(self.op[at])
-        self.names: list[str] = []
-        for op in ops:
-            self.names.append(op[0] if op[0] in OPERATIONS else UNKNOWN)
-        packed: bytes = _pack(ops)
-        self.place: Place | None = None
-        if operation.route == "write":
-            author = principal.name
-            session = message.session
-            first = message.first
-            digest = compute_digest(packed) if session else b""
-            if session:
-                self.place = author, session, first, digest
-            caller = _pack(principal.caller[1:])
-            packed = join_request(
-                author, session, first, message.lowest, digest or 0, packed, caller
+        self.account = "" if principal is ANONYMOUS_ADMIN else principal.name
+        self.kind = kind
+        self.flags = flags
+        keeps_op = kind.route != "write" or flags.reads
+        self.op = first_op if keeps_op else None
+        self.raw_op = raw_ops[0] if keeps_op else ()
+        self.op_names = list(map(ops.operation_name, raw_ops))
+        self.op_count = len(raw_ops)
+        self.is_serializable: bool = getattr(self.op, "serializable", False)
+
+        self.payload = _pack(raw_ops)
+        self.dedup_key: DedupKey | None = None
+        if kind.route == "write":
+            digest = b""
+            if message.session:
+                digest = compute_digest(self.payload)
+                self.dedup_key = DedupKey(principal.name, message.session, message.first, digest)
+            self.payload = join_request(
+                principal.name,
+                message.session,
+                message.first,
+                message.lowest,
+                digest or 0,
+                self.payload,
+                principal.packed_caller,
             )
-        self.packed = packed
-        self.count = len(ops)
-        self.size = len(packed)
-        weight = RANGE_OPERATION_WEIGHT if traits.is_heavy or traits.revokes else operation.weight
-        if self.count > 1 and not _WEIGHTS.keys().isdisjoint(self.names):
-            # A cheap first operation must not hide the others. MAX_KEYS_PER_REQUEST bounds their work.
-            total = sum([_WEIGHTS.get(name, 0) for name in self.names])
-            weight = max(weight, min(total, RANGE_OPERATION_WEIGHT))
-        self.weight = weight
-        self.cost = self.count + traits.parts // 4 + self.size // COST_BYTES + weight
+        self.size = len(self.payload)
+
+        self.weight = RANGE_OPERATION_WEIGHT if flags.is_heavy or flags.revokes else kind.weight
+        if self.op_count > 1 and not _WEIGHTS.keys().isdisjoint(self.op_names):
+            # A cheap first operation must not hide expensive ones. The sum is capped because
+            # MAX_KEYS_PER_REQUEST bounds their combined work.
+            total_weight = sum(_WEIGHTS.get(name, 0) for name in self.op_names)
+            self.weight = max(self.weight, min(total_weight, RANGE_OPERATION_WEIGHT))
+        self.cost = (
+            self.op_count
+            + flags.parts // TXN_PARTS_PER_COST_UNIT
+            + self.size // BYTES_PER_COST_UNIT
+            + self.weight
+        )
+
         self.deadline_us = now_us + (message.ttl_ms or 1) * MS
-        self.since_us = now_us
-        self.posted_us = self.ready_us = self.posted = self.refused = 0
-        self.refused_code = _NO_LEADER
-        self.refused_words = ""
-        self.done = self.is_confirmed = self.was_denied = False
-        self.confirms: PendingRequest | None = None
-
-    def writes(self) -> tuple[RawOp, ...]:
-        """Return its operations if they are writes, else none."""
-        is_write = self.operation.route == "write"
-        return Request(*unpack_fast(self.packed, use_list=False)).ops if is_write else ()
-
-    def as_confirmation(self, now_us: int) -> "PendingRequest":
-        """Return a linearizable read that takes the place of this request for a moment. Its answer
-        does not matter: when it comes, this node knows all earlier changes of access. If it fails,
-        the client is told that this request was refused."""
-        ops = (("hash",),)
-        kind = OPERATIONS["hash"]
-        message = RequestMessage(0, 0, 0, 0, 0, ops)
-        read = PendingRequest(
-            self.reply_to, self.principal, message, kind, ops, self.traits, now_us
-        )
-        read.confirms = self
-        read.names = self.names
-        read.cost = self.cost
-        read.operation = replace(self.operation, route="read")
-        read.deadline_us = min(self.deadline_us, now_us + CONFIRM_US)
-        read.refused_code = Code.NOT_READY
-        read.refused_words = _LAGS
-        if self.refused:
-            read.refused_code = self.refused_code
-            read.refused_words = self.refused_words
-        return read
-
-    def as_read(self, answer: bytes) -> "PendingRequest":
-        """Return the request that fills the reads of this transaction into its answer."""
-        ops = ((self.op[0], b""),)
-        message = RequestMessage(0, 0, 0, 0, 0, ops)
-        read = PendingRequest(
-            self.reply_to, self.principal, message, self.operation, ops, self.traits, 0
-        )
-        read.op = self.op
-        read.packed = pack(((FILL, self.op[1], answer),))
-        read.size = self.size
-        read.cost = self.cost
-        read.deadline_us = self.deadline_us
-        read.since_us = self.since_us
-        read.posted_us = self.posted_us
-        read.ready_us = self.ready_us
-        read.posted = 1  # it was executed, if only by a retry
-        return read
+        self.received_us = now_us
+        self.sent_us = 0
+        self.ready_us = 0
+        self.attempts = 0
+        self.rejected_attempts = 0
+        self.rejection = _NO_LEADER
+        self.done = False
+        self.blocked_request: PendingRequest | None = None
+        self.has_passed_barrier = False
+        self.was_denied = False
 
     @property
-    def may_repeat(self) -> bool:
-        """Whether it may be proposed again: a session remembers its writes, and one more session or
-        renewal is no harm."""
-        return self.place is not None or self.names == ["open_session"] or self.names[0] == "renew"
+    def is_retryable(self) -> bool:
+        """Whether these writes may be proposed again.
+
+        A session deduplicates its writes, and an extra session or lease renewal is harmless.
+        """
+        return (
+            self.dedup_key is not None
+            or self.op_names == ["open_session"]
+            or self.op_names[0] == "renew"
+        )
 
     @property
-    def surely_not_applied(self) -> bool:
-        """Whether no proposal of it can be in any log."""
-        return self.posted == self.refused
+    def is_definitely_unapplied(self) -> bool:
+        """Whether no attempt can have reached any node's Raft log."""
+        return self.attempts == self.rejected_attempts
+
+    def record_rejected_attempt(self, code: Code, message: str = "") -> None:
+        """Record that an attempt was rejected without taking effect."""
+        self.rejected_attempts += 1
+        self.rejection = Rejection(code, message)
+
+    def unpack_writes(self) -> tuple[RawOp, ...]:
+        """Return the operations if they are writes, otherwise an empty tuple."""
+        if self.kind.route != "write":
+            return ()
+        return Request(*unpack_fast(self.payload, use_list=False)).ops
+
+    def create_barrier(self, now_us: int) -> "PendingRequest":
+        """Create a linearizable read that must complete before this request is executed.
+
+        The result of the read is irrelevant. Once it arrives, this node has applied all earlier
+        permission changes. If the read fails, its error becomes the reply to this request.
+        """
+        op = ops.Hash()
+        message = RequestMessage(id=0, session=0, first=0, lowest=0, ttl_ms=0, ops=(op.to_wire(),))
+        kind = replace(self.kind, route="read")
+        barrier = PendingRequest(
+            self.reply_to, self.principal, message, kind, message.ops, op, self.flags, now_us
+        )
+        barrier.blocked_request = self
+        barrier.op_names = self.op_names
+        barrier.cost = self.cost
+        barrier.deadline_us = min(self.deadline_us, now_us + BARRIER_TIMEOUT_US)
+        barrier.rejection = self.rejection if self.rejected_attempts else _BARRIER_TIMED_OUT
+        return barrier
+
+    def create_txn_read(self, response: bytes) -> "PendingRequest":
+        """Create the request that fills read results into this applied transaction's response."""
+        assert isinstance(self.op, ops.Txn)
+        read = copy(self)
+        read.payload = pack(((FILL, self.op.body, response),))
+        read.dedup_key = None
+        # The transaction was applied, so a failure must never be reported as "not applied".
+        read.attempts = 1
+        read.rejected_attempts = 0
+        return read
 
 
-class Owner(Protocol):
-    """The part of the gateway that a batch belongs to."""
+class BatchOwner(Protocol):
+    """The gateway component that is responsible for a batch."""
 
-    def retry(self, number: int, batch: "PendingBatch", waiting: list[PendingRequest]) -> None:
-        """It is time to send those of the batch that still wait again."""
+    def retry(self, number: int, batch: "PendingBatch", requests: list[PendingRequest]) -> None:
+        """Resend `requests`, the members of the batch that still need a reply."""
 
-    def refused(self, batch: "PendingBatch", code: Code) -> None:
-        """Consensus has refused the batch, which is not registered any more."""
-
-
-class PendingBatch:
-    """Requests that were sent to consensus together, or wait together to be sent again. `wake_us`
-    is when to check them next: at the retry, or at the first deadline."""
-
-    def __init__(
-        self, owner: Owner, members: list[PendingRequest], attempt: int, retry_us: int
-    ) -> None:
-        self.owner = owner
-        self.members = members
-        self.attempt = attempt
-        self.retry_us = self.wake_us = retry_us
+    def handle_rejection(self, batch: "PendingBatch", code: Code) -> None:
+        """Handle a batch that the consensus actor has rejected. It is no longer registered."""
 
 
-class PendingRequests:
-    """All pending requests of a node. `count` is the number of their operations, `bytes` their
-    size. `places` has the requests with each `place`. No batch is due before `wake_us`."""
+class PendingBatch(Struct, eq=False):
+    """Requests that were sent to the consensus actor together, or that await a retry together.
+
+    Attributes:
+        owner: The component that handles retries and rejections.
+        requests: The requests, including those that have been closed since.
+        attempt: The number of earlier attempts, which determines the backoff.
+        retry_us: When to resend the requests.
+        wake_us: When to check the batch next: at `retry_us` or at the earliest request deadline.
+    """
+
+    owner: BatchOwner
+    requests: list[PendingRequest]
+    attempt: int
+    retry_us: int
+    wake_us: int = NEVER_US
+
+
+class RequestTracker:
+    """All requests in flight at this node.
+
+    Attributes:
+        op_count: The number of their operations.
+        size: The size of their payloads in bytes.
+        batches: The registered batches, by number.
+        limiter: Limits the cost in flight per connection, per principal and in total.
+        by_dedup_key: The open writes of sessions. A client's retries share a key.
+        wake_us: No batch needs to be checked before this time.
+    """
 
     def __init__(self) -> None:
-        self.count = 0
-        self.bytes = 0
-        self._number = 0
+        self.op_count = 0
+        self.size = 0
         self.batches: dict[int, PendingBatch] = {}
-        self.shares = ClientLimiter(
+        self.limiter = ClientLimiter(
             "requests under way",
             connection=MAX_REQUESTS_PER_CONNECTION,
             principal=MAX_REQUESTS_PER_PRINCIPAL,
             node=MAX_REQUESTS_IN_FLIGHT,
             admits_light_users=True,
         )
-        self.places: dict[Place, list[PendingRequest]] = {}
+        self.by_dedup_key: dict[DedupKey, list[PendingRequest]] = {}
         self.wake_us = NEVER_US
+        self._last_batch_number = 0
 
-    def open(self, pending: PendingRequest) -> None:
-        self.count += pending.count
-        self.bytes += pending.size
-        self.shares.add(pending.client, pending.account, pending.cost)
-        if pending.place is not None:
-            self.places.setdefault(pending.place, []).append(pending)
+    def open(self, request: PendingRequest) -> None:
+        """Start counting a request as in flight."""
+        request.done = False
+        self.op_count += request.op_count
+        self.size += request.size
+        self.limiter.add(request.client, request.account, request.cost)
+        if request.dedup_key is not None:
+            self.by_dedup_key.setdefault(request.dedup_key, []).append(request)
 
-    def close(self, pending: PendingRequest) -> None:
-        assert not pending.done
-        pending.done = True
-        self.count -= pending.count
-        self.bytes -= pending.size
-        self.shares.add(pending.client, pending.account, -pending.cost)
-        if pending.place is not None:
-            same = self.places[pending.place]
-            if len(same) == 1:
-                del self.places[pending.place]
-            else:
-                same.remove(pending)
+    def close(self, request: PendingRequest) -> None:
+        """Mark an open request as done, and release its capacity."""
+        assert not request.done
+        request.done = True
+        self.op_count -= request.op_count
+        self.size -= request.size
+        self.limiter.add(request.client, request.account, -request.cost)
+        if request.dedup_key is not None:
+            duplicates = self.by_dedup_key[request.dedup_key]
+            duplicates.remove(request)
+            if not duplicates:
+                del self.by_dedup_key[request.dedup_key]
 
-    def end(self, clients: set[bytes]) -> None:
-        """Close what these connections had under way, for they have ended. Their batches of writes
-        stay in the window of `ClientWrites`, so a client gains nothing by connecting again."""
+    def drop_clients(self, clients: set[bytes]) -> None:
+        """Close the batched requests of closed connections.
+
+        Their writes still occupy the window of `ClientWrites`, so reconnecting gains nothing.
+        """
         for number, batch in list(self.batches.items()):
-            ended = [p for p in batch.members if not p.done and p.client in clients]
-            for pending in ended:
-                self.close(pending)
-            if ended and all(p.done for p in batch.members):
+            orphans = [
+                request
+                for request in batch.requests
+                if not request.done and request.client in clients
+            ]
+            for request in orphans:
+                self.close(request)
+            if orphans and all(request.done for request in batch.requests):
                 del self.batches[number]
 
-    def post(self, owner: Owner, members: list[PendingRequest], attempt: int, now_us: int) -> int:
-        """Register a batch that is being sent to consensus; returns its number. It is due for a
-        retry after a time that doubles with each `attempt`."""
-        for pending in members:
-            pending.posted += 1
-            pending.posted_us = now_us
-        wait_us = (_RETRY_US << min(attempt, 3)) + self.bytes // _BYTES_PER_US
-        return self.hold(owner, members, now_us + wait_us, attempt)
+    def next_batch_number(self) -> int:
+        """Allocate a batch number."""
+        self._last_batch_number += 1
+        return self._last_batch_number
 
-    def hold(
-        self, owner: Owner, members: list[PendingRequest], retry_us: int, attempt: int = 0
+    def add_batch(
+        self, owner: BatchOwner, requests: list[PendingRequest], retry_us: int, attempt: int = 0
     ) -> int:
-        """Register a batch that is not sent now; returns its number. It is due at `retry_us`, or at
-        the first deadline of its requests."""
-        number = self.draw()
-        batch = self.batches[number] = PendingBatch(owner, members, attempt, retry_us)
-        self.schedule(batch)
+        """Register a batch to be retried at `retry_us`, and return its number."""
+        number = self.next_batch_number()
+        batch = PendingBatch(owner, requests, attempt, retry_us)
+        self.batches[number] = batch
+        self.schedule(batch, retry_us)
         return number
 
-    def draw(self) -> int:
-        """A new batch number."""
-        self._number += 1
-        return self._number
+    def add_sent_batch(
+        self, owner: BatchOwner, requests: list[PendingRequest], attempt: int, now_us: int
+    ) -> int:
+        """Register a batch that is sent now, with exponential backoff, and return its number."""
+        for request in requests:
+            request.attempts += 1
+            request.sent_us = now_us
+        delay_us = _FIRST_RETRY_DELAY_US << min(attempt, _MAX_BACKOFF_DOUBLINGS)
+        delay_us += self.size // _SLOW_DISK_BYTES_PER_US
+        return self.add_batch(owner, requests, now_us + delay_us, attempt)
 
-    def remove(self, number: int, owner: Owner | None = None) -> PendingBatch | None:
-        """Take a batch out; None if it is gone, or is not that of `owner`. A member's letter may
-        name any number."""
+    def pop_batch(self, number: int, owner: BatchOwner | None = None) -> PendingBatch | None:
+        """Unregister and return a batch, or None if it is unknown or does not belong to `owner`.
+
+        The owner must be checked because a peer's message may contain any batch number.
+        """
         batch = self.batches.get(number)
         if batch is None or (owner is not None and batch.owner is not owner):
             return None
         return self.batches.pop(number)
 
-    def due(self, now_us: int) -> list[int]:
-        """The numbers of the batches to check now. They stay registered; the caller must either
-        `schedule` them again or `remove` them."""
-        later = [batch.wake_us for batch in self.batches.values() if batch.wake_us > now_us]
-        self.wake_us = min(later, default=NEVER_US)
-        return [number for number, batch in self.batches.items() if batch.wake_us <= now_us]
+    def collect_due_batches(self, now_us: int, max_requests: int) -> dict[int, PendingBatch]:
+        """Return the batches to check now, by number. The caller must reschedule or pop each one.
 
-    def schedule(self, batch: PendingBatch) -> None:
-        """Let `due` return this batch when it is time."""
-        wake_us = batch.retry_us
-        for pending in batch.members:
-            if pending.deadline_us < wake_us and not pending.done:
-                wake_us = pending.deadline_us
+        Once the result holds `max_requests` requests, further batches stay due for the next call.
+        """
+        due_batches = {}
+        request_count = 0
+        self.wake_us = NEVER_US
+        for number, batch in self.batches.items():
+            if batch.wake_us <= now_us and request_count < max_requests:
+                due_batches[number] = batch
+                request_count += len(batch.requests)
+            else:
+                self.wake_us = min(self.wake_us, max(batch.wake_us, now_us))
+        return due_batches
+
+    def schedule(self, batch: PendingBatch, retry_us: int) -> None:
+        """Set the retry time of a batch. The batch is due earlier if a request expires earlier."""
+        wake_us = retry_us
+        for request in batch.requests:
+            if request.deadline_us < wake_us and not request.done:
+                wake_us = request.deadline_us
+        batch.retry_us = retry_us
         batch.wake_us = wake_us
         self.wake_us = min(wake_us, self.wake_us)

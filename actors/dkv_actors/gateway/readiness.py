@@ -1,14 +1,16 @@
-"""Tests whether this node can serve clients, for `/readyz`.
+"""Test whether this node can serve clients, for `/readyz`.
 
-A probe is a linearizable read on the same path as a client's: a majority confirms the leader, and
-this node's state machine answers. Only the latest probe counts. It has no time-out: the HTTP server
-that started it notices if no result comes.
+A probe is a linearizable read that takes the same path as a client's: a quorum confirms the leader,
+and this node's state machine responds. Only the latest probe counts. The HTTP server that requested
+the probe is responsible for timing it out.
 """
+
+from typing import NamedTuple
 
 from dkv.errors import RULES
 from dkv.health import PROBE_KEY
 from dkv.limits import SECOND
-from dkv.messages.address import Local, Outbox
+from dkv.messages.address import Local
 from dkv.messages.entries import NO_CERTIFICATE
 from dkv.messages.messages import (
     ClientRead,
@@ -20,37 +22,55 @@ from dkv.messages.messages import (
     Refused,
 )
 from dkv.packing import pack
-from dkv_actors.gateway.pending import code_of_leader
+from dkv.protocol import ops
+from dkv_actors.gateway.pending import Rejection, parse_leader_code
 from dkv_actors.gateway.turn import Turn
 
-_TTL_US = 5 * SECOND
-_GET = pack((("get", PROBE_KEY),))
+_READ_TTL_US = 5 * SECOND
+_PACKED_GET = pack((ops.Get(PROBE_KEY).to_wire(),))
+
+
+class ProbeResult(NamedTuple):
+    """The outcome of a probe.
+
+    Attributes:
+        number: The number of the probe.
+        error: Why the read failed, "" if it succeeded, or None while it is in flight.
+    """
+
+    number: int
+    error: str | None
 
 
 class ReadinessProbe:
-    """The latest probe.
-
-    Any thread may read `result`: the probe's number, and why its read failed. That is empty if the
-    read was answered, and None while it is under way."""
+    """Runs the probes. Any thread may read `result`, the outcome of the latest probe."""
 
     def __init__(self) -> None:
         self._batch = 0
-        self.result: tuple[int, str | None] = (0, None)
+        self.result = ProbeResult(number=0, error=None)
 
-    def begin(self, msg: Probe, batch: int, obstacle: str) -> Outbox:
-        """Start a probe. `obstacle` says why no read would be accepted now; empty if one would."""
+    def start(self, msg: Probe, batch: int, rejection: Rejection | None, turn: Turn) -> None:
+        """Start a probe, or fail it immediately if a client's read would get `rejection`."""
         self._batch = batch
-        self.result = (msg.number, obstacle or None)
-        return [] if obstacle else [(Local.CONSENSUS, ReadIndex(batch))]
+        if rejection:
+            self.result = ProbeResult(msg.number, rejection.message)
+        else:
+            self.result = ProbeResult(msg.number, error=None)
+            turn.outbox.append((Local.CONSENSUS, ReadIndex(batch)))
 
-    def answered(self, msg: ReadIndexResponse | ReadResponse | Refused, turn: Turn) -> None:
-        """Handle an answer that is for no client, if it is for the latest probe."""
+    def handle_response(self, msg: ReadIndexResponse | ReadResponse | Refused, turn: Turn) -> None:
+        """Advance the latest probe. Responses to other batches are ignored."""
         if msg.batch != self._batch:
             return
         if isinstance(msg, ReadIndexResponse):
-            read = ClientRead(b"", turn.now.us + _TTL_US, _GET, NO_CERTIFICATE)
-            turn.out.append((Local.MACHINE, Read(msg.batch, msg.index, (read,))))
+            read = ClientRead(
+                client=b"",
+                deadline_us=turn.now.us + _READ_TTL_US,
+                ops=_PACKED_GET,
+                caller=NO_CERTIFICATE,
+            )
+            turn.outbox.append((Local.MACHINE, Read(msg.batch, msg.index, (read,))))
         elif isinstance(msg, Refused):
-            self.result = self.result[0], RULES[code_of_leader(msg.code)].message
-        elif msg.responses:  # none: its deadline has passed
-            self.result = self.result[0], ""
+            self.result = self.result._replace(error=RULES[parse_leader_code(msg.code)].message)
+        elif msg.responses:  # A read that has timed out has no responses.
+            self.result = self.result._replace(error="")

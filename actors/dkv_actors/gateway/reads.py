@@ -1,19 +1,22 @@
-"""Has reads confirmed by a leader and read by the state machine, and sends the answers.
+"""Serve reads with the ReadIndex protocol (Raft thesis, section 6.4).
 
-The linearizable reads of a turn are one batch with one `ReadIndex`. Batches do not wait for each
-other. `ReadIndexResponse` brings an index that covers every entry that was committed before the batch began.
+The linearizable reads that arrive together form a batch with one `ReadIndex` request. The response
+carries an index that covers every entry committed before the batch was formed. Batches do not wait
+for each other.
 
-One rule keeps reads from being stale: **an answer leaves only when the index of its batch is known,
-and the state that gave it had applied that index.** Such a state holds only committed entries, and
-all that were committed before the request arrived. So it was the cluster's state at some moment
-between the request and its reply, whether it was read before the confirmation or after it.
+One rule prevents stale reads: **a reply is sent only when the batch's read index is known, and only
+if the state that was read had applied that index.** Such a state contains only committed entries,
+including all that were committed before the request arrived. It was therefore the cluster's state
+at some moment between request and reply, even if it was read before the index arrived.
 
-So a leader reads a lone get while its round is under way, and again if the state proves too old.
-Everything else is read once, after the confirmation: an answer that waits here is memory that
-`UnsentResponses` does not see, and a follower's state is often too old.
+A leader uses this to execute a single get speculatively, while it confirms its leadership, and
+repeats the get if the state proves too old. All other reads wait for the index, because a response
+that is buffered here escapes the memory limit for replies, and a follower's state is often too old.
 """
 
 from collections.abc import Callable
+
+from msgspec import Struct
 
 from dkv.errors import Code
 from dkv.messages.address import CONSENSUS, MACHINE
@@ -25,185 +28,194 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
-from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
-    HOLD_US,
-    TRANSIENT,
+    RECHECK_INTERVAL_US,
+    TRANSIENT_CODES,
     PendingBatch,
     PendingRequest,
-    PendingRequests,
+    Rejection,
+    RequestTracker,
 )
 from dkv_actors.gateway.readiness import ReadinessProbe
+from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches
 
-_BUSY = "this connection waits for other large or long replies: read them, or ask for less at once"
+_CONNECTION_BUSY = Rejection(
+    Code.BUSY,
+    "this connection waits for other large or long replies: read them, or ask for less at once",
+)
 
 
-class _Reading:
-    """A batch at the state machine. `reads` have no answer yet, by place. `index` is None until it
-    is confirmed; so long the answer is `held`."""
+class _Execution(Struct):
+    """A batch of reads that was sent to the state machine.
 
-    __slots__ = ("held", "index", "reads")
+    Attributes:
+        requests: The requests that still need a reply, by their position in the batch.
+        read_index: The index that the state must have applied, or None while it is unknown.
+        buffered_response: A speculative response that waits for the read index.
+    """
 
-    def __init__(self, reads: list[PendingRequest], index: int | None) -> None:
-        self.reads = dict(enumerate(reads))
-        self.index = index
-        self.held: ReadResponse | None = None
+    requests: dict[int, PendingRequest]
+    read_index: int | None
+    buffered_response: ReadResponse | None = None
 
 
 class ClientReads:
-    """`new` are the linearizable reads of this turn. `ready` are those that need no index:
-    serializable ones, and the reads of a transaction that this node has applied. If there are any,
-    call `send` before the turn ends. `go_on` takes a request whose confirmation has ended."""
+    """Batches reads, obtains their read index, and has the state machine execute them.
+
+    The callback `dispatch` resumes a request whose read barrier has completed (see
+    `PendingRequest.create_barrier`).
+    """
 
     def __init__(
         self,
         node: str,
         turn: Turn,
-        pending_requests: PendingRequests,
-        answers: Answers,
+        tracker: RequestTracker,
+        replies: ReplySender,
         watches: ClientWatches,
         probe: ReadinessProbe,
-        go_on: Callable[[PendingRequest], None],
+        dispatch: Callable[[PendingRequest], None],
     ) -> None:
         self._node = node
         self._turn = turn
+        self._tracker = tracker
+        self._replies = replies
         self._watches = watches
         self._probe = probe
-        self._pending_requests = pending_requests
-        self._answers = answers
-        self._go_on = go_on
-        self.new: list[PendingRequest] = []
-        self.ready: list[PendingRequest] = []
-        self._attempt = 0  # the highest among `new`
-        self._reading: dict[int, _Reading] = {}  # by batch
-        self._early = 0  # the last batch that was read before its confirmation
+        self._dispatch = dispatch
+        self._linearizable_reads: list[PendingRequest] = []
+        self._local_reads: list[PendingRequest] = []
+        self._attempt = 0  # The highest attempt number among `_linearizable_reads`.
+        self._executions: dict[int, _Execution] = {}  # Keyed by batch number.
+        self._speculative_batch = 0  # The number of the last batch that ran speculatively.
 
-    def drop(self, clients: set[bytes]) -> None:
-        """Close what connections that have ended have waiting here or at the state machine."""
-        self.send()
-        is_any = False
-        for number, reading in list(self._reading.items()):
-            for place in [at for at, p in reading.reads.items() if p.client in clients]:
-                is_any = True
-                pending = reading.reads.pop(place)
-                if not pending.done:
-                    self._pending_requests.close(pending)
-            if not reading.reads:
-                del self._reading[number]
-        if is_any:
-            self._turn.out.append((MACHINE, CancelReads(frozenset(clients))))
+    def add_linearizable(self, request: PendingRequest) -> None:
+        """Queue a read that needs a read index."""
+        self._tracker.open(request)
+        self._linearizable_reads.append(request)
 
-    # -- to consensus and the state machine ------------------------------------------------------
-    def send(self) -> None:
-        turn = self._turn
-        reads = self.new
-        if self.ready:
-            self._read(self._pending_requests.draw(), self.ready, 0)
-            self.ready.clear()
-        if not reads:
+    def add_local(self, request: PendingRequest) -> None:
+        """Queue a serializable read, or the reads of a transaction that this node has applied."""
+        self._tracker.open(request)
+        self._local_reads.append(request)
+
+    def drop_clients(self, clients: set[bytes]) -> None:
+        """Cancel the reads of closed connections."""
+        self.flush()
+        has_dropped = False
+        for number, execution in list(self._executions.items()):
+            for position, request in list(execution.requests.items()):
+                if request.client in clients:
+                    has_dropped = True
+                    del execution.requests[position]
+                    if not request.done:
+                        self._tracker.close(request)
+            if not execution.requests:
+                del self._executions[number]
+        if has_dropped:
+            self._turn.outbox.append((MACHINE, CancelReads(frozenset(clients))))
+
+    def flush(self) -> None:
+        """Send the queued reads. The gateway calls this after each batch of messages."""
+        if self._local_reads:
+            self._execute(self._tracker.next_batch_number(), self._local_reads, read_index=0)
+            self._local_reads.clear()
+        requests = self._linearizable_reads
+        if not requests:
             return
-        number = self._pending_requests.post(self, reads, self._attempt, turn.now.us)
-        turn.out.append((CONSENSUS, ReadIndex(batch=number, term=0)))
-        is_lone_get = len(reads) == 1 and reads[0].names == ["get"] and not self._attempt
-        self.new = []
+        turn = self._turn
+        number = self._tracker.add_sent_batch(self, requests, self._attempt, turn.now.us)
+        turn.outbox.append((CONSENSUS, ReadIndex(number)))
+        is_single_get = len(requests) == 1 and requests[0].op_names == ["get"]
+        if is_single_get and not self._attempt and turn.cluster.leader == self._node:
+            self._execute_speculatively(number, requests)
+        self._linearizable_reads = []
         self._attempt = 0
-        if is_lone_get and turn.led.leader == self._node:
-            early = self._reading.get(self._early)
-            if early is not None and early.index is None:
-                if self._pending_requests.batches.get(self._early):
-                    return  # one answer at most waits here
-                del self._reading[self._early]  # refused, asked for again, or late
-            self._early = number
-            self._read(number, reads, None)
 
-    def _read(self, number: int, reads: list[PendingRequest], index: int | None) -> None:
-        self._reading[number] = _Reading(reads, index)
-        self._turn.out.append(
-            (
-                MACHINE,
-                Read(
-                    batch=number,
-                    index=index or 0,
-                    reads=tuple(
-                        [
-                            ClientRead(p.client, p.deadline_us, p.packed, p.principal.caller)
-                            for p in reads
-                        ]
-                    ),
-                ),
-            )
-        )
-
-    def retry(self, number: int, batch: PendingBatch, waiting: list[PendingRequest]) -> None:
-        self._pending_requests.remove(number)
-        self.new += waiting
+    def retry(self, number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
+        """Move requests that have not received a read index into the next batch."""
+        self._tracker.pop_batch(number)
+        self._linearizable_reads += requests
         self._attempt = max(self._attempt, batch.attempt + 1)
 
-    # -- from consensus and the state machine ----------------------------------------------------
-    def confirmed(self, msg: ReadIndexResponse) -> None:
-        batch = self._pending_requests.remove(msg.batch, self)
+    def handle_read_index(self, msg: ReadIndexResponse) -> None:
+        """Execute a batch at its read index, or check its speculative response."""
+        batch = self._tracker.pop_batch(msg.batch, self)
         if batch is None:
-            self._probe.answered(msg, self._turn)
+            self._probe.handle_response(msg, self._turn)
             return
-        for pending in batch.members:
-            pending.ready_us = self._turn.now.us
-        early = self._reading.get(msg.batch)
-        if early is not None:
-            early.index = msg.index
-            if early.held is not None:
-                self.answered(early.held)
-        elif reads := [pending for pending in batch.members if not pending.done]:
-            self._read(msg.batch, reads, msg.index)
+        for request in batch.requests:
+            request.ready_us = self._turn.now.us
+        execution = self._executions.get(msg.batch)
+        if execution is not None:
+            execution.read_index = msg.index
+            if execution.buffered_response is not None:
+                self.handle_read_response(execution.buffered_response)
+        elif requests := [request for request in batch.requests if not request.done]:
+            self._execute(msg.batch, requests, msg.index)
 
-    def refused(self, batch: PendingBatch, code: Code) -> None:
-        """Try again if there was no leader."""
-        held = [pending for pending in batch.members if not pending.done]
-        for pending in held:
-            pending.refused_code = code
-            pending.refused_words = ""
-            if code not in TRANSIENT:
-                self._answers.give_up(pending)
-        if code in TRANSIENT:
-            retry_us = self._turn.now.us + HOLD_US
-            self._pending_requests.hold(self, held, retry_us, batch.attempt + 1)
+    def handle_rejection(self, batch: PendingBatch, code: Code) -> None:
+        """Retry the batch soon if there was no leader. Otherwise fail it."""
+        requests = [request for request in batch.requests if not request.done]
+        for request in requests:
+            request.rejection = Rejection(code)
+            if code not in TRANSIENT_CODES:
+                self._replies.give_up(request)
+        if code in TRANSIENT_CODES:
+            retry_us = self._turn.now.us + RECHECK_INTERVAL_US
+            self._tracker.add_batch(self, requests, retry_us, batch.attempt + 1)
 
-    def answered(self, msg: ReadResponse) -> None:
-        number = msg.batch
-        places = msg.indexes
-        answers = msg.responses
-        applied = msg.applied_index
-        left = msg.remaining_gets
-        reading = self._reading.get(number)
-        if reading is None:
-            self._watches.answered(msg)
-            self._probe.answered(msg, self._turn)
+    def handle_read_response(self, msg: ReadResponse) -> None:
+        """Relay the state machine's responses, provided that its state was recent enough."""
+        execution = self._executions.get(msg.batch)
+        if execution is None:
+            self._watches.handle_read_response(msg)
+            self._probe.handle_response(msg, self._turn)
             return
-        reads = reading.reads
-        index = reading.index
-        if index is None:
-            reading.held = msg
+        read_index = execution.read_index
+        if read_index is None:
+            execution.buffered_response = msg
             return
-        for at, place in enumerate(places):
-            pending = reads.pop(place, None)
-            if pending is None or pending.done:
+        for i, position in enumerate(msg.indexes):
+            request = execution.requests.pop(position, None)
+            if request is None or request.done:
                 continue
-            if not answers:
-                if applied >= index:
-                    pending.refused_code = Code.BUSY
-                    pending.refused_words = _BUSY
-                self._answers.give_up(pending)
-            elif applied < index:
-                self._read(self._pending_requests.draw(), [pending], index)
-            elif pending.confirms is not None:
-                self._pending_requests.close(pending)
-                pending.confirms.is_confirmed = True
-                self._go_on(pending.confirms)
-            elif left and place == places[-1]:
-                self._answers.answer_first(pending, answers[at], left)
-                reads[place] = pending
+            if not msg.responses:  # The reads have timed out.
+                if msg.applied_index >= read_index:
+                    request.rejection = _CONNECTION_BUSY
+                self._replies.give_up(request)
+            elif msg.applied_index < read_index:
+                self._execute(self._tracker.next_batch_number(), [request], read_index)
+            elif request.blocked_request is not None:
+                self._tracker.close(request)
+                request.blocked_request.has_passed_barrier = True
+                self._dispatch(request.blocked_request)
+            elif msg.remaining_gets and position == msg.indexes[-1]:
+                self._replies.reply_partially(request, msg.responses[i], msg.remaining_gets)
+                execution.requests[position] = request
             else:
-                self._answers.answer(pending, answers[at])
-        if not reads:
-            del self._reading[number]
+                self._replies.complete(request, msg.responses[i])
+        if not execution.requests:
+            del self._executions[msg.batch]
+
+    def _execute_speculatively(self, number: int, requests: list[PendingRequest]) -> None:
+        previous = self._executions.get(self._speculative_batch)
+        if previous is not None and previous.read_index is None:
+            if self._speculative_batch in self._tracker.batches:
+                return  # At most one response may be buffered at a time.
+            # The previous batch was rejected, was retried, or has expired.
+            del self._executions[self._speculative_batch]
+        self._speculative_batch = number
+        self._execute(number, requests, read_index=None)
+
+    def _execute(self, number: int, requests: list[PendingRequest], read_index: int | None) -> None:
+        self._executions[number] = _Execution(dict(enumerate(requests)), read_index)
+        reads = [
+            ClientRead(
+                request.client, request.deadline_us, request.payload, request.principal.caller
+            )
+            for request in requests
+        ]
+        self._turn.outbox.append((MACHINE, Read(number, read_index or 0, tuple(reads))))

@@ -1,70 +1,248 @@
-"""Packs replies to clients, and puts those of one turn into as few frames as possible.
+"""Turn state machine responses and rejections into replies, and send them to clients.
 
-A reply is the array [id, place, errors, revision, results], and one more element for serializable
-reads (`dkv.protocol.frames`). Sending a frame costs the node's thread and the client's as much as
-several replies (measured: about 4 us here).
+Sending a frame costs about 4 µs, as much as building several replies. Replies are therefore
+buffered, and `flush` combines them into as few frames as possible.
 """
 
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any
 
-from dkv.errors import RULES, Applied, Code
-from dkv.limits import KIB, take_within_size
-from dkv.messages.address import ClientConnection, Outbox
-from dkv.packing import new_packer, pack_array_header
-from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv_actors.gateway.pending import ReplyAddress
+from msgspec.structs import replace
 
+from dkv.errors import Applied, Code
+from dkv.kv.response import OperationFailure, has_errors, unpack_response
+from dkv.limits import KIB, MAX_DETAILED_ERRORS, MS, take_within_size
+from dkv.messages.address import ClientConnection
+from dkv.packing import new_packer
+from dkv.protocol.frames import (
+    ErrorMap,
+    append_lag,
+    build_error,
+    pack_reply,
+    pack_reply_frame,
+)
+from dkv_actors.gateway.admission import Admission, RejectedRequest
+from dkv_actors.gateway.audit import AuditLog
+from dkv_actors.gateway.error_messages import explain_write_error
+from dkv_actors.gateway.pending import PendingRequest, ReplyAddress, RequestTracker
+from dkv_actors.gateway.request_stats import RequestStats
+from dkv_actors.gateway.turn import Turn
+
+MAX_REPLY_FRAME_BYTES = 256 * KIB  # A larger reply is sent in a frame of its own.
+_MAX_REPLIES_PER_FRAME = 1_000
+SLOW_CLIENT_MESSAGE = "this connection has not read its earlier replies"
+_FOREIGN_SESSION_MESSAGE = "this session belongs to another name: open a new one"
 _pack = new_packer()
-_PROTOCOL = _pack(PROTOCOL_VERSION)
-REPLIES_BYTES_MAX = 256 * KIB  # in one frame; a larger reply travels alone
-_REPLIES_MAX = 1_000  # in one frame
 
 
-def answered(reply_to: ReplyAddress, answer: bytes) -> bytes:
-    """The reply with an answer that was packed by `dkv.kv.response.pack_response`."""
-    return b"\x95%b%b" % (_pack((reply_to.id, reply_to.place))[1:], answer[1:])
+class ReplySender:
+    """Replies to requests, and records their outcomes in the statistics and the audit log.
+
+    `complete` and `fail` also close the request in the tracker. `reply` and `reject` are for
+    requests that are not open there.
+    """
+
+    def __init__(
+        self,
+        turn: Turn,
+        tracker: RequestTracker,
+        admission: Admission,
+        stats: RequestStats,
+        audit: AuditLog,
+    ) -> None:
+        self._turn = turn
+        self._tracker = tracker
+        self._admission = admission
+        self._stats = stats
+        self._audit = audit
+        self._replies_by_client: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        self._leader_contact_us: int | None = None
+
+    def record_leader_contact(self) -> None:
+        """Reset the staleness that replies to serializable reads report."""
+        self._leader_contact_us = self._turn.now.us
+
+    def flush(self) -> None:
+        """Move the buffered replies to the outbox, keeping their order per connection."""
+        for client, replies in self._replies_by_client.items():
+            connection = ClientConnection(client)
+            while replies:
+                chunk = replies[:_MAX_REPLIES_PER_FRAME]
+                if sum(map(len, chunk)) > MAX_REPLY_FRAME_BYTES:
+                    chunk = list(take_within_size(MAX_REPLY_FRAME_BYTES, chunk, len))
+                self._turn.outbox.append((connection, pack_reply_frame(chunk)))
+                del replies[: len(chunk)]
+        self._replies_by_client.clear()
+
+    # -- Responses ---------------------------------------------------------------------------------
+    def complete(self, request: PendingRequest, response: bytes) -> None:
+        """Close an open request, and reply with a packed response (see `dkv.kv.response`)."""
+        self._tracker.close(request)
+        self.reply(request, response)
+
+    def reply_partially(self, request: PendingRequest, response: bytes, remaining: int) -> None:
+        """Reply to the first gets of a request, which stays open for the last `remaining` gets."""
+        op_names = request.op_names
+        request.op_names = op_names[:-remaining]
+        self.reply(request, response)
+        request.op_names = op_names[-remaining:]
+        op_index = request.reply_to.op_index + len(op_names) - remaining
+        request.reply_to = replace(request.reply_to, op_index=op_index, is_whole_message=False)
+
+    def reply(self, request: PendingRequest, response: bytes) -> None:
+        """Reply with a packed response."""
+        if has_errors(response):
+            self._reply_with_errors(request, response)
+            return
+        self._stats.record(request, self._turn)
+        reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
+        if request.is_serializable:
+            lag_ms = None
+            if self._leader_contact_us is not None:
+                lag_ms = (self._turn.now.us - self._leader_contact_us) // MS
+            reply = append_lag(reply, lag_ms)
+        self._replies_by_client[request.client].append(reply)
+
+    def _reply_with_errors(self, request: PendingRequest, packed_response: bytes) -> None:
+        response = unpack_response(packed_response)
+        if response.errors[0].op_index is None:
+            self._reply_with_request_error(request, response.errors[0], response.revision)
+            return
+        codes = {failure.op_index: Code(failure.code) for failure in response.errors}
+        self._stats.record(request, self._turn, Code.OK, codes)
+        admission = self._admission
+        writes = request.unpack_writes()
+        errors: list[ErrorMap] = []
+        for failure in response.errors:
+            assert failure.op_index is not None
+            code = codes[failure.op_index]
+            # The state machine explains only failed reads. Explaining a write is expensive.
+            if writes and len(errors) < MAX_DETAILED_ERRORS:
+                raw_op = writes[failure.op_index]
+                message = explain_write_error(
+                    raw_op, code, request.principal.caller, admission.validator, admission.access
+                )
+            else:
+                raw_op = (request.op_names[failure.op_index],)
+                message = failure.message
+            if code is Code.DENIED:
+                self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
+            details = {
+                "place": request.reply_to.op_index + failure.op_index,
+                **_error_details(failure),
+            }
+            errors.append(build_error(code, message, "no", self._turn.cluster.leader, **details))
+        self._buffer_errors(request.reply_to, errors, response.revision, response.results)
+
+    def _reply_with_request_error(
+        self, request: PendingRequest, failure: OperationFailure, revision: int
+    ) -> None:
+        """Reply to a request that the state machine has rejected as a whole."""
+        code = Code(failure.code)
+        message = failure.message
+        if code is Code.COMPACTED and failure.key_revision:
+            message = f"a watch can begin at revision {failure.key_revision}"
+        elif code is Code.DENIED and not message:
+            message = (
+                self._admission.revocation_reason(request.principal) or _FOREIGN_SESSION_MESSAGE
+            )
+        applied = _was_applied(request, code)
+        self.reject(request, code, message, applied, revision, **_error_details(failure))
+
+    # -- Rejections --------------------------------------------------------------------------------
+    def fail(
+        self, request: PendingRequest, code: Code, message: str, applied: Applied = "no"
+    ) -> None:
+        """Close an open request, and reject all of its operations."""
+        self._tracker.close(request)
+        self.reject(request, code, message, applied)
+
+    def reject(
+        self,
+        request: PendingRequest,
+        code: Code,
+        message: str,
+        applied: Applied = "no",
+        revision: int = 0,
+        **details: int,
+    ) -> None:
+        """Reject all operations of a request. See `build_error` for the arguments."""
+        self._stats.record(request, self._turn, code)
+        if code is Code.DENIED:
+            raw_op = request.raw_op or (request.op_names[0],)
+            self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
+        error = build_error(code, message, applied, self._turn.cluster.leader)
+        self._buffer_rejection(request.reply_to, len(request.op_names), error, revision, **details)
+
+    def reject_unadmitted(self, request: RejectedRequest) -> None:
+        """Reply to a request that `Admission` has rejected."""
+        if request.code is Code.DENIED:
+            self._audit.record_denial(
+                request.sender, request.reply_to, request.raw_op, request.message
+            )
+        error = build_error(request.code, request.message, "no", self._turn.cluster.leader)
+        self._buffer_rejection(request.reply_to, op_count=1, error=error, revision=0)
+
+    def give_up(self, request: PendingRequest) -> None:
+        """Fail an open request whose deadline has passed, or that must not be retried."""
+        if request.kind.route == "write" and not request.attempts and self._turn.cluster.leader:
+            # The request spent all of its time queued behind other writes.
+            self.fail(request, Code.BUSY, "")
+        elif not request.kind.is_mutation or request.is_definitely_unapplied:
+            self.fail(request, request.rejection.code, request.rejection.message)
+        else:
+            self.fail(request, Code.TIMEOUT, "no answer within the deadline", "unknown")
+
+    def fail_expired(self, requests: list[PendingRequest]) -> list[PendingRequest]:
+        """Fail the requests whose deadline has passed, and return those that are still open."""
+        now_us = self._turn.now.us
+        open_requests = []
+        for request in requests:
+            if request.done:
+                continue
+            if request.deadline_us > now_us:
+                open_requests.append(request)
+            else:
+                self.give_up(request)
+        return open_requests
+
+    def _buffer_rejection(
+        self, reply_to: ReplyAddress, op_count: int, error: ErrorMap, revision: int, **details: int
+    ) -> None:
+        """Report an error once for a whole message, or else once for each operation."""
+        if reply_to.is_whole_message:
+            self._buffer_errors(reply_to, [error | details], revision, results=())
+            return
+        indexes = range(reply_to.op_index, reply_to.op_index + op_count)
+        errors = [{**error, "place": index, **details} for index in indexes]
+        self._buffer_errors(reply_to, errors, revision, results=(None,) * op_count)
+
+    def _buffer_errors(
+        self, reply_to: ReplyAddress, errors: list[ErrorMap], revision: int, results: Sequence[Any]
+    ) -> None:
+        response = _pack((errors, revision, results))
+        reply = pack_reply(reply_to.message_id, reply_to.op_index, response)
+        self._replies_by_client[reply_to.client].append(reply)
 
 
-def with_lag(reply: bytes, lag_ms: int | None) -> bytes:
-    """Make a reply of `answered` the reply to serializable reads."""
-    return b"\x96%b%b" % (reply[1:], _pack(lag_ms))
+def _was_applied(request: PendingRequest, code: Code) -> Applied:
+    """Return whether a request took effect although the state machine reports an error."""
+    if code is Code.ANSWER_DROPPED:
+        return "yes"
+    # These errors are conclusive only on the first attempt. An earlier attempt may have been
+    # applied before the session was forgotten or the certificate was revoked.
+    is_retry = request.attempts > 1 and request.kind.is_mutation
+    if is_retry and code in (Code.SESSION_LOST, Code.STALE, Code.DENIED):
+        return "unknown"
+    return "no"
 
 
-def error(code: Code, message: str, applied: Applied, leader: str, **more: Any) -> dict[str, Any]:
-    """An error. `message` says what was wrong; the code's own sentence says what to do. `more` are
-    further fields, such as `place`."""
-    rule = RULES[code]
-    sentence = f"{message}. {rule.message}" if message else rule.message
-    return {
-        "code": code.name.lower(),
-        "applied": applied,
-        "retry": rule.retry,
-        "leader": leader,
-        "words": sentence,
-        **more,
-    }
-
-
-def refused(
-    reply_to: ReplyAddress,
-    errors: list[dict[str, Any]],
-    revision: int = 0,
-    results: tuple[Any, ...] = (),
-) -> bytes:
-    """The reply with errors."""
-    return _pack((reply_to.id, reply_to.place, errors, revision, results))
-
-
-def send(replies: dict[bytes, list[bytes]], out: Outbox) -> None:
-    """Move the replies of each connection to `out`, in their order. A frame has at most
-    REPLIES_BYTES_MAX, or one larger reply."""
-    for client, waiting in replies.items():
-        to = ClientConnection(routing_id=client)
-        while waiting:
-            first = waiting[:_REPLIES_MAX]
-            if sum(map(len, first)) > REPLIES_BYTES_MAX:
-                first = list(take_within_size(REPLIES_BYTES_MAX, first, len))
-            frame = b"".join((pack_array_header(1 + len(first)), _PROTOCOL, *first))
-            out.append((to, frame))
-            del waiting[: len(first)]
-    replies.clear()
+def _error_details(failure: OperationFailure) -> dict[str, int]:
+    """Return the optional keys of an error map, as specified in docs/protocol.md."""
+    details = {} if failure.txn_index is None else {"at": failure.txn_index}
+    if failure.code == Code.CONDITION_FAILED:
+        details["key_revision"] = failure.key_revision
+    elif failure.code == Code.COMPACTED and failure.key_revision:
+        details["first"] = failure.key_revision
+    return details

@@ -1,108 +1,116 @@
-"""Counts answered requests by result, measures how long they took, and logs slow ones.
+"""Count requests by outcome, measure their latency, and log slow requests.
 
-A log line never contains keys or values. This code runs once per request, so a normal request costs
-only a few additions here; texts are made only for requests that failed or were slow.
+This code runs for every request, so it formats strings only for failed or slow requests. The log
+lines never contain keys or values.
 """
 
 from collections import defaultdict
 
 from dkv.counters import Histogram
 from dkv.errors import Code
-from dkv.limits import MS, SECOND
+from dkv.limits import MS, NEVER_US, SECOND
 from dkv.protocol.ops import OPERATIONS, UNKNOWN
 from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.turn import Turn
 
-ROUTES = ("write", "read", "lead", "here")
-_DONE = Code.OK  # a plain name, because access to an enum's member is slow
+ROUTES = ("write", "read", "lead", "here")  # See `dkv.protocol.schema.Route`.
 
 
 class RequestStats:
-    """The statistics of a node. Requests that take longer than `slow_us` are logged, at most one
-    per second (0: none is)."""
+    """The request statistics of a node.
+
+    Args:
+        slow_us: Log requests that take longer than this, at most one per second. 0 disables this.
+
+    Attributes:
+        durations: The latency histograms, by route.
+        slow_count: The number of slow requests, whether they were logged or not.
+    """
 
     def __init__(self, slow_us: int) -> None:
         self.durations = {route: Histogram() for route in ROUTES}
-        self.done: dict[str, int] = dict.fromkeys((*OPERATIONS, UNKNOWN), 0)
-        self.failed: defaultdict[tuple[str, str], int] = defaultdict(int)  # by op and code
-        self.slow = 0
-        self._slow_us = slow_us or 2**62
-        self._logged_us = -SECOND
-        self._left_out = 0
+        self.slow_count = 0
+        # Operations of fully successful requests, by operation name.
+        self._success_counts = dict.fromkeys((*OPERATIONS, UNKNOWN), 0)
+        # Operations of all other requests, by operation name and outcome.
+        self._outcome_counts: defaultdict[tuple[str, str], int] = defaultdict(int)
+        self._slow_us = slow_us or NEVER_US
+        self._last_logged_us = -SECOND
+        self._suppressed_count = 0
 
-    def answered(
+    def record(
         self,
-        pending: PendingRequest,
+        request: PendingRequest,
         turn: Turn,
-        code: Code = _DONE,
-        codes: dict[int | None, Code] | None = None,
+        code: Code = Code.OK,
+        codes_by_index: dict[int | None, Code] | None = None,
     ) -> None:
-        """Count operations that were answered with `code`, and some with their own of `codes`, by
-        place. Log them if they were slow."""
-        if code is _DONE and codes is None:
-            done = self.done
-            for name in pending.names:
-                done[name] += 1
+        """Record a finished request.
+
+        Args:
+            request: The request.
+            turn: Provides the time and the log output.
+            code: The outcome of the request.
+            codes_by_index: The outcomes of individual operations that differ from `code`.
+        """
+        if code is Code.OK and codes_by_index is None:
+            for name in request.op_names:
+                self._success_counts[name] += 1
         else:
-            for place, name in enumerate(pending.names):
-                ended = codes.get(place, code) if codes else code
-                self.failed[name, ended.name.lower()] += 1
-        operation = pending.operation
-        if operation.is_long_poll:
+            for index, name in enumerate(request.op_names):
+                outcome = codes_by_index.get(index, code) if codes_by_index else code
+                self._outcome_counts[name, outcome.name.lower()] += 1
+        if request.kind.is_long_poll:
             return
-        took_us = turn.now.us - pending.since_us
-        durations = self.durations[operation.route]
-        durations.counts[took_us.bit_length()] += 1  # as `Histogram.add`, without a call's cost
-        durations.sum_us += took_us
-        if took_us > self._slow_us:
-            self._log_slow(pending, code, turn)
+        duration_us = turn.now.us - request.received_us
+        self.durations[request.kind.route].add(duration_us)
+        if duration_us > self._slow_us:
+            self._log_slow_request(request, code, turn)
 
     def counts(self) -> dict[tuple[str, str], int]:
-        """The number of requests by op and outcome (`ok`, or the error code's name)."""
-        counts = self.failed.copy()
-        for op, count in self.done.copy().items():
+        """Return the operation counts by name and outcome ("ok" or an error code). Thread-safe."""
+        counts = self._outcome_counts.copy()
+        for name, count in self._success_counts.copy().items():
             if count:
-                counts[op, "ok"] += count
+                counts[name, "ok"] += count
         return counts
 
-    def took(self) -> dict[str, list[int]]:
-        """Durations by the path of a request, as `Histogram` counts them."""
+    def duration_buckets(self) -> dict[str, list[int]]:
+        """Return the bucket counts of each route's latency histogram."""
         return {route: histogram.trimmed_counts for route, histogram in self.durations.items()}
 
-    def _log_slow(self, pending: PendingRequest, code: Code, turn: Turn) -> None:
+    def _log_slow_request(self, request: PendingRequest, code: Code, turn: Turn) -> None:
         now_us = turn.now.us
-        self.slow += 1
-        if now_us - self._logged_us < SECOND:
-            self._left_out += 1
+        self.slow_count += 1
+        if now_us - self._last_logged_us < SECOND:
+            self._suppressed_count += 1
             return
-        others = f" (and {self._left_out} more since the last such line)" if self._left_out else ""
         message = (
-            f"{pending.operation.name} by {pending.principal.name} took "
-            f"{_ms(now_us - pending.since_us)} and ended with {code.name.lower()}: "
-            f"{_stages(pending, now_us)}{others}"
+            f"{request.kind.name} by {request.principal.name} took "
+            f"{_format_ms(now_us - request.received_us)} and ended with {code.name.lower()}: "
+            f"{_format_stages(request, now_us)}"
         )
-        self._logged_us = now_us
-        self._left_out = 0
-        turn.log("warning", "slow_request", message, b"%d" % pending.reply_to.id)
+        if self._suppressed_count:
+            message += f" (and {self._suppressed_count} more since the last such line)"
+        self._last_logged_us = now_us
+        self._suppressed_count = 0
+        turn.log("warning", "slow_request", message, b"%d" % request.reply_to.message_id)
 
 
-def _stages(pending: PendingRequest, now_us: int) -> str:
-    """Where the time went, up to the stage that the request reached. After retries, the stages of
-    the last attempt."""
-    since_us = pending.since_us
-    posted_us = pending.posted_us
-    ready_us = pending.ready_us
-    if not posted_us:
-        return f"{_ms(now_us - since_us)} at the gateway"
-    waited = f"{_ms(posted_us - since_us)} at the gateway"
-    agreed = "commit" if pending.operation.route == "write" else "leader"
-    if ready_us < posted_us:
-        return f"{waited}, {_ms(now_us - posted_us)} waiting for the {agreed}"
+def _format_stages(request: PendingRequest, now_us: int) -> str:
+    """Describe how long the request's last attempt spent in each stage that it reached."""
+    if not request.sent_us:
+        return f"{_format_ms(now_us - request.received_us)} at the gateway"
+    gateway_stage = f"{_format_ms(request.sent_us - request.received_us)} at the gateway"
+    event = "commit" if request.kind.route == "write" else "leader"
+    if request.ready_us < request.sent_us:
+        return f"{gateway_stage}, {_format_ms(now_us - request.sent_us)} waiting for the {event}"
     return (
-        f"{waited}, {_ms(ready_us - posted_us)} waiting for the {agreed}, "
-        f"{_ms(now_us - ready_us)} in the state machine"
+        f"{gateway_stage}, "
+        f"{_format_ms(request.ready_us - request.sent_us)} waiting for the {event}, "
+        f"{_format_ms(now_us - request.ready_us)} in the state machine"
     )
 
 
-def _ms(us: int) -> str:
-    return f"{us / MS:,.0f} ms"
+def _format_ms(duration_us: int) -> str:
+    return f"{duration_us / MS:,.0f} ms"

@@ -1,20 +1,28 @@
-"""What the parts of the gateway share during one turn."""
-
-from collections import defaultdict
+"""The context that the gateway's components share while it handles one batch of messages."""
 
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import LeaderChanged, LogLine, Reason
 
 
 class Turn:
-    """`now` and `out` (the letters to send) are new in each turn. `led` is who leads, as consensus
-    said last. `replies` are the packed replies of this turn, by connection."""
+    """The context of the current turn, which is one call of `Gateway.handle`.
+
+    Attributes:
+        now: The time at the start of the turn.
+        outbox: The messages to send at the end of the turn.
+        cluster: The consensus actor's latest report on the leader and the cluster.
+    """
 
     def __init__(self) -> None:
         self.now = Instant(0, 0)
-        self.out: Outbox = []
-        self.replies: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        self.led = LeaderChanged(0, "", False, ())
+        self.outbox: Outbox = []
+        self.cluster = LeaderChanged(term=0, leader="", is_bootstrapped=False, waiting_for=())
+
+    def begin(self, now: Instant) -> None:
+        """Start a new turn with an empty outbox."""
+        self.now = now
+        self.outbox = []
 
     def log(self, severity: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
-        self.out.append((Local.EVENT_LOOP, LogLine(severity, reason, message, request_id)))
+        """Queue a line for the node's log output. See `LogLine` for the arguments."""
+        self.outbox.append((Local.EVENT_LOOP, LogLine(severity, reason, message, request_id)))

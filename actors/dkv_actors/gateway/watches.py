@@ -1,11 +1,11 @@
-"""Passes the polls of watches to the state machine, which answers each when it has events.
+"""Pass watch requests to the state machine, which responds as soon as it has events.
 
-Polls wait for a long time, so they have limits of their own and do not count as requests under way.
-They end when this node has not heard a leader for some seconds, or lags by as much: it would be
-silent although keys change, so the client must go to another node.
+A watch is a sequence of long polls. Polls wait for a long time, so they have their own limits and
+do not count as requests in flight. They fail when this node has had no leader for a few seconds, or
+lags that far behind. Such a node would stay silent while keys change, so the client must fail over.
 
-A poll is not linearizable, so this node may lack a grant that the client has just been given. So a
-poll that is denied is confirmed and tried again, and only the second denial is sent.
+A poll is not linearizable, so this node may not yet know a permission that the client has just been
+granted. A denied poll is therefore retried once, after a linearizable read as a barrier.
 """
 
 from collections.abc import Callable
@@ -24,126 +24,162 @@ from dkv.limits import (
 )
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
-from dkv.protocol.ops import named_arguments
+from dkv.protocol import ops
 from dkv_actors.client_limiter import ClientLimiter
-from dkv_actors.gateway.answers import UNREAD, Answers
-from dkv_actors.gateway.pending import PendingRequest, PendingRequests
+from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
+from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.unsent import UnsentResponses
 
-_ENDED_TOGETHER = 256  # polls, in one turn
-_LEADERLESS = "this node has not kept up with a leader for seconds: watch at another node"
+_MAX_CANCELLATIONS_PER_CALL = 256
+_NODE_IS_STALE = Rejection(
+    Code.NO_LEADER, "this node has not kept up with a leader for seconds: watch at another node"
+)
 
 
-def is_poll(pending: PendingRequest) -> bool:
-    """Whether it is a watch with a revision or a cursor. One without is a linearizable read."""
-    return pending.operation.name == "watch" and any(pending.op[3:5])
+def is_watch_poll(request: PendingRequest) -> bool:
+    """Return whether a request is a watch with a starting point.
+
+    A watch without one only fetches the current position, and runs as a linearizable read.
+    """
+    op = request.op
+    return type(op) is ops.Watch and bool(op.revision or op.cursor)
 
 
 class ClientWatches:
-    """`end_some` must be called at `deadline`, which may be early. `begin` takes a poll that
-    `was_denied`, and later gives it to `add` again, or refuses it."""
+    """The watch polls that wait at this node.
+
+    The callback `dispatch` runs a read barrier for a denied poll, and then rejects the poll or
+    passes it to `add` again.
+
+    Attributes:
+        polls: The waiting polls, by batch number. Each poll is a batch of its own.
+        deadline: When to call `process_cancellations`. It may be earlier than necessary.
+    """
 
     def __init__(
         self,
         turn: Turn,
-        pending_requests: PendingRequests,
-        answers: Answers,
+        tracker: RequestTracker,
+        replies: ReplySender,
         unsent: UnsentResponses,
-        begin: Callable[[PendingRequest], None],
+        dispatch: Callable[[PendingRequest], None],
     ) -> None:
-        self._turn = turn
-        self._answers = answers
-        self._unsent = unsent
-        self._draw = pending_requests.draw
-        self._begin = begin
+        self.polls: dict[int, PendingRequest] = {}
         self.deadline = NEVER_US
-        self.polls: dict[int, PendingRequest] = {}  # by batch
-        self._batches: dict[tuple[bytes, int], int] = {}  # by connection and the message's id
-        self._shares = ClientLimiter(
+        self._turn = turn
+        self._tracker = tracker
+        self._replies = replies
+        self._unsent = unsent
+        self._dispatch = dispatch
+        # The batch number of each poll, by connection and message id.
+        self._batch_numbers: dict[tuple[bytes, int], int] = {}
+        self._limiter = ClientLimiter(
             "watches",
             connection=MAX_WATCHES_PER_CONNECTION,
             principal=MAX_WATCHES_PER_PRINCIPAL,
             node=MAX_WATCHES,
         )
-        self._ending: dict[int, tuple[Code, str] | None] = {}  # by batch: the refusal, if any
-        self._leaderless_us = 0  # when the polls end, unless this node reaches the entry `_goal`
-        self._goal = 0
+        # The polls to cancel, by batch number, with the error to send or None to send nothing.
+        self._cancellations: dict[int, Rejection | None] = {}
+        # All polls fail at `_stale_at_us`, unless this node has applied `_target_index` by then.
+        self._stale_at_us = 0
+        self._target_index = 0
 
-    def leader_heard(self, msg: LeaderAlive) -> None:
-        """Let the polls go on if this node keeps up. Under load it always lacks some entries, so it
-        only needs those that were committed the last time."""
-        if msg.commit_index - msg.lag >= min(self._goal, msg.commit_index):
-            self._goal, self._leaderless_us = (
-                msg.commit_index,
-                self._turn.now.us + WATCH_LEADERLESS_US,
-            )
+    def handle_leader_alive(self, msg: LeaderAlive) -> None:
+        """Extend the lifetime of all polls if this node keeps up with the leader.
 
-    def add(self, pending: PendingRequest) -> None:
+        Under load a node is always slightly behind, so it only has to reach the commit index of
+        the previous extension.
+        """
+        applied_index = msg.commit_index - msg.lag
+        if applied_index >= min(self._target_index, msg.commit_index):
+            self._target_index = msg.commit_index
+            self._stale_at_us = self._turn.now.us + WATCH_LEADERLESS_US
+
+    def add(self, request: PendingRequest) -> None:
+        """Send a poll to the state machine, unless this node is stale or has too many polls."""
+        assert isinstance(request.op, ops.Watch)
         now_us = self._turn.now.us
-        if now_us >= self._leaderless_us:
-            self._answers.refuse(pending, Code.NO_LEADER, _LEADERLESS)
-        elif message := self._shares.rejection_reason(pending.client, pending.account):
-            self._answers.refuse(pending, Code.BUSY, message)
+        if now_us >= self._stale_at_us:
+            self._replies.reject(request, _NODE_IS_STALE.code, _NODE_IS_STALE.message)
+            return
+        if reason := self._limiter.rejection_reason(request.client, request.account):
+            self._replies.reject(request, Code.BUSY, reason)
+            return
+        batch = self._tracker.next_batch_number()
+        self._batch_numbers[request.client, request.reply_to.message_id] = batch
+        self.polls[batch] = request
+        self._limiter.add(request.client, request.account, _poll_cost(request))
+        self.deadline = min(self.deadline, self._stale_at_us)
+        ttl_ms = (request.deadline_us - now_us) // MS
+        wait_ms = min(request.op.wait_ms, max(ttl_ms - WATCH_MARGIN_MS, 0))
+        msg = AwaitChanges(batch, wait_ms, request.payload, request.principal.caller, ttl_ms)
+        self._turn.outbox.append((Local.MACHINE, msg))
+
+    def handle_read_response(self, msg: ReadResponse) -> None:
+        """Relay the response to a poll. Responses to other batches are ignored."""
+        if msg.batch not in self.polls:
+            return
+        request = self._remove(msg.batch)
+        response = msg.responses[0]
+        is_denied = has_errors(response) and unpack_response(response).errors[0].code == Code.DENIED
+        if self._unsent.is_full(request.client):
+            # A slow client loses no events, because it can poll again with the same cursor.
+            self._replies.reject(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
+        elif is_denied and not request.was_denied:
+            request.was_denied = True
+            self._dispatch(request)
         else:
-            batch = self._batches[pending.client, pending.reply_to.id] = self._draw()
-            self.polls[batch] = pending
-            self._shares.add(pending.client, pending.account, 1 + len(pending.packed) // KIB)
-            self.deadline = min(self.deadline, self._leaderless_us)
-            ttl_ms = (pending.deadline_us - now_us) // MS
-            wait_ms = min(named_arguments(pending.op)["wait_ms"], max(ttl_ms - WATCH_MARGIN_MS, 0))
-            msg = AwaitChanges(batch, wait_ms, pending.packed, pending.principal.caller, ttl_ms)
-            self._turn.out.append((Local.MACHINE, msg))
+            self._replies.reply(request, response)
 
-    def answered(self, msg: ReadResponse) -> None:
-        """Send the answer. A slow reader gets none: it has its cursor, and can ask again."""
-        if msg.batch in self.polls:
-            pending = self._remove(msg.batch)
-            answer = msg.responses[0]
-            is_denied = has_errors(answer) and unpack_response(answer)[0][0].code == Code.DENIED
-            if self._unsent.is_full(pending.client):
-                self._answers.refuse(pending, Code.BUSY, UNREAD)
-            elif is_denied and not pending.was_denied:
-                pending.was_denied = True
-                self._begin(pending)
-            else:
-                self._answers.reply(pending, answer)
-
-    def withdraw(self, pending: PendingRequest) -> None:
-        """Answer a `withdraw`. Its poll gets no answer."""
-        batch = self._batches.get((pending.client, pending.op[1]))
+    def withdraw(self, request: PendingRequest, op: ops.Withdraw) -> None:
+        """Cancel a poll at the client's request. The poll itself gets no reply."""
+        batch = self._batch_numbers.get((request.client, op.id))
         if batch is not None:
-            self._end(batch, None)
-        self._answers.reply(pending, pack_response(0, (batch is not None,)))
+            self._cancel(batch, None)
+        self._replies.reply(request, pack_response(0, (batch is not None,)))
 
-    def drop(self, clients: set[bytes]) -> None:
-        """Begin to forget the polls of connections that have ended."""
-        if any(map(self._shares.connection_usage, clients)):
-            self._ending |= {b: None for b, poll in self.polls.items() if poll.client in clients}
-            self.deadline = 0
-
-    def end_all(self, code: Code, message: str) -> None:
-        """Begin to refuse all polls."""
-        self._ending = dict.fromkeys(self.polls, (code, message))
+    def drop_clients(self, clients: set[bytes]) -> None:
+        """Schedule the polls of closed connections for cancellation."""
+        if not any(map(self._limiter.connection_usage, clients)):
+            return
+        for batch, request in self.polls.items():
+            if request.client in clients:
+                self._cancellations[batch] = None
         self.deadline = 0
 
-    def end_some(self) -> None:
-        """End as many of the polls that must end as one turn allows."""
-        if not self._ending and self._turn.now.us >= self._leaderless_us:
-            self.end_all(Code.NO_LEADER, _LEADERLESS)
-        for _ in range(min(len(self._ending), _ENDED_TOGETHER)):
-            self._end(*self._ending.popitem())
-        self.deadline = 0 if self._ending else self._leaderless_us if self.polls else NEVER_US
+    def cancel_all(self, rejection: Rejection) -> None:
+        """Schedule all polls to fail with the given error."""
+        self._cancellations = dict.fromkeys(self.polls, rejection)
+        self.deadline = 0
 
-    def _end(self, batch: int, refusal: tuple[Code, str] | None) -> None:
-        pending = self._remove(batch)
-        self._turn.out.append((Local.MACHINE, CancelReads(poll=batch)))
-        if refusal is not None:
-            self._answers.refuse(pending, *refusal)
+    def process_cancellations(self) -> None:
+        """Cancel a limited number of polls, so that the event loop is never blocked for long."""
+        if not self._cancellations and self._turn.now.us >= self._stale_at_us:
+            self.cancel_all(_NODE_IS_STALE)
+        for _ in range(min(len(self._cancellations), _MAX_CANCELLATIONS_PER_CALL)):
+            batch, rejection = self._cancellations.popitem()
+            self._cancel(batch, rejection)
+        if self._cancellations:
+            self.deadline = 0
+        else:
+            self.deadline = self._stale_at_us if self.polls else NEVER_US
+
+    def _cancel(self, batch: int, rejection: Rejection | None) -> None:
+        request = self._remove(batch)
+        self._turn.outbox.append((Local.MACHINE, CancelReads(poll=batch)))
+        if rejection is not None:
+            self._replies.reject(request, rejection.code, rejection.message)
 
     def _remove(self, batch: int) -> PendingRequest:
-        pending = self.polls.pop(batch)
-        self._ending.pop(batch, None)
-        self._batches.pop((pending.client, pending.reply_to.id), None)
-        self._shares.add(pending.client, pending.account, -1 - len(pending.packed) // KIB)
-        return pending
+        request = self.polls.pop(batch)
+        self._cancellations.pop(batch, None)
+        self._batch_numbers.pop((request.client, request.reply_to.message_id), None)
+        self._limiter.add(request.client, request.account, -_poll_cost(request))
+        return request
+
+
+def _poll_cost(request: PendingRequest) -> int:
+    """Return how many watches a poll counts as. Long keys count extra, for their memory."""
+    return 1 + request.size // KIB

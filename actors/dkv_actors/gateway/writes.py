@@ -1,20 +1,22 @@
-"""Proposes clients' writes, again if need be, and answers them when they are applied.
+"""Propose clients' writes, retry them if necessary, and reply once they are applied.
 
-1. The writes that were admitted become a batch at the end of the turn, or when a leader is known.
-   Under load a batch waits a moment for those under way, and grows meanwhile.
-2. This node's own state machine delivers the results (`Applied`), whichever node led.
-3. Writes of a session, `open_session` and `renew` are proposed again, with the same numbers,
-   when there is a new leader, or after a time that grows with each attempt, but never after their
-   deadline. Other writes without a session are never proposed again.
-4. At their deadline the client is told "refused" only if every proposal of them was refused.
+1. Admitted writes are proposed as a batch as soon as a leader is known. Under load, a batch lingers
+   briefly while others are in flight, so that it can grow.
+2. This node's own state machine delivers the responses (`Applied`), whichever node is the leader.
+3. Writes in a session, `open_session` and `renew` are proposed again, unchanged, after a leader
+   change or with exponential backoff, until their deadline. Other writes are never retried.
+4. A write that times out is reported as "not applied" only if all its proposals were rejected.
 
-Batches overlap, within a window: the cost of what is proposed and not applied, even if its clients
-have given up. It holds what a node can do while one batch is committed, so it is larger between
-distant members. Writes beyond it take turns in a `FairQueue`, and nobody finds a long backlog in
-the log. Lease renewals are collected first, so that they take few entries. Then they join the same
-queue, before the other writes of their user. The answer of a transaction with reads is added to
-`fills`: the state machine fills them in.
+Batches are pipelined within a window. The window limits the cost (see `PendingRequest`) of writes
+that are proposed but not yet applied, even if their clients have given up. It matches the work that
+a node can do while one batch commits, so it grows with the network latency. Further writes wait in
+a `FairQueue` rather than in the Raft log, where they would delay every client.
+
+Lease renewals are first collected, so that they need few log entries. They then join the same
+queue, ahead of their principal's other writes.
 """
+
+from msgspec import Struct
 
 from dkv.counters import Counters
 from dkv.errors import Code
@@ -23,230 +25,266 @@ from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
 from dkv.messages.messages import Applied, Propose
-from dkv_actors.gateway.answers import Answers
-from dkv_actors.gateway.fair_queue import FairQueue
+from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import (
-    HOLD_US,
-    TRANSIENT,
+    RECHECK_INTERVAL_US,
+    TRANSIENT_CODES,
     PendingBatch,
     PendingRequest,
-    PendingRequests,
+    RequestTracker,
 )
+from dkv_actors.gateway.reads import ClientReads
+from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.turn import Turn
 
-# the least has room for two values of a MiB
-NEAR_WINDOW = 288
-FAR_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
-_COST_PER_MS = 32  # more than a node can do
-FEW = 16  # with so few operations under way, a new batch starts at once
-GATHER_US = 10 * MS  # otherwise it waits for those under way, but only so long after the last one
-RENEWAL_PACE_US = 250 * MS  # for how long a gateway collects lease renewals
+MIN_WINDOW = 288  # Enough to have two 1 MiB values in flight.
+MAX_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
+# The window per millisecond of commit latency. This exceeds a node's throughput.
+_WINDOW_PER_MS = 32
+# With at most this many operations in flight, a new batch is proposed immediately.
+LIGHT_LOAD_OPERATIONS = 16
+# Otherwise it waits for the batches in flight, but at most this long after the previous proposal.
+BATCH_LINGER_US = 10 * MS
+RENEWAL_INTERVAL_US = 250 * MS
+
+
+class _InFlightBatch(Struct, frozen=True):
+    cost: int
+    proposed_us: int
 
 
 class ClientWrites:
-    """While `is_waiting`, call `propose_waiting` at the end of each turn."""
+    """Batches and proposes writes.
+
+    Attributes:
+        has_unproposed: Whether any writes wait to be proposed, so that `flush` must be called.
+    """
 
     def __init__(
         self,
         turn: Turn,
-        pending_requests: PendingRequests,
-        answers: Answers,
-        fills: list[PendingRequest],
+        tracker: RequestTracker,
+        replies: ReplySender,
+        reads: ClientReads,
         counters: Counters,
     ) -> None:
+        self.has_unproposed = False
         self._turn = turn
-        self._pending_requests = pending_requests
-        self._answers = answers
-        self._fills = fills
+        self._tracker = tracker
+        self._replies = replies
+        self._reads = reads
         self._counters = counters
-        self.is_waiting = False
-        self._next: list[PendingRequest] = []  # the next batch
-        # used: by `_next` and `_under_way`
-        self._window = FAR_WINDOW
-        self._used = 0
-        self._under_way: dict[int, tuple[int, int]] = {}  # by number: cost, and when proposed
-        self._queue: FairQueue[PendingRequest] = FairQueue(self._add_to_batch)
         self._renewals: list[PendingRequest] = []
-        self._batch_us = self._renewals_us = self._check_us = 0  # when each is due
+        self._queue: FairQueue[PendingRequest] = FairQueue(self._add_to_batch)
+        self._next_batch: list[PendingRequest] = []
+        self._in_flight: dict[int, _InFlightBatch] = {}  # Keyed by batch number.
+        self._window = MAX_WINDOW
+        self._window_usage = 0  # The total cost of `_next_batch` and `_in_flight`.
+        self._linger_until_us = 0
+        self._next_renewals_us = 0
+        self._next_expiry_check_us = 0
 
-    def add(self, pending: PendingRequest) -> None:
-        self.is_waiting = True
-        if pending.operation.name == "renew":
-            self._renewals.append(pending)
-        elif self._used < self._window and not self._queue.flows:
-            self._add_to_batch(pending)
+    def add(self, request: PendingRequest) -> None:
+        """Queue a request to be proposed."""
+        self._tracker.open(request)
+        self.has_unproposed = True
+        if request.kind.name == "renew":
+            self._renewals.append(request)
+        elif self._window_usage < self._window and not self._queue.flows:
+            self._add_to_batch(request)
         else:
-            self._queue.add((pending.client, False), pending.account, pending, pending.cost)
+            self._enqueue(request, is_urgent=False)
 
-    def _add_to_batch(self, pending: PendingRequest) -> int:
-        self._next.append(pending)
-        self._used += pending.cost
-        return pending.cost
-
-    def drop(self, clients: set[bytes]) -> None:
-        """Close what connections that have ended have waiting."""
+    def drop_clients(self, clients: set[bytes]) -> None:
+        """Close the unproposed writes of closed connections."""
         self._queue.forget_debts(clients)
-        for pending in self._waiting():
-            if pending.client in clients and not pending.done:
-                self._pending_requests.close(pending)
+        for request in self._list_unproposed():
+            if request.client in clients and not request.done:
+                self._tracker.close(request)
 
-    def _waiting(self) -> list[PendingRequest]:
-        queued = [each.item for flow in self._queue.flows.values() for each in flow]
-        return self._renewals + self._next + queued
+    def _enqueue(self, request: PendingRequest, is_urgent: bool) -> None:
+        self._queue.add(Flow(request.client, is_urgent), request.account, request, request.cost)
 
-    # -- to consensus ----------------------------------------------------------------------------
-    def propose_waiting(self) -> int:
-        """Propose what may go now. Returns when to call this again if no letter comes."""
+    def _add_to_batch(self, request: PendingRequest) -> int:
+        self._next_batch.append(request)
+        self._window_usage += request.cost
+        return request.cost
+
+    def _list_unproposed(self) -> list[PendingRequest]:
+        return self._renewals + self._next_batch + self._queue.items()
+
+    # -- Proposals ---------------------------------------------------------------------------------
+    def flush(self) -> int:
+        """Propose the writes that are due, and return the latest time for the next call."""
         now_us = self._turn.now.us
-        has_leader = bool(self._turn.led.leader)
-        if now_us >= self._check_us:
-            self._check_us = now_us + HOLD_US
-            self._drop_late()
-        due_us = self._check_us
+        has_leader = bool(self._turn.cluster.leader)
+        if now_us >= self._next_expiry_check_us:
+            self._next_expiry_check_us = now_us + RECHECK_INTERVAL_US
+            self._expire()
+        due_us = self._next_expiry_check_us
         if has_leader and self._renewals:
-            if now_us >= self._renewals_us:
-                self._renewals_us = now_us + RENEWAL_PACE_US
+            if now_us >= self._next_renewals_us:
+                self._next_renewals_us = now_us + RENEWAL_INTERVAL_US
                 for renewal in self._renewals:
-                    self._queue.add((renewal.client, True), renewal.account, renewal, renewal.cost)
+                    self._enqueue(renewal, is_urgent=True)
                 self._renewals.clear()
             else:
-                due_us = min(due_us, self._renewals_us)
+                due_us = min(due_us, self._next_renewals_us)
         if self._queue.flows:
-            self._queue.serve(self._window - self._used)
-        if has_leader and self._next:
-            is_loaded = self._pending_requests.count > FEW
-            if is_loaded and self._under_way and now_us < self._batch_us:
-                due_us = min(due_us, self._batch_us)
+            self._queue.serve(self._window - self._window_usage)
+        if has_leader and self._next_batch:
+            is_under_load = self._tracker.op_count > LIGHT_LOAD_OPERATIONS
+            if is_under_load and self._in_flight and now_us < self._linger_until_us:
+                due_us = min(due_us, self._linger_until_us)
             else:
-                self._batch_us = now_us + GATHER_US
-                self._propose(self._take_next(), 0)
-        self.is_waiting = bool(self._next or self._renewals or self._queue.flows)
-        return due_us if self.is_waiting else NEVER_US
+                self._linger_until_us = now_us + BATCH_LINGER_US
+                self._propose(self._take_next_batch(), attempt=0)
+        self.has_unproposed = bool(self._next_batch or self._renewals or self._queue.flows)
+        return due_us if self.has_unproposed else NEVER_US
 
-    def _take_next(self) -> list[PendingRequest]:
-        writes = self._next
-        self._next = []
-        for pending in writes:
-            self._used -= pending.cost
-        return writes
+    def retry(self, _number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
+        """Propose the retryable requests again. The others wait until their deadline."""
+        # The old batch stays registered, because it may still be applied.
+        self._tracker.schedule(batch, retry_us=NEVER_US)
+        retries = [request for request in requests if request.is_retryable]
+        if retries:
+            self._counters.add("proposed_again", len(retries))
+            self._propose(retries, batch.attempt + 1)
 
-    def _drop_late(self) -> None:
-        """Answer waiting writes whose deadline has passed. A batch of which nothing is heard for a
-        second may be lost, so it leaves the window."""
-        self._answers.drop_late(self._waiting())
-        self._renewals = [pending for pending in self._renewals if not pending.done]
-        self._queue.keep(lambda pending: not pending.done)
-        for pending in self._take_next():
-            if not pending.done:
-                self._add_to_batch(pending)
-        for number, (_cost, since_us) in list(self._under_way.items()):
-            if self._turn.now.us - since_us >= SECOND:
-                self.release(number)
+    def release_window(self, number: int) -> None:
+        """Stop counting a batch against the window."""
+        if batch := self._in_flight.pop(number, None):
+            self._window_usage -= batch.cost
 
-    def _propose(self, writes: list[PendingRequest], attempt: int) -> None:
-        """Propose the writes that still need an answer. A batch has at most the cost and the bytes
-        of an entry, or one request. Writes that need space have batches of their own, because only
-        these are refused when a disk is nearly full."""
-        now_us = self._turn.now.us
-        writes = self._answers.drop_late(writes)
-        while writes:
-            grows = writes[0].traits.needs_space
+    def reset_window(self) -> None:
+        """Treat all batches in flight as lost, and the latency to the leader as unknown."""
+        self._window = MAX_WINDOW
+        for number in list(self._in_flight):
+            self.release_window(number)
+
+    def _take_next_batch(self) -> list[PendingRequest]:
+        requests = self._next_batch
+        self._next_batch = []
+        for request in requests:
+            self._window_usage -= request.cost
+        return requests
+
+    def _expire(self) -> None:
+        """Fail expired unproposed writes, and free the window of batches that seem to be lost."""
+        self._replies.fail_expired(self._list_unproposed())
+        self._renewals = [request for request in self._renewals if not request.done]
+        self._queue.retain(lambda request: not request.done)
+        for request in self._take_next_batch():
+            if not request.done:
+                self._add_to_batch(request)
+        for number, batch in list(self._in_flight.items()):
+            if self._turn.now.us - batch.proposed_us >= SECOND:
+                self.release_window(number)
+
+    def _propose(self, requests: list[PendingRequest], attempt: int) -> None:
+        """Propose the requests that are still open, in as many batches as necessary.
+
+        A batch stays within the limits of a log entry, unless it has only one request. Writes that
+        need disk space are batched separately, because only they are rejected when space is low.
+        """
+        requests = self._replies.fail_expired(requests)
+        while requests:
+            needs_space = requests[0].flags.needs_space
+            batch: list[PendingRequest] = []
+            remainder = []
             is_full = False
-            members: list[PendingRequest] = []
-            others: list[PendingRequest] = []
-            requests: list[bytes] = []
-            cost = size = count = deadline_us = 0
-            for pending in writes:
-                if members and not is_full:
-                    is_full = cost + pending.cost > MAX_COMMANDS_PER_ENTRY
-                    is_full |= size + pending.size > MAX_ENTRY_BYTES
-                if is_full or pending.traits.needs_space != grows:
-                    others.append(pending)
-                    continue
-                members.append(pending)
-                requests.append(pending.packed)
-                cost = cost + pending.cost
-                size = size + pending.size
-                count = count + pending.count
-                deadline_us = max(deadline_us, pending.deadline_us)
-            number = self._pending_requests.post(self, members, attempt, now_us)
-            self._under_way[number] = cost, now_us
-            self._used += cost
-            self._counters.add("batches")
-            self._counters.add("commands", count)
-            ttl_ms = max((deadline_us - now_us) // MS, 1)
-            msg = Propose(
-                batch=number, ttl_ms=ttl_ms, round=0, needs_space=grows, requests=tuple(requests)
-            )
-            self._turn.out.append((CONSENSUS, msg))
-            writes = others
+            cost = 0
+            size = 0
+            for request in requests:
+                if batch and not is_full:
+                    is_full = (
+                        cost + request.cost > MAX_COMMANDS_PER_ENTRY
+                        or size + request.size > MAX_ENTRY_BYTES
+                    )
+                if is_full or request.flags.needs_space != needs_space:
+                    remainder.append(request)
+                else:
+                    batch.append(request)
+                    cost += request.cost
+                    size += request.size
+            self._send_batch(batch, cost, attempt)
+            requests = remainder
 
-    def retry(self, _number: int, batch: PendingBatch, waiting: list[PendingRequest]) -> None:
-        """Propose again what has a session; the rest waits until its deadline. The old batch is
-        kept, because its result may still come."""
-        batch.retry_us = NEVER_US
-        self._pending_requests.schedule(batch)
-        again = [pending for pending in waiting if pending.may_repeat]
-        if again:
-            self._counters.add("proposed_again", len(again))
-            self._propose(again, batch.attempt + 1)
+    def _send_batch(self, requests: list[PendingRequest], cost: int, attempt: int) -> None:
+        now_us = self._turn.now.us
+        number = self._tracker.add_sent_batch(self, requests, attempt, now_us)
+        self._in_flight[number] = _InFlightBatch(cost, now_us)
+        self._window_usage += cost
+        payloads = []
+        op_count = 0
+        deadline_us = 0
+        for request in requests:
+            payloads.append(request.payload)
+            op_count += request.op_count
+            deadline_us = max(deadline_us, request.deadline_us)
+        self._counters.add("batches")
+        self._counters.add("commands", op_count)
+        msg = Propose(
+            batch=number,
+            ttl_ms=max((deadline_us - now_us) // MS, 1),
+            round=0,
+            needs_space=requests[0].flags.needs_space,
+            requests=tuple(payloads),
+        )
+        self._turn.outbox.append((CONSENSUS, msg))
 
-    def release(self, number: int) -> None:
-        """A batch is under way no more, so it leaves the window."""
-        self._used -= self._under_way.pop(number, (0, 0))[0]
+    # -- Outcomes ----------------------------------------------------------------------------------
+    def handle_applied(self, msg: Applied) -> None:
+        """Reply to the requests of an applied batch, and to the clients' retries of them."""
+        if in_flight_batch := self._in_flight.get(msg.batch):
+            self.release_window(msg.batch)
+            self._resize_window(in_flight_batch)
+        batch = self._tracker.pop_batch(msg.batch)
+        if batch is None:
+            return
+        by_dedup_key = self._tracker.by_dedup_key
+        for request, response in zip(batch.requests, msg.responses, strict=False):
+            if not request.done:
+                request.ready_us = msg.received_us
+                self._complete(request, response)
+            # The rejection of a whole request does not carry over to its retries. A retry may
+            # have acknowledged more sequence numbers, or may have arrived in time.
+            if request.dedup_key in by_dedup_key and not is_rejection(response):
+                for duplicate in list(by_dedup_key[request.dedup_key]):
+                    self._complete(duplicate, response)
 
-    def release_all(self) -> None:
-        """The batches under way may be lost, with their leader. The next one may be far away."""
-        self._window = FAR_WINDOW
-        for number in list(self._under_way):
-            self.release(number)
+    def handle_rejection(self, batch: PendingBatch, code: Code) -> None:
+        """Retry or fail the requests of a batch that the consensus actor has rejected.
 
-    # -- from consensus and the state machine ----------------------------------------------------
-    def applied(self, msg: Applied) -> None:
-        """Answer the requests of a batch. Also give each result to every pending retry of the same
-        writes, whichever batch carried it. But the refusal of a whole request is only for the
-        request that was refused: a retry may have had a better `lowest`, or come in time."""
-        if msg.batch in self._under_way:
-            cost, since_us = self._under_way.pop(msg.batch)
-            self._used -= cost
-            window = max((self._turn.now.us - since_us) // MS * _COST_PER_MS, NEAR_WINDOW)
-            # The time of other batches includes a backlog, which must not make room for more.
-            was_alone = cost <= FEW and not self._under_way and not self._queue.flows
-            self._window = min(window, FAR_WINDOW if was_alone else self._window)
-        batch = self._pending_requests.remove(msg.batch)
-        members = batch.members if batch else []
-        places = self._pending_requests.places
-        for member, answer in zip(members, msg.responses, strict=False):
-            if not member.done:
-                member.ready_us = msg.received_us
-                self._answer(member, answer)
-            if member.place in places and not is_rejection(answer):
-                for same in list(places[member.place]):
-                    self._answer(same, answer)
-
-    def _answer(self, pending: PendingRequest, answer: bytes) -> None:
-        if pending.traits.reads and not has_errors(answer):
-            self._pending_requests.close(pending)
-            read = pending.as_read(answer)
-            self._pending_requests.open(read)
-            self._fills.append(read)
-        else:
-            self._answers.answer(pending, answer)
-
-    def refused(self, batch: PendingBatch, code: Code) -> None:
-        """Try writes of a session again if there was no leader. Also after other refusals if an
-        earlier proposal may still be applied, because then the client cannot be told "refused"."""
-        held: list[PendingRequest] = []
-        for pending in batch.members:
-            pending.refused += 1
-            pending.refused_code = code
-            pending.refused_words = ""
-            if pending.done:
+        A retryable request is retried if there was no leader. It is also retried if an earlier
+        proposal may still be applied, because it cannot be reported as "not applied" then.
+        """
+        retries = []
+        for request in batch.requests:
+            request.record_rejected_attempt(code)
+            if request.done:
                 continue
-            if pending.may_repeat and (code in TRANSIENT or not pending.surely_not_applied):
-                held.append(pending)
+            needs_retry = code in TRANSIENT_CODES or not request.is_definitely_unapplied
+            if needs_retry and request.is_retryable:
+                retries.append(request)
             else:
-                self._answers.give_up(pending)
-        if held:  # in a moment, or when a leader is known
-            retry_us = self._turn.now.us + HOLD_US
-            self._pending_requests.hold(self, held, retry_us, batch.attempt + 1)
+                self._replies.give_up(request)
+        if retries:
+            retry_us = self._turn.now.us + RECHECK_INTERVAL_US
+            self._tracker.add_batch(self, retries, retry_us, batch.attempt + 1)
+
+    def _resize_window(self, applied_batch: _InFlightBatch) -> None:
+        latency_ms = (self._turn.now.us - applied_batch.proposed_us) // MS
+        window = max(latency_ms * _WINDOW_PER_MS, MIN_WINDOW)
+        # Under load, latency includes queueing. Growing the window then would add more queueing.
+        is_idle = not self._in_flight and not self._queue.flows
+        may_grow = is_idle and applied_batch.cost <= LIGHT_LOAD_OPERATIONS
+        self._window = min(window, MAX_WINDOW if may_grow else self._window)
+
+    def _complete(self, request: PendingRequest, response: bytes) -> None:
+        if request.flags.reads and not has_errors(response):
+            # Replicas skip the reads of a transaction. Only this node executes them, afterwards.
+            self._tracker.close(request)
+            self._reads.add_local(request.create_txn_read(response))
+        else:
+            self._replies.complete(request, response)

@@ -25,7 +25,7 @@ from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError
 from dkv.security.identity import Identity, certificates_beside, how_to_renew, load_identity
 from dkv.security.trust_file import Trust
-from dkv_actors.gateway.pending import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT, Principal
 from dkv_actors.net.sockets import KeyPair
 from dkv_actors.settings import Settings
 

@@ -336,7 +336,7 @@ class MetricsCollector(Collector):
             yield from _counter_samples(actor, counters.as_dict())
         for (op, outcome), count in sources.requests.counts().items():
             yield _Sample("dkv_gateway_requests_total", [op, outcome], count)
-        yield _Sample("dkv_gateway_slow_requests_total", [], sources.requests.slow)
+        yield _Sample("dkv_gateway_slow_requests_total", [], sources.requests.slow_count)
         for event, count in sources.handshakes.as_dict().items():
             yield _Sample("dkv_handshakes_total", [event], count)
         for certificate, expiry_s in sources.certificate_expiries().items():

@@ -57,11 +57,11 @@ class Network:
             credentials.keys.allowed_peer_keys(members.peer_list(credentials.keys)),
             insecure=not credentials.is_secure,
             max_open_files=raise_limit(),
-            get_key_holder=actors.gateway.holder_of,
+            get_key_holder=actors.gateway.find_key_holder,
             log=report,
         )
         connections = self.zap_handler.connections
-        connections[CLIENT_DOMAIN].on_close = actors.gateway.connection_ended
+        connections[CLIENT_DOMAIN].on_close = actors.gateway.notify_connection_closed
         self.zap_handler.start()  # The ports reject all connections until the handler runs.
         frame_bytes_max = max_peer_frame_bytes(actors.limits)
         peer_port = PeerPort(

@@ -454,19 +454,26 @@ CATALOGUE = (
         "read_before_applied",
         "A read is answered before the state machine has applied the confirmed index.",
         to.LATE,
-        (Edit(ClientReads, "confirmed", "reads, msg.index)", "reads, 0)"),),
+        (Edit(ClientReads, "handle_read_index", "requests, msg.index)", "requests, 0)"),),
     ),
     Mutant(
         "early_answer_unconfirmed",
         "A leader sends the answer that it has read early before its round has confirmed it.",
         to.READS,
-        (Edit(ClientReads, "send", "reads, None)", "reads, 0)"),),
+        (Edit(ClientReads, "_execute_speculatively", "read_index=None", "read_index=0"),),
     ),
     Mutant(
         "early_answer_too_old",
         "An answer that was read early is sent although its state lacked the confirmed index.",
         to.SLOW_READS,
-        (Edit(ClientReads, "answered", "elif applied < index:", "elif False:"),),
+        (
+            Edit(
+                ClientReads,
+                "handle_read_response",
+                "elif msg.applied_index < read_index:",
+                "elif False:",
+            ),
+        ),
     ),
     Mutant(
         "early_answer_outlives_refusal",
@@ -475,13 +482,14 @@ CATALOGUE = (
         (
             Edit(
                 ClientReads,
-                "refused",
-                "    held = [",
-                "    early = self._reading.get(self._early)\n"
-                "    if early and early.held and early.reads.get(0) in batch.members:\n"
-                "        early.index = 0\n"
-                "        self.answered(early.held)\n"
-                "    held = [",
+                "handle_rejection",
+                "    requests = [",
+                "    early = self._executions.get(self._speculative_batch)\n"
+                "    if early and early.buffered_response"
+                " and early.requests.get(0) in batch.requests:\n"
+                "        early.read_index = 0\n"
+                "        self.handle_read_response(early.buffered_response)\n"
+                "    requests = [",
             ),
         ),
     ),
@@ -492,14 +500,14 @@ CATALOGUE = (
         (
             Edit(
                 ClientReads,
-                "send",
-                "    number = self._pending_requests.post(",
-                "    if earlier := self._pending_requests.batches.get(getattr(self, 'last', 0)):\n"
-                "        earlier.members += reads\n"
-                "        self._reading.pop(self.last, None)\n"
-                "        self.new = []\n"
+                "flush",
+                "    number = self._tracker.add_sent_batch(",
+                "    if earlier := self._tracker.batches.get(getattr(self, 'last', 0)):\n"
+                "        earlier.requests += requests\n"
+                "        self._executions.pop(self.last, None)\n"
+                "        self._linearizable_reads = []\n"
                 "        return\n"
-                "    number = self.last = self._pending_requests.post(",
+                "    number = self.last = self._tracker.add_sent_batch(",
             ),
         ),
     ),
@@ -602,8 +610,8 @@ CATALOGUE = (
             Edit(
                 pending.PendingRequest,
                 "__init__",
-                "author, session, first, digest\n",
-                "author, session, first, len(ops)\n",
+                "message.first, digest)",
+                "message.first, len(raw_ops))",
             ),
         ),
     ),
@@ -614,15 +622,16 @@ CATALOGUE = (
         (
             Edit(
                 admission.Admission,
-                "_check_numbered",
-                "_check_rights(principal, _SESSION, ops[0])",
+                "_admit_session_writes",
+                "_check_role(principal, _SESSION_USE)",
                 "",
             ),
             Edit(
                 admission.Admission,
-                "_check_numbered",
-                "check(ops[0])",
-                "return PendingRequest(whole, principal, message, OPERATIONS['put'], ops, _PLAIN, now_us)",
+                "_admit_session_writes",
+                "self.validator.check(message.ops[0])",
+                "return PendingRequest(reply_to, principal, message, ops.Put.kind, "
+                "message.ops, None, _DEFAULT_FLAGS, now_us)",
             ),
         ),
     ),
@@ -673,8 +682,8 @@ CATALOGUE = (
         (
             Edit(
                 pending.PendingRequest,
-                "surely_not_applied",
-                "self.posted == self.refused",
+                "is_definitely_unapplied",
+                "self.attempts == self.rejected_attempts",
                 "True",
             ),
         ),

@@ -56,7 +56,7 @@ SPACE = (
         "renewals_wait_behind_a_flood",
         "A renewal of a lease waits behind the other messages of its connection.",
         test_overload.flood_ends_no_lease,
-        (Edit(Intake, "receive", 'first == "renew"', "False"),),
+        (Edit(Intake, "receive", 'first_op_name == "renew"', "False"),),
     ),
     Mutant(
         "renewals_exempt_from_shares",

@@ -7,7 +7,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.schema import Role
-from dkv_actors.gateway.pending import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
 from tests.simulation.scenarios.test_who_is_believed import replace_disk
 from tests.support.plans import changed

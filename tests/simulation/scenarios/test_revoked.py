@@ -14,7 +14,8 @@ from dkv.protocol.schema import Role
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Verifier
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
-from dkv_actors.gateway.pending import CONFIRM_US, Principal
+from dkv_actors.gateway.pending import BARRIER_TIMEOUT_US
+from dkv_actors.gateway.principal import Principal
 from tests.support.outcome import Outcome
 from tests.support.world import Node, World, everything
 
@@ -115,7 +116,7 @@ def test_a_revoked_key_is_told_so_whatever_it_sends_and_holds_no_share() -> None
     assert is_revoked(world.present("eve:admin:0", world.first))  # a key that was not connected
     assert is_revoked(world.do("eve:admin:0", world.first, "status"))
     gateway = world.nodes[world.first].actors.gateway
-    assert (gateway.holder_of(EVE), gateway.holder_of("eve:admin:0")) == (None, None)
+    assert (gateway.find_key_holder(EVE), gateway.find_key_holder("eve:admin:0")) == (None, None)
     assert world.present("eve:admin:2", world.first).ok
     assert world.do(WEB, world.first, "status").ok
 
@@ -141,7 +142,9 @@ def test_a_revoked_admin_gets_nothing_from_a_follower_that_lags(op: str) -> None
     world.revoke("eve")
     leader = world.nodes[world.first].raft
     before = leader.term, leader.config
-    late = world.reply(world.begin(EVE, world.follower, op, **CHANGES.get(op, {})), 2 * CONFIRM_US)
+    late = world.reply(
+        world.begin(EVE, world.follower, op, **CHANGES.get(op, {})), 2 * BARRIER_TIMEOUT_US
+    )
     assert (late.code, late.applied, late.error["retry"]) == ("not_ready", "no", "other")
     asked = world.begin(EVE, world.follower, op, **CHANGES.get(op, {}))
     world.wait(100 * MS)

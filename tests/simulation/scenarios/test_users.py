@@ -11,7 +11,7 @@ from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.pending import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, verify
 from tests.support.outcome import Outcome
 

@@ -191,7 +191,7 @@ def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
     front.send(op, client=b"another")
     front.send(("put", b"k", b"v"))
     assert front.codes() == ["busy"]
-    front.gateway.connection_ended(b"c1")
+    front.gateway.notify_connection_closed(b"c1")
     front.handle()
     assert len(front.gateway._watches.polls) > MAX_WATCHES_PER_CONNECTION // 2  # turns stay short
     while front.gateway.deadline == 0:

@@ -26,7 +26,7 @@ from dkv.messages.messages import FromClient
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION, pack_message
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.gateway.admission import Admission, Refusal
+from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.pending import PendingRequest
 from tests.support.sizes import IS_LONG
 from tests.system.conformance.vectors import BODY, kept
@@ -114,7 +114,7 @@ def _admissions() -> list[Admission]:
     """One without security, which reads everything, and one that treats every client as a guest."""
     insecure = Admission(_LIMITS, None, Counters())
     closed = Admission(_LIMITS, _stranger, Counters())  # type: ignore[arg-type]
-    insecure.rise(CURRENT_RELEASE.level)
+    insecure.set_feature_level(CURRENT_RELEASE.level)
     return [insecure, closed]
 
 
@@ -122,10 +122,10 @@ def _enter(admission: Admission, frame: bytes) -> float:
     """Read a message, which must give requests or refusals. Returns the seconds of this thread."""
     message = FromClient(b"client", "guest", frame)
     began = time.thread_time()
-    found = list(admission.read(message, _NOW))
+    found = list(admission.admit(message, _NOW))
     took = time.thread_time() - began
     for each in found:
-        assert isinstance(each, PendingRequest | Refusal)
+        assert isinstance(each, PendingRequest | RejectedRequest)
     return took
 
 
@@ -229,5 +229,5 @@ def test_another_version_gets_no_answer_and_is_counted(version: int) -> None:
     for frame in sound:
         other = frame[:1] + bytes((version,)) + frame[2:]
         assert frame[1] == PROTOCOL_VERSION
-        assert list(admission.read(FromClient(b"c", "insecure", other), _NOW)) == []
+        assert list(admission.admit(FromClient(b"c", "insecure", other), _NOW)) == []
     assert counters.as_dict() == {"client_messages_malformed": len(sound)}

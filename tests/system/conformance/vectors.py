@@ -15,9 +15,8 @@ from typing import Any
 import msgpack
 
 from dkv.errors import Code
-from dkv.protocol.frames import PROTOCOL_VERSION
+from dkv.protocol.frames import PROTOCOL_VERSION, build_error
 from dkv.protocol.ops import OPERATIONS
-from dkv_actors.gateway.replies import error
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
 _ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}
@@ -66,7 +65,7 @@ _PARTS: dict[str, Any] = {
 }
 _ITEMS = [(b"config/a", b"1", 5, 5, 1), (b"config/b", None, 2**40, 6, 2**32)]
 _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
-_FAILED = error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
+_FAILED = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
 
 
 def parts_of(returns: str) -> list[tuple[str, str]]:
@@ -108,7 +107,7 @@ def replies() -> Iterator[tuple[str, Any]]:
     yield "serializable gets", (PROTOCOL_VERSION, (1, 2, None, 7, (None, None), 40))
     yield "one of three refused", (PROTOCOL_VERSION, (1, 0, (_FAILED,), 8, (7, None, 8)))
     for code, applied in ((Code.BUSY, "no"), (Code.TIMEOUT, "unknown")):
-        told = error(code, "", applied, "n1")  # type: ignore[arg-type]
+        told = build_error(code, "", applied, "n1")  # type: ignore[arg-type]
         yield f"all refused: {code.name.lower()}", (PROTOCOL_VERSION, (1, 0, (told,), 0, ()))
     yield "to several messages", (PROTOCOL_VERSION, (3, 1, None, 9, (9,)), (2, 0, None, 8, (8, 0)))
     newer = ((b"v", 5, 5, 1, "app", 1_700_000_000_000, "novel"), {"novel": 1})
@@ -132,9 +131,9 @@ def _replies_of_level_2() -> Iterator[tuple[str, Any]]:
     }.items():
         yield name, (PROTOCOL_VERSION, (1, 0, None, 9, (result,)))
     for name, told in {
-        "a transaction is refused": error(Code.NO_SUCH_LEASE, "", "no", "n1", place=0, at=2),
-        "a watch is compacted": error(Code.COMPACTED, "", "no", "n1", first=7),
-        "an answer is dropped": error(Code.ANSWER_DROPPED, "", "yes", "n1"),
+        "a transaction is refused": build_error(Code.NO_SUCH_LEASE, "", "no", "n1", place=0, at=2),
+        "a watch is compacted": build_error(Code.COMPACTED, "", "no", "n1", first=7),
+        "an answer is dropped": build_error(Code.ANSWER_DROPPED, "", "yes", "n1"),
     }.items():
         yield name, (PROTOCOL_VERSION, (1, 0, (told,), 9, (None,) if "place" in told else ()))
 

@@ -9,8 +9,8 @@ from dkv.messages.messages import FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp, Role
 from dkv.security.certificate import Certificate
-from dkv_actors.gateway.admission import Admission, Refusal
-from dkv_actors.gateway.pending import Principal
+from dkv_actors.gateway.admission import Admission, RejectedRequest
+from dkv_actors.gateway.principal import Principal
 
 NOT_AFTER = 1_700_000_000
 CERTIFICATE = Certificate("anna", bytes(32), "writer", 0, NOT_AFTER, 1, b"")
@@ -23,8 +23,8 @@ def test_a_connection_has_its_rights_while_its_certificate_is_valid(after_ms: in
 
     def is_admitted(op: RawOp, wall_ms: int) -> bool:
         msg = FromClient(b"c1", "key", pack_message(1, (op,)))
-        (verdict,) = admission.read(msg, Instant(0, wall_ms))
-        return not isinstance(verdict, Refusal)
+        (verdict,) = admission.admit(msg, Instant(0, wall_ms))
+        return not isinstance(verdict, RejectedRequest)
 
     assert is_admitted(("present", CERTIFICATE.text), (NOT_AFTER - 60) * 1_000)
     wall_ms = NOT_AFTER * 1_000 + after_ms

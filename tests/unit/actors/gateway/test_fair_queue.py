@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from dkv_actors.gateway.fair_queue import URGENT_LEAD_MAX, FairQueue
+from dkv_actors.gateway.fair_queue import MAX_URGENT_LEAD, FairQueue, Flow
 
 
 class Table:
@@ -18,7 +18,7 @@ class Table:
 
     def add(self, line: bytes, name: str, cost: int, count: int = 1, expected: int = 0) -> None:
         for _ in range(count):
-            self.queue.add((line, line == b"urgent"), name, (line, cost), expected or cost)
+            self.queue.add(Flow(line, line == b"urgent"), name, (line, cost), expected or cost)
 
     def costs(self, budget: int) -> Counter[bytes]:
         """Serve so much, and return what each line has got."""
@@ -77,7 +77,7 @@ def test_urgent_items_go_first_but_do_not_starve_the_others() -> None:
     table = Table()
     table.add(b"regular", "anna", 8, 2_000)
     table.add(b"urgent", "anna", 8, 2_000)
-    assert table.costs(URGENT_LEAD_MAX) == {b"urgent": URGENT_LEAD_MAX}
+    assert table.costs(MAX_URGENT_LEAD) == {b"urgent": MAX_URGENT_LEAD}
     assert table.costs(1_600) == {b"urgent": 800, b"regular": 800}
 
 
@@ -109,7 +109,7 @@ def test_items_that_are_removed_leave_nothing_behind() -> None:
     for cost in (1, 2, 3):
         table.add(b"stays", "anna", cost)
     table.add(b"goes", "bert", 2, 5)
-    table.queue.keep(lambda item: item[1] != 2)
+    table.queue.retain(lambda item: item[1] != 2)
     table.queue.serve(100)
     assert table.served == [(b"stays", 1), (b"stays", 3)]
     assert (table.queue.flows, table.queue._users) == ({}, {})

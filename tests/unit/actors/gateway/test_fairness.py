@@ -17,8 +17,8 @@ from dkv.limits import (
 from dkv.messages.messages import Applied, FromClient, Propose, Refused
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.intake import TURN_COST
-from dkv_actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
+from dkv_actors.gateway.intake import TURN_BUDGET
+from dkv_actors.gateway.writes import BATCH_LINGER_US, LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
 from tests.support.gateway_harness import DONE, GatewayHarness
 from tests.support.pipes import Pipe
 from tests.support.requests import txn
@@ -61,8 +61,8 @@ def secured() -> GatewayHarness:
 # -- messages --------------------------------------------------------------------------------------
 def test_a_turn_reads_messages_within_its_budget_and_the_next_one_follows_at_once() -> None:
     front = GatewayHarness()
-    front.handle(*messages(MEMBERS, count=TURN_COST + 5))
-    assert (len(front.codes()), front.gateway.deadline) == (TURN_COST, 0)
+    front.handle(*messages(MEMBERS, count=TURN_BUDGET + 5))
+    assert (len(front.codes()), front.gateway.deadline) == (TURN_BUDGET, 0)
     front.handle()
     assert len(front.codes()) == 5
     assert front.gateway.deadline > front.now_us
@@ -105,7 +105,7 @@ def test_a_turn_reads_few_transactions_of_many_parts(last: RawOp, session: int) 
 
 def test_a_renewal_passes_the_messages_of_its_own_connection() -> None:
     front = GatewayHarness()
-    front.handle(*messages(MEMBERS, count=20 * TURN_COST), *messages(("renew", 7)))
+    front.handle(*messages(MEMBERS, count=20 * TURN_BUDGET), *messages(("renew", 7)))
     front.handle()
     assert count_proposed(front) == 1
 
@@ -149,11 +149,11 @@ def test_a_name_has_half_of_the_room_to_wait_and_a_small_message_needs_none() ->
 
 def test_the_waiting_messages_of_an_ended_connection_are_dropped() -> None:
     front = GatewayHarness()
-    front.gateway.connection_ended(FLOOD)
-    front.handle(*messages(MEMBERS, count=5 * TURN_COST), *messages(("renew", 7)))
+    front.gateway.notify_connection_closed(FLOOD)
+    front.handle(*messages(MEMBERS, count=5 * TURN_BUDGET), *messages(("renew", 7)))
     front.wait(SECOND)
-    assert (len(front.told), front.inside) == (TURN_COST, [])
-    assert (front.gateway._intake._room.total, front.gateway.unsent.principals) == (0, {})
+    assert (len(front.told), front.inside) == (TURN_BUDGET, [])
+    assert (front.gateway._intake._limiter.total, front.gateway.unsent.principals) == (0, {})
 
 
 def test_a_connection_that_reads_no_replies_is_refused_unread() -> None:
@@ -170,7 +170,7 @@ def test_a_connection_that_reads_no_replies_is_refused_unread() -> None:
 # -- batches ---------------------------------------------------------------------------------------
 def test_with_few_requests_under_way_each_starts_at_once() -> None:
     front = GatewayHarness()
-    for _ in range(FEW):
+    for _ in range(LIGHT_LOAD_OPERATIONS):
         front.send(PUT)
         assert count_proposed(front) == 1
 
@@ -192,7 +192,7 @@ def test_a_batch_does_not_wait_for_a_distant_majority() -> None:
     proposed(front)
     for number in range(20):
         front.send(PUT, client=b"%d" % number)
-        front.wait(GATHER_US)
+        front.wait(BATCH_LINGER_US)
         assert count_proposed(front) == 1
 
 
@@ -211,7 +211,7 @@ def test_a_write_waits_for_one_batch_of_a_flood_that_fills_the_window(op: RawOp)
 
 
 @pytest.mark.parametrize(
-    ("commits_ms", "window"), [([1], NEAR_WINDOW), ([100], FAR_WINDOW), ([1, 100], FAR_WINDOW)]
+    ("commits_ms", "window"), [([1], MIN_WINDOW), ([100], MAX_WINDOW), ([1, 100], MAX_WINDOW)]
 )
 def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it(
     commits_ms: list[int], window: int
@@ -221,7 +221,7 @@ def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it
         front.send(PUT)
         front.wait(took_ms * MS)
         apply(front, front.posted())
-    front.handle(*messages(PUT, count=3 * FAR_WINDOW))
+    front.handle(*messages(PUT, count=3 * MAX_WINDOW))
     for _ in range(2):
         front.wait(100 * MS)
         under_way = proposed(front)
@@ -261,9 +261,9 @@ def test_batches_leave_the_window_although_their_clients_have_given_up(end: str)
 
 def test_a_write_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
     front = GatewayHarness()
-    front.handle(*messages(PUT, count=FAR_WINDOW + 100, ttl_ms=50))
+    front.handle(*messages(PUT, count=MAX_WINDOW + 100, ttl_ms=50))
     front.wait(200 * MS)
-    assert count_proposed(front) == FAR_WINDOW
+    assert count_proposed(front) == MAX_WINDOW
     outcomes = [(told.outcome.code, told.outcome.applied) for told in front.told]
     assert outcomes.count(("busy", "no")) == 100
 
@@ -274,7 +274,7 @@ def test_a_write_that_expires_while_it_gathers_is_told_why(
     op: RawOp, leader: str, code: str
 ) -> None:
     front = GatewayHarness()
-    front.handle(*messages(op, count=FEW + 1))
+    front.handle(*messages(op, count=LIGHT_LOAD_OPERATIONS + 1))
     front.send(op, client=GENTLE, ttl_ms=1)
     front.lead(leader)
     front.wait(100 * MS)

@@ -12,8 +12,8 @@ from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.pending import ETCD_PORT
-from dkv_actors.gateway.writes import FAR_WINDOW
+from dkv_actors.gateway.principal import ETCD_PORT
+from dkv_actors.gateway.writes import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
 from tests.unit.actors.gateway.test_fairness import GENTLE, LARGE, PUT, apply, messages, proposed
@@ -48,7 +48,7 @@ def through_port(user: str, client: bytes, op: RawOp) -> FromClient:
 
 def test_renewals_stay_within_the_window(front: GatewayHarness) -> None:
     flood(front, "anna", RENEW)
-    assert sum(len(each.requests) for each in proposed(front)) * BATCH < FAR_WINDOW + BATCH
+    assert sum(len(each.requests) for each in proposed(front)) * BATCH < MAX_WINDOW + BATCH
 
 
 @pytest.mark.parametrize("holder", ["anna", "bert"])
@@ -101,7 +101,7 @@ def test_users_of_the_etcd_port_pay_for_their_own_unsent_responses(front: Gatewa
 
 
 def test_only_the_etcd_port_can_charge_another_user(front: GatewayHarness) -> None:
-    assert front.admission.account_of("anna", through_port("bert", b"", PUT).frame) == "anna"
+    assert front.admission.find_account("anna", through_port("bert", b"", PUT).frame) == "anna"
 
 
 @pytest.mark.parametrize("user", ["unknown", "anna"])
@@ -123,6 +123,6 @@ def test_a_rejected_message_is_freed_at_once(
 
 @pytest.mark.parametrize("op", [("revoke", 7), ("delete_range",)], ids=["revoke", "delete_range"])
 def test_bulk_deletes_take_more_of_the_window_than_puts(front: GatewayHarness, op: RawOp) -> None:
-    front.handle(*messages(op, count=FAR_WINDOW, user="anna"))
+    front.handle(*messages(op, count=MAX_WINDOW, user="anna"))
     front.wait(100 * MS)
-    assert sum(len(each.requests) for each in proposed(front)) <= FAR_WINDOW // 4
+    assert sum(len(each.requests) for each in proposed(front)) <= MAX_WINDOW // 4

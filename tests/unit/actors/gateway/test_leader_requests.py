@@ -21,7 +21,7 @@ from dkv.messages.messages import (
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp, Role
-from dkv_actors.gateway.pending import Principal
+from dkv_actors.gateway.principal import Principal
 from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
 LEAD = [op for op, row in OPERATIONS.items() if row.route == "lead"]

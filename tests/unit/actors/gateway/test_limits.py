@@ -39,8 +39,8 @@ def test_the_key_that_was_silent_longest_must_show_its_certificate_again() -> No
     front = GatewayHarness(secure=True)
     for number in range(MAX_CONNECTIONS + 1):
         front.present("anna", "writer", f"key{number}")
-    assert front.admission.owner_of("key0") is None
-    assert front.admission.owner_of("key1") is not None
+    assert front.admission.find_principal("key0") is None
+    assert front.admission.find_principal("key1") is not None
 
 
 def test_a_stopping_gateway_waits_two_seconds_for_its_requests() -> None:

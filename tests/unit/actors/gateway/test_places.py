@@ -13,7 +13,7 @@ from dkv.limits import (
 from dkv.messages.messages import Propose
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.writes import FAR_WINDOW
+from dkv_actors.gateway.writes import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 
 GET = ("get", b"k")
@@ -38,7 +38,7 @@ def in_flight(front: GatewayHarness) -> int:
 
 
 def end(front: GatewayHarness, client: bytes) -> None:
-    front.gateway.connection_ended(client)
+    front.gateway.notify_connection_closed(client)
     front.handle()
 
 
@@ -118,13 +118,13 @@ def test_an_ended_connection_holds_no_places(op: RawOp, leader: str) -> None:
     front.wait(50 * MS)
     assert in_flight(front) == 1
     assert {told.client for told in front.told} <= {b"gone"}
-    assert [b for b in front.gateway._pending_requests.batches.values() if len(b.members) > 1] == []
+    assert [b for b in front.gateway._tracker.batches.values() if len(b.requests) > 1] == []
 
 
 def test_a_client_has_no_more_writes_proposed_by_connecting_again_and_again() -> None:
     front = secured()
     for number in range(10):
-        front.send(*[PUT] * (FAR_WINDOW // 4), user="a", client=b"%d" % number, ttl_ms=LONG)
+        front.send(*[PUT] * (MAX_WINDOW // 4), user="a", client=b"%d" % number, ttl_ms=LONG)
         end(front, b"%d" % number)
         front.wait(50 * MS)
     assert len([x for x in front.inside if isinstance(x, Propose)]) == 4

@@ -9,7 +9,7 @@ from dkv.limits import KIB, MAX_MESSAGE_BYTES
 from dkv.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message, read_replies
-from dkv_actors.gateway.replies import REPLIES_BYTES_MAX
+from dkv_actors.gateway.replies import MAX_REPLY_FRAME_BYTES
 from tests.support.gateway_harness import DONE, GatewayHarness
 
 PUT = ("put", b"k", b"v")
@@ -45,7 +45,7 @@ def test_a_frame_of_replies_is_bounded_and_a_large_reply_goes_alone() -> None:
     apply(front, *sizes)
     assert [len([*read_replies(frame)]) for _client, frame in front.frames] == [2, 1, 1, 2]
     together = [len(f) for _client, f in front.frames if len([*read_replies(f)]) > 1]
-    assert max(together) <= REPLIES_BYTES_MAX + KIB
+    assert max(together) <= MAX_REPLY_FRAME_BYTES + KIB
     assert [len(told.outcome.result) for told in front.told] == sizes
 
 

@@ -56,7 +56,7 @@ def test_a_slow_put_is_logged_with_its_stages_and_neither_key_nor_value() -> Non
         "put by insecure took 180 ms and ended with ok: 0 ms at the gateway, "
         "150 ms waiting for the commit, 30 ms in the state machine"
     )
-    assert front.gateway.stats.slow == 1
+    assert front.gateway.stats.slow_count == 1
 
 
 def test_a_request_that_waited_for_a_leader_until_its_end_is_logged_so() -> None:
@@ -115,5 +115,5 @@ def test_a_tail_that_waits_is_not_slow() -> None:
     front.send(operation("tail", wait_ms=4_000))
     front.now_us += 3_000 * MS
     front.handle(Stop())
-    assert (front.said, front.gateway.stats.slow) == ([], 0)
+    assert (front.said, front.gateway.stats.slow_count) == ([], 0)
     assert front.gateway.stats.counts() == {("tail", "stopping"): 1}

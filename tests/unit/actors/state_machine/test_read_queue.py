@@ -64,7 +64,7 @@ class House(GatewayHarness):
     @property
     def is_empty(self) -> bool:
         """Whether nothing is left of any read."""
-        is_reading = self._machine._reads.queues or self.gateway._reads._reading
+        is_reading = self._machine._reads.queues or self.gateway._reads._executions
         return not is_reading and self.gateway.status()["in_flight"] == 0
 
     def ask(
@@ -335,7 +335,7 @@ def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
             house.ask(client, dice.choice(ops), dice.choice((1, 30)), old=old)
             house.run(dice.randrange(3))
     for client in clients:
-        house.gateway.connection_ended(client)
+        house.gateway.notify_connection_closed(client)
         house.run(dice.randrange(3))
     house.now_us += 100 * MS  # it looks at ended connections ten times a second
     house.run(10)

@@ -16,13 +16,13 @@ from dkv.protocol.frames import (
     Reply,
     RequestMessage,
     UnreadableFrameError,
+    append_lag,
     pack_message,
+    pack_reply,
     read_id,
     read_message,
     read_replies,
 )
-from dkv_actors.gateway import replies
-from dkv_actors.gateway.pending import ReplyAddress
 
 OP = ("get", b"k")
 SOUND = [2, 7, 1, 2, 3, 4, [["get", b"k"]]]
@@ -113,10 +113,9 @@ results = st.lists(st.none() | numbers | st.tuples(st.binary(), numbers), max_si
 def test_a_reply_made_of_a_packed_answer_reads_like_any_other(
     number: int, place: int, revision: int, answers: tuple[Any, ...]
 ) -> None:
-    address = ReplyAddress(b"c", number, place)
     packed = pack_response(revision, answers)
-    plain = replies.answered(address, packed)
-    old = replies.with_lag(plain, 7)
+    plain = pack_reply(number, place, packed)
+    old = append_lag(plain, 7)
     expected = Reply(number, place, None, revision, answers)
     assert [*read_replies(b"\x93\x02" + plain + old)] == [expected, expected._replace(lag_ms=7)]
 

@@ -6,12 +6,13 @@ An argument that names neither a key nor a lease is listed here, so somebody has
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.kv.access import UNRESTRICTED, _argument_scopes
 from dkv.messages.entries import Caller
-from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.ops import OPERATIONS, from_wire
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
-from dkv.protocol.txn import _ALLOWED, TARGETS, Txn
+from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, Txn
 
 _HARMLESS = {
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
@@ -54,23 +55,29 @@ def test_every_row_and_argument_declares_what_it_touches() -> None:
 )
 def test_a_new_argument_is_noticed(argument: Argument) -> None:
     put = OPERATIONS["put"]
-    assert undeclared(put._replace(arguments=(*put.arguments, argument))) == [argument.name]
+    assert undeclared(replace(put, arguments=(*put.arguments, argument))) == [argument.name]
 
 
 def test_a_new_row_is_noticed_and_needs_all_keys_meanwhile() -> None:
-    row = OperationKind("dump", "read", Role.READER, (), "array")
+    row = OperationKind("read", Role.READER, "array", name="dump")
     assert undeclared(row) == ["dump"]
-    assert _argument_scopes(row) == ((0, Scope.ALL),)
+    assert _argument_scopes(row) == (("", Scope.ALL),)
 
 
 def parts() -> list[tuple[str, Any]]:
     """One of each compare and operation that a transaction can have, in each of its places."""
     found: list[tuple[str, Any]] = []
     for target, kind in TARGETS.items():
-        found += [("compares", (target, "=", kind(), *keys)) for keys in ((b"k",), (b"k", b"l"))]
+        found += [
+            ("compares", Compare(target, "=", kind(), *keys)) for keys in ((b"k",), (b"k", b"l"))
+        ]
     for name in sorted(_ALLOWED - {"txn"}):
         values = [b"k" if x.type is bytes else 1 for x in OPERATIONS[name].arguments if x.required]
-        found += [(field, (name, *values)) for field in Txn._fields if field != "compares"]
+        found += [
+            (field, from_wire((name, *values)))
+            for field in Txn.__struct_fields__
+            if field != "compares"
+        ]
     return found
 
 
@@ -78,9 +85,9 @@ def test_no_part_of_a_transaction_is_open_to_a_name_without_grants() -> None:
     access = UNRESTRICTED.require(True)
     caller = Caller("web")
     empty = Txn((), (), ())
-    assert not access.denial_reason(caller, ("txn", empty))
+    assert not access.denial_reason(caller, empty)
     for field, part in parts():
-        alone = empty._replace(**{field: (part,)})
-        nested = (("txn", alone),)
-        for body in (alone, empty._replace(then=nested), empty._replace(otherwise=nested)):
-            assert access.denial_reason(caller, ("txn", body)), body
+        alone = replace(empty, **{field: (part,)})
+        nested = (alone,)
+        for body in (alone, replace(empty, then=nested), replace(empty, otherwise=nested)):
+            assert access.denial_reason(caller, body), body

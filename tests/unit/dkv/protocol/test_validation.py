@@ -5,15 +5,16 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import ValidationError, convert
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, ClusterLimits
-from dkv.protocol import validation as checking
+from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Argument
-from dkv.protocol.validation import Validator
+from dkv.protocol.validation import Validator, _build_schema
 from dkv.release import CURRENT_RELEASE
 
 LIMITS = ClusterLimits()
@@ -23,7 +24,7 @@ CHECKER = Validator(LIMITS, CURRENT_RELEASE.level)
 def refusal(*op: Any, checker: Validator = CHECKER) -> Code | None:
     """The code with which this operation is refused, or None."""
     try:
-        assert checker.check(op) is OPERATIONS[op[0]]
+        assert checker.parse(op).kind is OPERATIONS[op[0]]
     except InvalidRequestError as error:
         return error.code
     return None
@@ -77,7 +78,7 @@ def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
             if type(value) is not argument.type:
                 wrong = (op, *sound[:place], value, *sound[place + 1 :])
                 with pytest.raises(InvalidRequestError, match=f"`{argument.name}` must be"):
-                    CHECKER.check(wrong)
+                    CHECKER.parse(wrong)
 
 
 @pytest.mark.parametrize("op", sorted(OPERATIONS))
@@ -93,18 +94,13 @@ def test_nil_and_what_is_left_out_have_the_default(op: str) -> None:
     assert named_arguments(short) == named_arguments(full) == expected
 
 
-def test_operations_and_arguments_of_a_later_level_do_not_exist_before(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    lease = Argument("lease", int, level=2)
-    put = OPERATIONS["put"]._replace(arguments=(*OPERATIONS["put"].arguments, lease))
-    renew = OPERATIONS["keep_alive"]._replace(name="renew", level=2)
-    monkeypatch.setattr(checking, "OPERATIONS", {"put": put, "renew": renew})
+def test_operations_and_arguments_of_a_later_level_do_not_exist_before() -> None:
     old = Validator(LIMITS, 1)
     new = Validator(LIMITS, 2)
+    old.parse(("put", b"k", b"v"))
     for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
         with pytest.raises(InvalidRequestError) as refused:
-            old.check(op)
+            old.parse(op)
         assert refused.value.code is Code.UNSUPPORTED
         assert new.check(op).name == op[0]
         assert "until every member's software knows it" in refused.value.message
@@ -122,16 +118,29 @@ values = st.one_of(
 )
 
 
-@given(st.sampled_from([*sorted(OPERATIONS), "fly"]), st.lists(values, max_size=5))
+@given(st.sampled_from(sorted(OPERATIONS)), st.lists(values, max_size=5))
 def test_the_fast_check_accepts_exactly_what_the_slow_one_does(op: str, given_: list[Any]) -> None:
-    known = CHECKER._known.get(op)
-    is_sound = known is not None and known[1]((op, *given_))
+    raw = (op, *given_)
+    schema = _build_schema(op, LIMITS, CHECKER.level)
     try:
-        CHECKER._judge((op, *given_))
+        CHECKER.check(raw)
     except InvalidRequestError:
-        assert not is_sound
+        with pytest.raises(ValidationError):
+            convert(raw, schema, builtin_types=(bytes,))
     else:
-        assert is_sound
+        convert(raw, schema, builtin_types=(bytes,))
+        assert CHECKER.parse(CHECKER.parse(raw).to_wire()) == CHECKER.parse(raw)
+
+
+def test_base64_text_is_not_accepted_as_bytes() -> None:
+    assert refusal("get", b"AAAA") is None
+    assert refusal("get", "AAAA") is Code.BAD_REQUEST
+
+
+def test_trailing_defaults_are_not_sent() -> None:
+    assert ops.Put(b"k", b"").to_wire() == ("put", b"k", b"")
+    assert ops.Put(b"k", b"", expected=0).to_wire() == ("put", b"k", b"", 0)
+    assert ops.Get(b"k", revision=7).to_wire() == ("get", b"k", None, 7)
 
 
 @given(st.binary(max_size=4), st.binary(max_size=6))
@@ -143,7 +152,7 @@ def test_a_prefix_ends_at_the_first_key_after_it(prefix: bytes, key: bytes) -> N
 @pytest.mark.parametrize("op", [None, 7, "put", b"put", [], (), {}, (7,), (None, b"k"), ["get"]])
 def test_an_operation_is_an_array_that_begins_with_a_name(op: Any) -> None:
     with pytest.raises(InvalidRequestError) as refused:
-        CHECKER.check(op)
+        CHECKER.parse(op)
     assert refused.value.code is Code.BAD_REQUEST
 
 

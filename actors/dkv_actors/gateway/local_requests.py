@@ -1,0 +1,237 @@
+"""Serve the operations that need no leader: `members`, `introduce`, `present`, `status` and `tail`.
+
+`tail` is a long poll for newly applied log entries. The gateway checks for new entries after each
+batch of messages, and it receives a message at least once per heartbeat.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dkv.errors import Code
+from dkv.ids import ClusterSeed
+from dkv.kv.reads.tail import AppliedEntries, TailQuery
+from dkv.kv.response import pack_response
+from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
+from dkv.messages.messages import Identified, MemberAddress, PeerList
+from dkv.protocol import ops
+from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
+from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
+from dkv_actors.gateway.turn import Turn
+from dkv_actors.unsent import UnsentResponses
+
+# These status fields reveal information about all keys, so restricted principals must not see them.
+_REDACTED_FIELDS = {"state_hash": None, "keys": None}
+
+
+class _TailPoll(NamedTuple):
+    query: TailQuery
+    wait_until_us: int
+
+
+class LocalRequests:
+    """Handles the operations that the gateway serves itself.
+
+    The callback `get_status` returns the result of the `status` operation.
+
+    Attributes:
+        peer_list: The latest list of members from the consensus actor.
+        due_us: The latest time to call `flush`. Unless it is NEVER_US, `flush` must also be called
+            after every batch of messages.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        turn: Turn,
+        tracker: RequestTracker,
+        replies: ReplySender,
+        admission: Admission,
+        unsent: UnsentResponses,
+        applied_entries: AppliedEntries,
+        limits: ClusterLimits,
+        seed: ClusterSeed,
+        get_status: Callable[[], dict[str, Any]],
+    ) -> None:
+        self.peer_list = PeerList(())
+        self.due_us = NEVER_US
+        self._node = node
+        self._turn = turn
+        self._tracker = tracker
+        self._replies = replies
+        self._admission = admission
+        self._unsent = unsent
+        self._applied_entries = applied_entries
+        self._limits = limits
+        self._seed = seed
+        self._get_status = get_status
+        self._cluster_id = b""  # Empty until the state machine reports the id.
+        # Responses that are the same for every client, by operation name. `flush` clears them.
+        self._response_cache: dict[str, bytes] = {}
+        self._tail_polls: dict[PendingRequest, _TailPoll] = {}
+        self._status_requests: list[PendingRequest] = []
+
+    def add(self, request: PendingRequest) -> None:
+        """Reply to a request, or queue it for `flush`."""
+        self.due_us = 0
+        principal = request.principal
+        match request.op:
+            case ops.Status():
+                # Keeping the request open limits how many statuses one message can request.
+                self._tracker.open(request)
+                self._status_requests.append(request)
+            case ops.Tail():
+                self._add_tail(request, request.op)
+            case ops.Present():
+                role = principal.role.name.lower()
+                result = {"name": principal.name, "role": role, "not_after": principal.not_after}
+                self._replies.reply(request, pack_response(0, (result,)))
+            case ops.Introduce() if not self._turn.cluster.is_bootstrapped:
+                # This error makes the joining node try another member.
+                self._replies.reject(request, Code.FORMING, "the cluster has not opened yet")
+            case ops.Introduce() if principal.name in self.peer_list.removed:
+                name = principal.name
+                message = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
+                self._replies.reject(request, Code.NOT_INVITED, message)
+            case ops.Introduce():
+                self._reply_from_cache(request, self._build_introduce_result)
+            case ops.Members():
+                self._reply_from_cache(request, self._build_members_result)
+
+    def flush(self) -> None:
+        """Reply to all `status` requests, and to the oldest `tail` that is ready."""
+        self._response_cache.clear()
+        if self._status_requests:
+            self._complete_status_requests()
+        self._check_tails()
+
+    def drop_clients(self, clients: set[bytes]) -> None:
+        """Close the `tail` polls of closed connections."""
+        for request in list(self._tail_polls):
+            if request.client in clients:
+                del self._tail_polls[request]
+                self._tracker.close(request)
+
+    def cancel_tails(self, rejection: Rejection) -> None:
+        """Fail all `tail` polls, so that they do not delay a shutdown."""
+        for request in self._tail_polls:
+            self._replies.fail(request, rejection.code, rejection.message)
+        self._tail_polls.clear()
+
+    def handle_identified(self, msg: Identified) -> None:
+        """Store the cluster id."""
+        self._cluster_id = msg.cluster_id
+
+    def handle_peer_list(self, msg: PeerList) -> None:
+        """Store the list of members."""
+        self.peer_list = msg
+
+    # -- Tailing the log ---------------------------------------------------------------------------
+    def _add_tail(self, request: PendingRequest, op: ops.Tail) -> None:
+        query = TailQuery(
+            after=op.after or self._applied_entries.last,
+            limit=op.limit,
+            prefix=op.prefix or b"",
+            author=op.author or "",
+            brief=op.brief,
+        )
+        latest_reply_us = request.deadline_us - WATCH_MARGIN_MS * MS
+        wait_until_us = min(self._turn.now.us + op.wait_ms * MS, latest_reply_us)
+        request.rejection = Rejection(Code.TIMEOUT, "this node is too busy")
+        self._tracker.open(request)
+        self._tail_polls[request] = _TailPoll(query, wait_until_us)
+
+    def _check_tails(self) -> None:
+        """Complete at most one poll, because describing log entries is expensive."""
+        self.due_us = NEVER_US
+        has_completed = False
+        for request in self._replies.fail_expired(list(self._tail_polls)):
+            poll = self._tail_polls[request]
+            has_new_entries = poll.query.after < self._applied_entries.last
+            due_us = 0 if has_new_entries else poll.wait_until_us
+            if reason := self._admission.revocation_reason(request.principal):
+                self._replies.fail(request, Code.DENIED, reason)
+            elif has_completed or due_us > self._turn.now.us:
+                self.due_us = min(self.due_us, due_us)
+            else:
+                self._complete_tail(request, poll.query)
+                has_completed = True
+        self._tail_polls = {
+            request: poll for request, poll in self._tail_polls.items() if not request.done
+        }
+
+    def _complete_tail(self, request: PendingRequest, query: TailQuery) -> None:
+        if self._unsent.is_full(request.client):
+            self._replies.fail(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
+            return
+        items, last_index = self._applied_entries.describe(query, self._turn.now)
+        status = self._get_status()
+        page: dict[str, Any] = {
+            "items": items,
+            "after": last_index,
+            "first": self._applied_entries.first,
+            "applied": self._applied_entries.last,
+            "cluster": self._cluster_id,
+            # These two fields are unused, but they are part of the response format.
+            "after_term": 0,
+            "settled": 0,
+        }
+        for field in ("role", "leader", "term", "last", "saved", "commit"):
+            page[field] = status["consensus"][field]
+        self._replies.complete(request, pack_response(status["machine"]["revision"], (page,)))
+
+    # -- Status and members. docs/protocol.md specifies the results. -------------------------------
+    def _complete_status_requests(self) -> None:
+        status = self._get_status()
+        redacted_status = status | {"machine": status["machine"] | _REDACTED_FIELDS}
+        full_response = pack_response(0, (status,))
+        redacted_response = pack_response(0, (redacted_status,))
+        for request in self._status_requests:
+            is_restricted = self._admission.access.is_restricted(request.principal.caller)
+            may_see_all = self._admission.is_access_current and not is_restricted
+            self._replies.complete(request, full_response if may_see_all else redacted_response)
+        self._status_requests.clear()
+
+    def _reply_from_cache(self, request: PendingRequest, build: Callable[[], object]) -> None:
+        name = request.kind.name
+        if name not in self._response_cache:
+            self._response_cache[name] = pack_response(0, (build(),))
+        self._replies.reply(request, self._response_cache[name])
+
+    def _build_members_result(self) -> dict[str, Any]:
+        cluster = self._turn.cluster
+        return {
+            "node": self._node,
+            "leader": cluster.leader,
+            "term": cluster.term,
+            "members": [_describe_member(member) for member in self._list_current_members()],
+            "limits": self._limits._asdict(),
+            "cluster": self._cluster_id,
+            "level": cluster.feature_level,
+        }
+
+    def _build_introduce_result(self) -> dict[str, Any]:
+        """Return what a new node needs to create its data directory and join."""
+        members = self._list_current_members()
+        return {
+            "authority": self._seed.authority,
+            "token": self._seed.token,
+            "names": list(self._seed.names),
+            "salt": self._seed.salt,
+            "backup": self._seed.backup,
+            "open": True,
+            "limits": self._limits._asdict(),
+            "members": [{**_describe_member(member), "key": member.key} for member in members],
+        }
+
+    def _list_current_members(self) -> list[MemberAddress]:
+        peer_list = self.peer_list
+        return [member for member in peer_list.members if member.name not in peer_list.removed]
+
+
+def _describe_member(member: MemberAddress) -> dict[str, str]:
+    return {
+        "name": member.name,
+        "peer_address": member.peer_address,
+        "client_address": member.client_address,
+    }

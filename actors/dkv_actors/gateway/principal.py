@@ -1,0 +1,55 @@
+"""The identity of an authenticated client."""
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from dkv.ids import INSECURE_PRINCIPAL
+from dkv.messages.entries import NO_CERTIFICATE, Caller
+from dkv.packing import pack
+from dkv.protocol.schema import Role
+
+_NEVER_EXPIRES = 2**62
+
+
+@dataclass(frozen=True)
+class Principal:
+    """The owner of a certificate, or a user of the etcd API.
+
+    Attributes:
+        name: The name in the certificate, or the user name.
+        role: The role that limits which operations the principal may use.
+        not_after: When the certificate expires, in Unix seconds.
+        is_node: Whether this is a node's certificate, which may only be used to join the cluster.
+        key: See `Caller.key`.
+        certificate: The certificate itself, for nodes only.
+        serial: See `Caller.serial`.
+        user_role: See `Caller.user_role`.
+    """
+
+    name: str
+    role: Role
+    not_after: int
+    is_node: bool = False
+    key: bytes = b""
+    certificate: bytes = b""
+    serial: int = 0
+    user_role: str = ""
+
+    @cached_property
+    def caller(self) -> Caller:
+        """The part of the identity that the state machine needs to check permissions."""
+        return Caller(self.name, self.role is Role.ADMIN, self.serial, self.key, self.user_role)
+
+    @cached_property
+    def packed_caller(self) -> bytes:
+        """The encoded `Request.caller` for log entries, which store the name separately."""
+        caller = self.caller
+        return pack((caller.is_admin, caller.serial, caller.key, caller.user_role))
+
+
+# The principal of every client when security is disabled.
+ANONYMOUS_ADMIN = Principal(
+    INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial
+)
+# The node's child process that serves the etcd API. No certificate can have this name.
+ETCD_PORT = Principal("etcd port", Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial)
