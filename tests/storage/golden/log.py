@@ -7,8 +7,6 @@ for each entry the state hash, and the answer to each request as [errors, revisi
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec.structs import astuple
-
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
@@ -111,7 +109,7 @@ class _Log:
         tick = self.replica.tick
         entry = (state.applied_index, state.term, kind, tick, 1_000 + tick, payload, state.checksum)
         state_hash, answers = _told(state, results)
-        record = {"about": about, "entry": pack(astuple(entry)).hex(), "hash": state_hash}
+        record = {"about": about, "entry": pack(entry).hex(), "hash": state_hash}
         self.records.append(record | {"answers": answers})
         self.agreed = state.hash_to_compare() or self.agreed
 
