@@ -20,10 +20,10 @@ from pathlib import Path
 
 from dkv.client import Client
 from dkv.release import CURRENT_RELEASE
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import ROOT, Mixed, lay_out
+from tests.support.waiting import wait_until
 
 # How many keys each load adds between two steps, by its kinds of work.
 PROGRESS = {"write": 40, "hold": 20, "contend": 2}

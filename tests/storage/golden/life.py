@@ -14,9 +14,10 @@ from dkv.protocol.ops import operation
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.letters import from_json, to_json
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
 from tests.support.raw_client import Caller, RawClient, done, open_session
 from tests.support.requests import txn
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 FILES = ("log.db", "state.db", "watermark")
 EARLIER = 11  # the revision of the compaction: the earliest that can still be read

@@ -10,8 +10,8 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.storage.golden import RELEASES, life
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git lacks dkv 0.4.0")
 

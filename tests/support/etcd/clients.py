@@ -14,7 +14,7 @@ from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.protobuf_codec import decode, encode
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 class Grpc:

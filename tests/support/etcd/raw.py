@@ -9,7 +9,7 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 from dkv.etcd.call import Message
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.protobuf_codec import encode
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 END_STREAM = 1

@@ -8,7 +8,7 @@ import itertools
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
 from typing import Any
@@ -27,7 +27,8 @@ from dkv.protocol.schema import RawOp
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
 from dkv_cli.certs.writing import draw_curve_pair
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 NO_SESSION = 0, 0, 0  # session, first and lowest sequence
 _VERDICTS = (
@@ -36,13 +37,6 @@ _VERDICTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )
-
-
-def wait_until(holds: Callable[[], Any], what: str) -> None:
-    give_up = time.monotonic() + WAIT_TIMEOUT_S
-    while not holds():
-        assert time.monotonic() < give_up, f"not within {WAIT_TIMEOUT_S:.0f} s: {what}"
-        time.sleep(0.02)
 
 
 def pair_of(cluster: Cluster, who: str) -> CurvePair:

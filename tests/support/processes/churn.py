@@ -8,8 +8,8 @@ import time
 
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 _LOOK_S = 0.02
 _PATIENCE_S = 30.0

@@ -20,8 +20,8 @@ from dkv.security.identity import KIND
 from dkv_cli.certs.authority import Authority, create_authority
 from dkv_cli.certs.writing import draw_curve_pair, write_new, write_secret
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S
 
-WAIT_TIMEOUT_S = 20.0
 _NODE = "dkv_cli.node.main"
 
 

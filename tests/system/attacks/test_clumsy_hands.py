@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode, RequestError
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 _LOOK = """
 import sqlite3, sys

@@ -35,9 +35,10 @@ from dkv.messages.messages import (
 from dkv.raft.configuration import apply_entry
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
-from tests.support.processes.attackers import Thief, wait_until
+from tests.support.processes.attackers import Thief
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 FAR = 2**40
 REASONS = ("peer_was_removed", "peer_disk_unknown", "peer_has_our_name")

@@ -6,8 +6,8 @@ from contextlib import closing
 
 from dkv.errors import ExitCode
 from dkv_actors.storage.watermark import FileWatermarkStore
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 def acknowledged(cluster: Cluster, name: str, disk: int) -> int:

@@ -6,8 +6,9 @@ from typing import Any
 from zmq.utils import z85
 
 from dkv.release import CURRENT_RELEASE
-from tests.support.processes.attackers import Caller, code_of, pair_of, text_of, wait_until
+from tests.support.processes.attackers import Caller, code_of, pair_of, text_of
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.waiting import wait_until
 
 
 def members(cluster: Cluster) -> dict[str, Any]:

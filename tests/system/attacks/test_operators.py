@@ -9,8 +9,8 @@ import pytest
 
 from dkv.errors import ExitCode
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.system.membership.test_member_commands import AdminShell
 
 

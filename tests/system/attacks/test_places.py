@@ -10,8 +10,9 @@ import zmq
 
 from dkv.limits import MAX_OPERATIONS_PER_MESSAGE, MIB
 from dkv.protocol.ops import operation
-from tests.support.processes.attackers import Caller, code_of, wait_until
+from tests.support.processes.attackers import Caller, code_of
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.waiting import wait_until
 
 _TTL_MS = 600_000
 _READS_NOTHING = ((zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0))

@@ -20,8 +20,9 @@ from dkv_actors.net.mailbox import Budget, Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv_actors.unsent import UnsentResponses
 from dkv_cli.certs.writing import draw_curve_pair
-from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
+from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of
+from tests.support.processes.cluster import Cluster, issue
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 _ROUTERS = 12  # more than a node has
 _GROUP = 50  # handshakes at a time

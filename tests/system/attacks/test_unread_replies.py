@@ -10,8 +10,9 @@ import zmq
 
 from dkv.limits import MIB
 from dkv.protocol.ops import operation
-from tests.support.processes.attackers import Caller, wait_until
+from tests.support.processes.attackers import Caller
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 _ALLOWED_MIB = 64
 _REPLIES = 300  # of a MiB each

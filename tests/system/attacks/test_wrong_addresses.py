@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 
 
 def test_a_mistyped_address_is_forgotten_when_the_node_is_started_with_the_right_one(

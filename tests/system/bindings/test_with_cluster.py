@@ -6,7 +6,7 @@ import socket
 import subprocess
 from pathlib import Path
 
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 _SCRIPT = Path(__file__).parents[3] / "bindings" / "with_cluster.sh"
 _PORT = 30_000

@@ -18,9 +18,10 @@ import pytest
 
 from dkv.errors import ExitCode
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.file_sizes import bytes_in
 from tests.support.processes.shell import Shell
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 NOWHERE = ("--insecure", "--timeout=0.2", "--endpoint=127.0.0.1:1")
 FILES = ("export", "new"), ("snapshot", "save", "new"), ("check", "linearizable", "--history=new")

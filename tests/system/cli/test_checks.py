@@ -12,7 +12,8 @@ from typing import Any
 from dkv.linearizability import KeyVerdict, check, read_history, write_line
 from dkv.linearizability.recorder import Recorder
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 class Ctl:

@@ -17,8 +17,8 @@ from click.testing import CliRunner
 from dkv.client import Client
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ from typing import IO, Any
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
 from tests.support.processes.terminal import Terminal
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 # Variables for a real node that are left in the shell or the folder. `dkv local` ignores them.
 OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOUT_MS": "50"}

@@ -15,7 +15,8 @@ from dkv.client import AsyncClient
 from dkv.monitoring.node_set import NodeSet
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.churn import Operator
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
+from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.cli.test_checks import Ctl
 
 

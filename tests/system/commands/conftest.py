@@ -15,8 +15,8 @@ import pytest
 
 from dkv.client import Client
 from dkv.testing import MemoryCluster
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.shell import Shell
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 class Running:

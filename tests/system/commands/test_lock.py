@@ -24,8 +24,8 @@ import pytest
 
 from dkv.client import Client
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.shell import Shell
+from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.commands.conftest import Start, counting
 
 LOCK = "lock job --ttl 10m --grace 10ms"  # a slow machine does not lose it

@@ -10,7 +10,7 @@ import pytest
 
 from dkv.client import Client, Do
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.commands.conftest import Start, counting
 
 

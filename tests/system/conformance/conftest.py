@@ -9,9 +9,9 @@ import pytest
 
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
-from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
 from tests.support.raw_client import Caller, RawClient
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 def _has_level(survey: dict[str, Any]) -> bool:

@@ -11,9 +11,9 @@ from dkv.limits import (
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.raw_client import Caller, RawClient, done, refused
 from tests.support.requests import txn
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 _WAIT_MS = 200
 _TTL_MS = 120_000  # of a lease that must not expire during its test

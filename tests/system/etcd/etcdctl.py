@@ -8,7 +8,7 @@ from threading import Timer
 
 import pytest
 
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 needs_etcdctl = pytest.mark.skipif(
     not shutil.which("etcdctl"), reason="install etcdctl (Debian: etcd-client)"

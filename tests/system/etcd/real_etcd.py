@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from tests.support.etcd.clients import Grpc
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 @contextmanager

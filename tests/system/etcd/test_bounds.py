@@ -27,7 +27,7 @@ from tests.support.etcd import raw
 from tests.support.etcd.clients import Json
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.raw import PREFACE, frame
-from tests.support.processes.attackers import wait_until
+from tests.support.waiting import wait_until
 
 RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
 ASK = raw.prefixed("KV.Range", {"key": b"k"})

@@ -13,8 +13,8 @@ from dkv.limits import MIB
 from dkv.security.trust_file import load_trust
 from dkv_cli.certs.writing import replace_file
 from tests.support.etcd.cluster import EtcdCluster
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 from tests.system.security.test_authentication import make_pair, reload, take_into_use
 
 

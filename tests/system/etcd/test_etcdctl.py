@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.secured import Secured
-from tests.support.processes.attackers import wait_until
+from tests.support.waiting import wait_until
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, running
 
 pytestmark = needs_etcdctl

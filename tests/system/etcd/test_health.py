@@ -12,8 +12,8 @@ import pytest
 
 from tests.storage.crash.recording import compiler
 from tests.support.etcd.secured import Secured
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is installed")
 PAGES = ("/health", "/readyz", "/livez")

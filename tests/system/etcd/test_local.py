@@ -13,9 +13,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from dkv_cli.node.local_etcd import LocalEtcd
-from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.test_local import Local
 
 

@@ -14,8 +14,7 @@ import pytest
 from dkv.client import Do
 from dkv.etcd.errors import DEADLINE_EXCEEDED, EtcdError
 from tests.support.etcd.cluster import EtcdCluster
-from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, running
 
 # A contender queues during a block. It gets a function that waits until it has the lock.

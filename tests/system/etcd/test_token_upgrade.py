@@ -6,8 +6,8 @@ import pytest
 
 from dkv.etcd.errors import UNAVAILABLE
 from tests.support.etcd.secured import Secured
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.support.waiting import wait_until
 from tests.system.etcd.test_users import BAD_TOKEN, json_put, refusal, watching
 
 OK = 0, ""

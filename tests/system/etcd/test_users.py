@@ -28,8 +28,8 @@ from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import Grpc, Json, Stream
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.secured import Secured
-from tests.support.processes.attackers import pair_of, wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.processes.attackers import pair_of
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.support.x509_authority import OtherAuthority
 
 DENIED = 7, "etcdserver: permission denied"

@@ -24,7 +24,7 @@ from dkv.protocol.schema import Argument, OperationKind, RawOp, Scope
 from dkv.protocol.txn import Txn, pack_txn
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, curve, pair_of, text_of
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
 
 LEASE = 7

@@ -16,10 +16,10 @@ from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
 from dkv.protocol.ops import named_arguments
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.support.waiting import wait_until
 
 OPTIONS = ("--log-keep-entries=32", "--state-hash-entries=16")
 TTL_S = 600

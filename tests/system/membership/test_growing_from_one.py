@@ -5,8 +5,8 @@ from pathlib import Path
 
 from dkv.errors import ExitCode
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.system.membership.test_member_commands import AdminShell
 
 ADVICE = "Restart n1 with --initial-cluster-state existing"

@@ -10,9 +10,9 @@ import pytest
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
 from dkv.release import CURRENT_RELEASE
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.system.node.test_faults import Counter
 
 

@@ -17,10 +17,10 @@ from pathlib import Path
 
 from dkv.errors import DkvError
 from tests.support.privileges import drop_capabilities, privileges
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import do
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 
 _TYPES = {1: socket.AF_INET, 28: socket.AF_INET6}
 

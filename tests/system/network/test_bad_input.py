@@ -39,11 +39,11 @@ from tests.support.processes.attackers import (
     pair_of,
     plugs,
     send_all,
-    wait_until,
     wait_until_closed,
 )
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 GET = operation("get", key=b"good")
 

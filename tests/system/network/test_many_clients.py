@@ -11,8 +11,8 @@ import pytest
 
 from dkv.client import Client
 from dkv.errors import DkvError
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 FULL = "it takes no more clients (its log says what to do)"
 

@@ -21,9 +21,8 @@ from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import PEER_DOMAIN, KeyPair, Link, PeerPort
-from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 OWN = KeyPair(*zmq.curve_keypair())
 OTHER = KeyPair(*zmq.curve_keypair())

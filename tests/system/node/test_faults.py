@@ -10,8 +10,8 @@ import pytest
 
 from dkv.client import AsyncClient, ConditionFailed, Rejected, Uncertain
 from dkv.errors import ExitCode
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 class Counter:

@@ -8,10 +8,11 @@ import pytest
 
 from dkv.client import RequestError, Unavailable
 from dkv.errors import Code
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.namespaces import why_not
 from tests.support.processes.network import do
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 class Small(Cluster):

@@ -4,9 +4,9 @@ import time
 from pathlib import Path
 
 from dkv.client import Client
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.file_sizes import bytes_in
+from tests.support.waiting import wait_until
 
 KEYS = 400
 VALUE = b"v" * 50_000

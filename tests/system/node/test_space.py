@@ -7,8 +7,8 @@ import pytest
 
 from dkv.client import Client, Rejected, Unavailable
 from dkv.errors import Code
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.system.cli.test_checks import Ctl
 
 

@@ -24,9 +24,9 @@ from dkv.security.trust_file import load_trust
 from dkv_cli.certs.authority import AUTHORITY_DAYS
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
+from tests.support.processes.cluster import Cluster, issue
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.test_checks import Ctl
 
 _NUMBERS = count(1)

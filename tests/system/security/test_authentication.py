@@ -33,17 +33,10 @@ from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
 from dkv_cli.certs.authority import DAY_S, Authority, create_authority
 from dkv_cli.certs.writing import draw_curve_pair, replace_file, write_new, write_secret
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.attackers import (
-    Caller,
-    Dealer,
-    code_of,
-    curve,
-    pair_of,
-    text_of,
-    wait_until,
-)
+from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, text_of
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 
 Files = dict[str, Any]
 

@@ -20,8 +20,8 @@ from dkv.security.trust_file import load_trust
 from dkv_cli.certs.authority import DAY_S, load_authority
 from dkv_cli.certs.bundle import write_bundle
 from dkv_cli.certs.writing import draw_curve_pair, replace_file, write_secret
-from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
+from tests.support.processes.cluster import Cluster, issue
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.test_local import Local
 
 LIFE_S = 5  # of a certificate that expires in a test; it must outlast a first put on a busy machine

@@ -4,8 +4,8 @@ import time
 from pathlib import Path
 
 from dkv_cli.certs.authority import DAY_S
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.system.security.test_certificates import certify
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from dkv.security.identity import load_certificate
 from dkv.security.trust_file import load_trust
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 def test_a_node_follows_the_link_that_kubernetes_swaps_in_a_mounted_secret(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, Denied
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
-from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
+from tests.support.processes.cluster import Cluster
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.backup.test_backup import restore_all
 from tests.system.security.test_access import Terminal
 

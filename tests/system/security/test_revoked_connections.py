@@ -16,8 +16,8 @@ from dkv.host.resolver import Resolver
 from dkv.protocol.frames import pack_message
 from dkv.security.identity import load_identity
 from tests.support.outcome import outcomes
-from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.waiting import wait_until
 
 
 def revoke(node: Cluster, name: str) -> None:
