@@ -21,14 +21,17 @@ from benchmarks.bench import http2, machine, orderly
 from benchmarks.bench.sockets import Loop
 from benchmarks.bench.work import Work
 from dkv.etcd.budgets import Account, Budgets
-from dkv.etcd.dispatcher import Caller, Exchange
+from dkv.etcd.dispatcher import CallMetadata, Exchange
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.port import Port
 from dkv.limits import ETCD_MAX_REQUEST_BYTES
 from tests.support.etcd.cluster import EtcdCluster
 
 _WORK = Work("put", 32)
 _PUTS = 4_000  # in each round
-_REPLY = {"header": {"cluster_id": 2**62, "member_id": 2**62, "revision": 1_000, "raft_term": 2}}
+_REPLY = pb.PutResponse(
+    header=pb.ResponseHeader(cluster_id=2**62, member_id=2**62, revision=1_000, raft_term=2)
+)
 
 
 class _Idle:
@@ -36,12 +39,12 @@ class _Idle:
 
     def __init__(self) -> None:
         self.budgets = Budgets()
-        self._account = Account(self.budgets.of(""))
+        self._account = Account(self.budgets.for_user(""))
 
-    async def serve(self, _method: object, caller: Caller, exchange: Exchange) -> None:
-        caller.connection.assign(self._account.budget)
+    async def serve(self, _method: object, metadata: CallMetadata, exchange: Exchange) -> None:
+        metadata.connection.assign(self._account.budget)
         await exchange.receive(ETCD_MAX_REQUEST_BYTES)
-        await exchange.send(dict(_REPLY), self._account)
+        await exchange.send(await exchange.encode(_REPLY, self._account))
 
 
 async def _serve_idly(listener: int) -> None:
@@ -67,7 +70,7 @@ def main() -> None:
         rounds = []
         for number in range(1 + int(sys.argv[1] if sys.argv[1:] else 9)):
             framing = _cpu_ms(idle.pid, listener.getsockname()[1])
-            whole = _cpu_ms(cluster.child(leader), cluster.etcd_ports[leader])
+            whole = _cpu_ms(cluster.etcd_pid(leader), cluster.etcd_ports[leader])
             if number:  # the first warms up
                 rounds.append((whole, framing, whole - framing))
     for name, values in zip(

@@ -1,14 +1,12 @@
 """The etcd port: a child process of the node that serves etcd's v3 API.
 
-    main, settings, log           the process, what its node tells it, and its log lines
-    port, connection, tls         the socket, the limits of connections, and their encryption
-    budgets, scheduler            what each user may take of memory, time and the node
-    grpc_server, json_gateway     the two protocols; each has a codec, which fills a response_body
-    messages, methods             etcd's API as tables
-    dispatcher, services          runs a call; which handler serves which method
-    users, tokens, passwords      who makes a call
-    call, node_view, errors       what a handler knows, and how it fails
-    kv, watch, leases, locks, cluster, maintenance, auth      the handlers
+The port keeps no data. It translates each etcd call into requests of dkv's own protocol, and sends
+them to its node like any other client. A call passes through:
 
-The handlers take and return dicts. They know no library of HTTP/2, protobuf or TLS.
+    transport/    connections, TLS, gRPC and the JSON gateway
+    dispatcher    authenticates the caller (auth/), reads the request and runs the handler
+    services/     one handler per method; handlers take and return the messages in proto/
+
+`budgets` and `scheduler` share memory and CPU time fairly between users. `main` is the entry point
+of the process. `import_source` is separate: it is the etcd client behind `dkvctl import`.
 """

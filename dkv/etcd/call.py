@@ -1,30 +1,38 @@
-"""One call of an etcd client, as the translation sees it: who asks, and how to ask the node."""
+"""The context that a handler receives with each etcd call."""
 
 from typing import Any
 
 from dkv.client import AsyncClient, Response
-from dkv.etcd.budgets import Account, Budgets, Window, Work, size_in_memory
+from dkv.etcd.budgets import Account, Budgets, RequestKind, Window, estimate_result_bytes
 from dkv.etcd.errors import no_leader
-from dkv.etcd.node_view import Message, NodeView
+from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.connection import Connection
-from dkv.protocol.ops import OPERATIONS
+from dkv.protocol import ops
 from dkv.protocol.txn import classify_txn
 
-__all__ = ["Call", "Message"]
-
-_WITHOUT_LEADER = ("members", "status")
-# Handlers keep these results while they wait for more. Pages and events are charged by their
-# readers, which know what they keep of them.
-_KEPT_RESULTS = ("txn", "read", "leases")
+_LEADERLESS_OPERATIONS = ("members", "status")
+# Handlers keep the results of these operations while they wait for further responses. List pages
+# and watch events are charged by the handlers instead, which know how much of them they keep.
+_CHARGED_OPERATIONS = ("txn", "read", "leases")
 
 
 class Call:
-    """`kv` acts for `user`, or is the port's own client if that is empty. `authority` is the
-    address by which the client came. `timeout` is in seconds. A handler charges
-    `account` with what it keeps in memory."""
+    """One etcd call: who makes it, and how to reach the node on that user's behalf.
+
+    Attributes:
+        node: The port's view of its node.
+        kv: A client with the user's permissions; the port's admin client if `user` is empty.
+        user: The authenticated user, or "" for an anonymous call.
+        authority: The HOST:PORT that the caller connected to, from the request headers.
+        is_tls: Whether the connection uses TLS.
+        timeout: Timeout in seconds for each request to the node.
+        account: Where the handler charges the memory that it keeps (see `budgets`).
+        connection: The caller's connection.
+    """
 
     __slots__ = (
-        "_has_asked",
+        "_is_follow_up",
         "account",
         "authority",
         "connection",
@@ -51,44 +59,62 @@ class Call:
         self.authority = authority
         self.is_tls = is_tls
         self.timeout = timeout
-        self.account = account or Account(node.part(Budgets).of(user))
+        self.account = account or Account(node.singleton(Budgets).for_user(user))
         self.connection: Connection | None = None
-        self._has_asked = False
+        self._is_follow_up = False
 
-    async def ask(self, op: str, **arguments: Any) -> Response:
-        """Send an operation of docs/protocol.md as the user. Raises `EtcdError` at once if it needs
-        a leader and there is none, and `RequestError`."""
+    async def execute(self, op: ops.Operation) -> Response:
+        """Like `request`, but for a typed operation."""
+        return await self.request(op.kind.name, **ops.explicit_arguments(op.to_wire()))
+
+    async def request(self, op: str, **arguments: Any) -> Response:
+        """Send an operation to the node as the user, within the user's in-flight limit.
+
+        Args:
+            op: The name of an operation in docs/protocol.md.
+            **arguments: The operation's arguments.
+
+        Returns:
+            The operation's result and the store's revision.
+
+        Raises:
+            EtcdError: The operation needs a leader and there is none, or the user has too many
+                requests in flight.
+            RequestError: The request failed.
+        """
         node = self.node
-        if not (node.has_leader or arguments.get("serializable") or op in _WITHOUT_LEADER):
+        if not (node.has_leader or arguments.get("serializable") or op in _LEADERLESS_OPERATIONS):
             raise no_leader()
-        if not node.has_begun and node.has_leader:
-            await node.begin()
-        window = self.window(_work_of(op, arguments))
-        await window.acquire(self.timeout, self._has_asked)
+        if not node.is_initialized and node.has_leader:
+            await node.initialize()
+        window = self.window(_classify_request(op, arguments))
+        await window.acquire(self.timeout, self._is_follow_up)
         try:
-            answer = await self.kv.request(op, self.timeout, **arguments)
+            reply = await self.kv.request(op, self.timeout, **arguments)
         finally:
             window.release()
-        self._has_asked = op != "watch"  # a stream of watches would go first for ever
-        if op in _KEPT_RESULTS:
-            self.collect(size_in_memory(answer.result))
-        return answer
+        # Follow-up requests have priority, which a long-lived watch stream must not keep forever.
+        self._is_follow_up = op != "watch"
+        if op in _CHARGED_OPERATIONS:
+            self.charge_response(estimate_result_bytes(reply.result))
+        return reply
 
-    def window(self, work: Work) -> Window:
-        """Return the user's window. Enter it for a request that does not go through `ask`."""
-        return self.account.budget.windows[work]
+    def window(self, kind: RequestKind) -> Window:
+        """Return the user's in-flight limiter. Requests that bypass `request` must enter it."""
+        return self.account.budget.windows[kind]
 
-    def collect(self, size: int) -> None:
+    def charge_response(self, size: int) -> None:
         """Charge `size` bytes until the next response is sent, or release them if negative."""
         self.account.resize_response(self.account.response_bytes + size)
 
-    def header(self, revision: int) -> Message:
+    def header(self, revision: int) -> pb.ResponseHeader:
+        """Return a response header with the given revision."""
         return self.node.header(revision)
 
 
-def _work_of(op: str, arguments: dict[str, Any]) -> Work:
+def _classify_request(op: str, arguments: dict[str, Any]) -> RequestKind:
     if op == "renew":
-        return Work.RENEWAL
+        return RequestKind.RENEWAL
     if op == "txn" and classify_txn(arguments["body"]).reads:
-        return Work.READING_WRITE
-    return Work.WRITE if OPERATIONS[op].is_mutation else Work.READ
+        return RequestKind.READ_WRITE
+    return RequestKind.WRITE if ops.OPERATIONS[op].is_mutation else RequestKind.READ

@@ -1,6 +1,9 @@
-"""Runs the calls of both protocols: authenticates the caller from the headers, only then reads the
-request, and calls the handler. It ends a call at its deadline, when its account is evicted, when
-the leader is lost, or when the port stops."""
+"""Runs gRPC and JSON calls.
+
+The dispatcher authenticates the caller from the headers before it reads the request, and then runs
+the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
+budget (see `budgets`), the leader is lost, or the port shuts down.
+"""
 
 import asyncio
 import re
@@ -11,10 +14,12 @@ from functools import partial
 from time import monotonic
 from typing import NamedTuple, Protocol
 
+from google.protobuf.message import Message
+
 from dkv.client import RequestError
-from dkv.etcd.auth.authenticator import Users
-from dkv.etcd.budgets import Account, Budget, Budgets, size_in_memory
-from dkv.etcd.call import Call, Message
+from dkv.etcd.auth.authenticator import Authenticator
+from dkv.etcd.budgets import Account, Budget, Budgets
+from dkv.etcd.call import Call
 from dkv.etcd.errors import (
     DEADLINE_EXCEEDED,
     INTERNAL,
@@ -22,16 +27,19 @@ from dkv.etcd.errors import (
     PERMISSION_DENIED,
     UNAVAILABLE,
     EtcdError,
-    etcd_error,
     no_leader,
+    to_etcd_error,
     too_many_requests,
 )
-from dkv.etcd.log import warn_rarely
+from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import Method
+from dkv.etcd.proto.reflection import estimate_message_bytes
 from dkv.etcd.scheduler import OWNER
-from dkv.etcd.services.registry import HANDLERS, not_served
+from dkv.etcd.services.registry import HANDLERS, unsupported_method_error
 from dkv.etcd.transport.connection import Connection
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import (
     DEFAULT_REQUEST_TTL_MS,
     ETCD_MAX_ABANDONED_BYTES,
@@ -42,23 +50,31 @@ from dkv.limits import (
     MAX_REQUEST_TTL_MS,
 )
 
-_LOOK_EVERY_S = 0.5
-_SILENT_IF_CUT_OFF = ("Watch.Watch", "Election.Observe")
-_READ = "KV.Range"  # unlike a write, it may be told "no leader" when it is under way
+_LEADER_CHECK_INTERVAL_S = 0.5
+_EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
+_READ = "KV.Range"  # Unlike a write, a read can safely fail with "no leader" while in flight.
 _RENEWAL = "Lease.LeaseKeepAlive"
-_REQUEST_COPIES = 2  # decoded, and packed for the node
-_MESSAGES_PER_STEP = 32  # of a stream; then other tasks run
-_TIMED_OUT = "etcdserver: request timed out"  # clients know that the write may have happened
+# A request is in memory as a protobuf message, as Python values, and encoded for the node.
+_REQUEST_COPIES = 3
+_MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
+_TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
 _STOPPED = "etcdserver: server stopped"
 _STARTING = "etcdserver: no leader yet; try again"
-
 
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
 _UNITS_S = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
-class Caller(NamedTuple):
-    """What the headers of a call say. `timeout` is in seconds; None means no deadline."""
+class CallMetadata(NamedTuple):
+    """A call's connection and parsed headers.
+
+    Attributes:
+        connection: The connection on which the call arrived.
+        token: The auth token, or "".
+        authority: The HOST:PORT that the client connected to.
+        timeout: Seconds until the deadline, or None for no deadline.
+        needs_leader: Whether the call fails without a leader, as with etcd's `WithRequireLeader`.
+    """
 
     connection: Connection
     token: str
@@ -67,250 +83,290 @@ class Caller(NamedTuple):
     needs_leader: bool
 
     def __repr__(self) -> str:
-        return f"<Caller on {self.connection!r}>"  # without the token
+        return f"<CallMetadata on {self.connection!r}>"  # Omits the token.
+
+
+class _RunningCall(NamedTuple):
+    method: Method
+    metadata: CallMetadata
 
 
 class Exchange(Protocol):
-    """One call's messages, in either protocol. Both methods raise `EtcdError` and
-    `ConnectionError`."""
+    """Transports one call's messages. All methods may raise `EtcdError` or `ConnectionError`.
 
-    async def receive(self, bytes_max: int) -> Message | None:
-        """Read and decode the next request, of at most `bytes_max`. None means the end."""
+    Encoding and sending are separate steps, so that a response message can be freed before the
+    wait for a client that may never read.
+    """
 
-    async def send(self, response: Message, account: Account) -> None:
-        """Encode and send a response. It may be emptied, and its bytes are charged to `account`."""
+    async def receive(self, max_bytes: int) -> Message | None:
+        """Read and decode a request of at most `max_bytes`, or return None after the last one."""
+
+    async def encode(self, response: Message, account: Account) -> ResponseBody:
+        """Encode a response, charging its bytes to `account`."""
+
+    async def send(self, body: ResponseBody) -> None:
+        """Send an encoded response."""
 
 
-def caller_of(connection: Connection, method: Method, headers: Mapping[str, str]) -> Caller:
-    """Read the headers of either protocol. Raises `EtcdError`."""
-    get = headers.get
-    # A browser adds Origin to every POST, also to the page's own host. So this holds even if a
-    # page's name has been made to point here (DNS rebinding), and Host may be anything.
+def parse_metadata(
+    connection: Connection, method: Method, headers: Mapping[str, str]
+) -> CallMetadata:
+    """Parse the headers of a gRPC or JSON call.
+
+    Raises:
+        EtcdError: The call comes from a web page, or its timeout is malformed.
+    """
+    # A browser adds Origin to every POST, even to the page's own host. This check therefore also
+    # stops DNS rebinding, and the Host header needs no validation.
     if "origin" in headers or "sec-fetch-site" in headers:
         raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: web pages may not use this port")
     timeout = None
-    if (given := get("grpc-timeout")) is not None:
-        if not (parts := _TIMEOUT.fullmatch(given)):
+    if (timeout_header := headers.get("grpc-timeout")) is not None:
+        if not (match := _TIMEOUT.fullmatch(timeout_header)):
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: grpc-timeout is malformed")
-        timeout = int(parts[1]) * _UNITS_S[parts[2]]
-    needs_leader = (get("hasleader") or get("grpc-metadata-hasleader")) == "true"
-    if method.name in _SILENT_IF_CUT_OFF:  # see `end_streams_without_leader`
-        needs_leader |= "grpc-go" not in get("user-agent", "")
-    token = get("token") or get("authorization") or get("grpc-metadata-token", "")
-    return Caller(connection, token, get(":authority") or get("host", ""), timeout, needs_leader)
+        amount, unit = match.groups()
+        timeout = int(amount) * _UNITS_S[unit]
+    needs_leader = (headers.get("hasleader") or headers.get("grpc-metadata-hasleader")) == "true"
+    if method.name in _EVENT_STREAMS:  # See `Dispatcher.abort_calls_without_leader`.
+        needs_leader |= "grpc-go" not in headers.get("user-agent", "")
+    token = (
+        headers.get("token")
+        or headers.get("authorization")
+        or headers.get("grpc-metadata-token", "")
+    )
+    authority = headers.get(":authority") or headers.get("host", "")
+    return CallMetadata(connection, token, authority, timeout, needs_leader)
 
 
 class Dispatcher:
-    """The calls of one port. `end_streams_without_leader` must run."""
+    """Runs the port's calls. `abort_calls_without_leader` must run as a background task."""
 
     def __init__(self, node: NodeView) -> None:
         self.node = node
-        self._users = node.part(Users)
+        self._authenticator = node.singleton(Authenticator)
         self._is_tls = bool(node.settings.cert)
         self._is_stopping = False
-        self.budgets = node.part(Budgets)
-        self._abandoning: set[Budget] = set()
-        self._facts = node.facts
-        self._running: dict[asyncio.Timeout, tuple[Method, Caller]] = {}
-        self._ended: dict[asyncio.Timeout, EtcdError] = {}
+        self.budgets = node.singleton(Budgets)
+        self._budgets_with_abandoned_bytes: set[Budget] = set()
+        self._last_poll_count = node.poll_count
+        # Calls are keyed by their timeout, because expiring the timeout is what aborts a call.
+        self._running: dict[asyncio.Timeout, _RunningCall] = {}
+        self._abort_errors: dict[asyncio.Timeout, EtcdError] = {}
 
-    async def serve(self, method: Method, caller: Caller, exchange: Exchange) -> None:
+    async def serve(self, method: Method, metadata: CallMetadata, exchange: Exchange) -> None:
         """Serve one call.
 
         Raises:
-            EtcdError: The client must be told that the call has failed.
-            ConnectionError: The client has left.
+            EtcdError: The call failed. The transport must send this error to the client.
+            ConnectionError: The client has disconnected.
         """
         try:
-            await self._serve(method, caller, exchange)
+            await self._serve(method, metadata, exchange)
         except EtcdError as error:
             if self._should_resume(method) and error.message == no_leader().message:
                 raise EtcdError(UNAVAILABLE, _STARTING) from None
             raise
 
     def _should_resume(self, method: Method) -> bool:
-        """Whether this is a stream at a node that is only starting or catching up.
+        """Return whether this is a stream at a node that is merely starting or catching up.
 
-        Clients give a stream up for good after "no leader". With etcd that never happens at a
-        start, because it serves nobody before it has a leader. This port must, for status and
-        serializable reads, so it sends a message after which clients open the stream again.
+        Clients permanently give up a stream after "no leader". That never happens while etcd
+        starts, because etcd does not serve until it has a leader. This port must serve status and
+        serializable reads earlier, so it returns a different error, which makes clients retry.
         """
-        return method.streams_replies and (self.node.awaits_first_leader or self.node.has_leader)
+        return method.streams_responses and (self.node.awaits_first_leader or self.node.has_leader)
 
-    async def _serve(self, method: Method, caller: Caller, exchange: Exchange) -> None:
+    async def _serve(self, method: Method, metadata: CallMetadata, exchange: Exchange) -> None:
         if method.name not in HANDLERS:
-            raise not_served(method.name)
+            raise unsupported_method_error(method.name)
         if self._is_stopping:
             raise EtcdError(UNAVAILABLE, _STOPPED)
         timeout = DEFAULT_REQUEST_TTL_MS / 1000
-        if caller.timeout is not None and not method.streams_replies:
-            timeout = min(max(caller.timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
-        limit = asyncio.timeout(caller.timeout)
-        client = caller.connection
-        account = Account(client.account.budget, partial(self._evict, limit, method))
+        if metadata.timeout is not None and not method.streams_responses:
+            timeout = min(max(metadata.timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
+        deadline = asyncio.timeout(metadata.timeout)
+        connection = metadata.connection
+        account = Account(connection.account.budget, partial(self._evict, deadline, method))
         previous_owner = OWNER.set(account)
-        self._running[limit] = method, caller
+        self._running[deadline] = _RunningCall(method, metadata)
         try:
-            async with limit:
+            async with deadline:
                 # A stream that will resume fails in its handler instead, which paces retries.
                 may_proceed = self.node.has_leader or self._should_resume(method)
-                if caller.needs_leader and not may_proceed:
+                if metadata.needs_leader and not may_proceed:
                     raise no_leader()
-                admission = self._users.admit(method.name, caller.token, client.certificate)
-                with _InputPause(client) as pause:
-                    async with admission as (user, kv):
-                        self._assign(client, account, user)
-                        pause.end()
+                authentication = self._authenticator.authenticate(
+                    method.name, metadata.token, connection.certificate
+                )
+                with _InputPause(connection) as pause:
+                    async with authentication as (user, kv):
+                        self._assign_budget(connection, account, user)
+                        pause.resume()
                         account.is_urgent = method.name == _RENEWAL
                         call = Call(
-                            self.node, kv, user, caller.authority, self._is_tls, timeout, account
+                            self.node, kv, user, metadata.authority, self._is_tls, timeout, account
                         )
-                        call.connection = client
-                        await self._handle(limit, call, exchange)
+                        call.connection = connection
+                        await self._handle(deadline, call, exchange)
         except RequestError as error:
-            raise etcd_error(error) from None
+            raise to_etcd_error(error) from None
         except (EtcdError, ConnectionError):
             raise
         except Exception as error:
-            if limit.expired():
-                # No local name for the error: that cycle would keep the handler's data alive.
-                raise self._ended.get(limit) or _deadline_exceeded() from None
-            warn_rarely(f"{method.name} failed, which is a bug: {_where(error)}")
+            if deadline.expired():
+                # Storing the error in a local would create a cycle that keeps the handler's data.
+                raise self._abort_errors.get(deadline) or _deadline_exceeded() from None
+            throttled_logger.warning(
+                "%s failed, which is a bug: %s", method.name, _describe_exception(error)
+            )
             text = "etcdserver: dkv: internal error; see the node's log"
             raise EtcdError(INTERNAL, text) from None
         finally:
-            del self._running[limit]
-            self._ended.pop(limit, None)
+            del self._running[deadline]
+            self._abort_errors.pop(deadline, None)
             account.close()
             OWNER.reset(previous_owner)
 
-    def _assign(self, client: Connection, account: Account, user: str) -> None:
-        """Choose the budget. A call that needs no user is charged to that of its connection."""
-        if user or (self.node.settings.is_open and not client.account.budget.user):
-            client.assign(self.budgets.of(user))
-        account.move_to(client.account.budget)
+    def _assign_budget(self, connection: Connection, account: Account, user: str) -> None:
+        """Charge a call to its user's budget, or to its connection's budget if it has no user."""
+        if user or (self.node.settings.is_open and not connection.account.budget.user):
+            connection.assign(self.budgets.for_user(user))
+        account.move_to(connection.account.budget)
 
-    async def _handle(self, limit: asyncio.Timeout, call: Call, exchange: Exchange) -> None:
-        """Read the request of an admitted call, run its handler, and send the responses."""
-        method, caller = self._running[limit]
-        client = caller.connection
+    async def _handle(self, deadline: asyncio.Timeout, call: Call, exchange: Exchange) -> None:
+        """Read the request of an authenticated call, run its handler, and send the responses."""
+        method, metadata = self._running[deadline]
+        connection = metadata.connection
         account = call.account
         request: Message | AsyncIterator[Message]
         size = 0
         if method.streams_requests:
-            request = _requests(exchange, account)
+            request = _receive_stream(exchange, account)
         else:
-            request = await _only_request(exchange, call)
-            size = size_in_memory(request)
+            request = await _receive_unary(exchange, call)
+            size = estimate_message_bytes(request)
             account.charge(_REQUEST_COPIES * size)
             if account.is_closed or self._has_abandoned_too_much(account.budget):
                 raise too_many_requests()
-            if method.name == _READ and not request.get("serializable"):
-                self._running[limit] = method, caller._replace(needs_leader=True)
+            if isinstance(request, pb.RangeRequest) and not request.serializable:
+                self._running[deadline] = _RunningCall(method, metadata._replace(needs_leader=True))
                 if not self.node.has_leader:
                     raise no_leader()
-        client.begin_call()
+        connection.begin_call()
         try:
-            if method.streams_replies:
+            if method.streams_responses:
                 async with aclosing(HANDLERS[method.name](call, request)) as responses:
                     await _send_all(responses, exchange, account)
             else:
-                with _InputPause(client):
+                with _InputPause(connection):
                     response = await HANDLERS[method.name](call, request)
-                await exchange.send(response, account)
+                body = await exchange.encode(response, account)
+                del response  # Only the body is charged from here on.
+                await exchange.send(body)
         except (asyncio.CancelledError, RequestError) as error:
-            if account.budget.is_authenticated:  # other requests never go to the node
+            if account.budget.is_authenticated:  # Other callers' requests are not forwarded.
                 self._abandon(account.budget, size + KIB)
             # A task or future keeps this exception, in a reference cycle. Its traceback would keep
             # the request and the response in memory after the account has released them.
             error.__traceback__ = None
             raise
         finally:
-            client.end_call()
+            connection.end_call()
 
-    async def end_streams_without_leader(self) -> None:
-        """Run for ever. A watch ends even if its client did not ask for that, because at a node
-        that is cut off it would be silent, and nobody would notice. Go's client is then told other
-        words than etcd's: after those it would give up, and after these it resumes the watch."""
+    async def abort_calls_without_leader(self) -> None:
+        """Abort reads and streams whenever the node has no leader. Runs until cancelled.
+
+        A watch is aborted even if its client does not require a leader, because on a partitioned
+        node it would silently stop receiving events. The Go client gives up after etcd's exact
+        "no leader" message, so in that case it gets a different message, and resumes the watch.
+        """
         while True:
-            await self.node.until_leaderless()
-            for limit, (method, caller) in self._running.items():
-                if caller.needs_leader and (method.streams_replies or method.name == _READ):
-                    self._end(limit, no_leader())
-                elif method.name in _SILENT_IF_CUT_OFF:
-                    self._end(limit, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again"))
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await self.node.wait_until_leaderless()
+            for deadline, (method, metadata) in self._running.items():
+                if metadata.needs_leader and (method.streams_responses or method.name == _READ):
+                    self._abort(deadline, no_leader())
+                elif method.name in _EVENT_STREAMS:
+                    self._abort(
+                        deadline, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again")
+                    )
+            await asyncio.sleep(_LEADER_CHECK_INTERVAL_S)
 
     async def stop(self, wait_timeout_s: float) -> None:
-        """Refuse new calls and end the streams. Other calls have `wait_timeout_s` to finish."""
+        """Reject new calls and abort streams. Unary calls get `wait_timeout_s` to finish."""
         self._is_stopping = True
         clock = asyncio.get_running_loop().time
-        late_s = clock() + wait_timeout_s
+        drain_until_s = clock() + wait_timeout_s
         while self._running:
-            for limit, (method, _) in self._running.items():
-                if method.streams_replies:
-                    self._end(limit, EtcdError(UNAVAILABLE, _STOPPED))
-                elif clock() > late_s:  # it may have happened
-                    self._end(limit, EtcdError(UNAVAILABLE, _TIMED_OUT))
+            for deadline, (method, _) in self._running.items():
+                if method.streams_responses:
+                    self._abort(deadline, EtcdError(UNAVAILABLE, _STOPPED))
+                elif clock() > drain_until_s:  # The outcome is unknown.
+                    self._abort(deadline, EtcdError(UNAVAILABLE, _TIMED_OUT))
             await asyncio.sleep(0.01)
 
     def _abandon(self, budget: Budget, size: int) -> None:
-        """Count a request that may still wait in libzmq. New facts show that the node reads what
-        it is sent, so all counts then begin again."""
-        if self._facts is not self.node.facts:
-            self._facts = self.node.facts
-            while self._abandoning:
-                self._abandoning.pop().abandoned_bytes = 0
+        """Count a cancelled or failed request that may still be queued in libzmq.
+
+        A completed poll proves that the node is reading its socket, so it resets all counts.
+        """
+        if self._last_poll_count != self.node.poll_count:
+            self._last_poll_count = self.node.poll_count
+            while self._budgets_with_abandoned_bytes:
+                self._budgets_with_abandoned_bytes.pop().abandoned_bytes = 0
         budget.abandoned_bytes += size
-        self._abandoning.add(budget)
+        self._budgets_with_abandoned_bytes.add(budget)
 
     def _has_abandoned_too_much(self, budget: Budget) -> bool:
-        return budget.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES and self._facts is self.node.facts
+        return (
+            budget.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
+            and self._last_poll_count == self.node.poll_count
+        )
 
-    def _evict(self, limit: asyncio.Timeout, method: Method, reason: str) -> None:
-        warn_rarely(f"ended a call of {method.name}: {reason}")
-        if method.streams_replies:  # after this code, clients open the stream again
-            self._end(limit, EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
+    def _evict(self, deadline: asyncio.Timeout, method: Method, reason: str) -> None:
+        throttled_logger.warning("ended a call of %s: %s", method.name, reason)
+        if method.streams_responses:  # Clients reopen a stream after UNAVAILABLE.
+            self._abort(deadline, EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
         elif method.name == _READ:
-            self._end(limit, too_many_requests())
+            self._abort(deadline, too_many_requests())
         else:
-            self._end(limit, EtcdError(UNAVAILABLE, _TIMED_OUT))
+            self._abort(deadline, EtcdError(UNAVAILABLE, _TIMED_OUT))
 
-    def _end(self, limit: asyncio.Timeout, error: EtcdError) -> None:
-        if not limit.expired():
-            self._ended[limit] = error
-            limit.reschedule(0)
+    def _abort(self, deadline: asyncio.Timeout, error: EtcdError) -> None:
+        if not deadline.expired():
+            self._abort_errors[deadline] = error
+            deadline.reschedule(0)
 
 
 class _InputPause:
-    """A block in which an unauthenticated connection is not parsed.
+    """A context manager that suspends parsing on an unauthenticated connection.
 
-    So it has only a few calls at once, and a body stays in the socket until its sender is known.
+    This limits the connection to a few concurrent calls, and leaves request bodies in the socket
+    until their sender is authenticated.
     """
 
-    def __init__(self, client: Connection) -> None:
-        self._client = client
-        self._is_paused = not client.account.budget.is_authenticated
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._is_paused = not connection.account.budget.is_authenticated
 
     def __enter__(self) -> "_InputPause":
         if self._is_paused:
-            self._client.suspend_input()
+            self._connection.suspend_input()
         return self
 
     def __exit__(self, *_exception: object) -> None:
-        self.end()
+        self.resume()
 
-    def end(self) -> None:
+    def resume(self) -> None:
         if self._is_paused:
             self._is_paused = False
-            self._client.resume_input()
+            self._connection.resume_input()
 
 
-async def _only_request(exchange: Exchange, call: Call) -> Message:
-    is_known = call.user or call.node.settings.is_open
-    bytes_max = ETCD_MAX_REQUEST_BYTES if is_known else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
+async def _receive_unary(exchange: Exchange, call: Call) -> Message:
+    is_trusted = call.user or call.node.settings.is_open
+    max_bytes = ETCD_MAX_REQUEST_BYTES if is_trusted else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
     start_s = monotonic()
-    request = await exchange.receive(bytes_max)
+    request = await exchange.receive(max_bytes)
     if request is None:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
     # Otherwise a client could open calls now, and use them after its credential has expired.
@@ -320,15 +376,16 @@ async def _only_request(exchange: Exchange, call: Call) -> Message:
     return request
 
 
-async def _requests(exchange: Exchange, account: Account) -> AsyncIterator[Message]:
+async def _receive_stream(exchange: Exchange, account: Account) -> AsyncIterator[Message]:
     """Yield the requests of a stream. Each is charged until the next one replaces it."""
-    charged = 0
+    charged_bytes = 0
     count = 0
     while (request := await exchange.receive(ETCD_MAX_REQUEST_BYTES)) is not None:
-        size = size_in_memory(request)
-        account.charge(size - charged)
-        charged = size
-        if account.is_closed:  # evicted, and about to be cancelled: nothing could be charged
+        size = estimate_message_bytes(request)
+        account.charge(size - charged_bytes)
+        charged_bytes = size
+        if account.is_closed:
+            # The call was evicted, so further memory would go uncharged. Wait for the cancellation.
             await asyncio.Future()
         yield request
         count += 1
@@ -341,7 +398,9 @@ async def _send_all(
 ) -> None:
     count = 0
     async for response in responses:
-        await exchange.send(response, account)
+        body = await exchange.encode(response, account)
+        del response  # Only the body is charged from here on.
+        await exchange.send(body)
         account.resize_response(0)
         count += 1
         if count % _MESSAGES_PER_STEP == 0:
@@ -352,7 +411,9 @@ def _deadline_exceeded() -> EtcdError:
     return EtcdError(DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
-def _where(error: Exception) -> str:
-    """Name an exception and its place, but not its message, which may quote a value."""
+def _describe_exception(error: Exception) -> str:
+    """Return an exception's type and location, but not its message, which may quote a value."""
     frames = traceback.extract_tb(error.__traceback__)[-3:]
-    return f"{type(error).__name__} at " + ", ".join(f"{f.filename}:{f.lineno}" for f in frames)
+    return f"{type(error).__name__} at " + ", ".join(
+        f"{frame.filename}:{frame.lineno}" for frame in frames
+    )

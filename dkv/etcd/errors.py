@@ -1,7 +1,9 @@
-"""etcd's errors, and which of them dkv's codes become.
+"""etcd's errors, and the mapping from dkv's error codes to them.
 
-etcd's clients know an error by its exact message, so these texts never change.
+etcd clients recognize an error by its exact message, so these messages must not change.
 """
+
+from typing import NamedTuple
 
 from dkv.client import Code, RequestError
 
@@ -21,7 +23,7 @@ UNAUTHENTICATED = 16
 
 
 class EtcdError(Exception):
-    """A call fails with a gRPC status code, and a message that is sent as it is."""
+    """The failure of a call: a gRPC status code, and a message that is sent verbatim."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -29,25 +31,33 @@ class EtcdError(Exception):
         self.message = message
 
 
-_NO_LEADER = UNAVAILABLE, "no leader"
-_NO_SPACE = RESOURCE_EXHAUSTED, "mvcc: database space exceeded"
-_TOO_MANY = RESOURCE_EXHAUSTED, "too many requests"
-_TIMED_OUT = UNAVAILABLE, "request timed out"
-_BY_CODE = {
-    Code.COMPACTED: (OUT_OF_RANGE, "mvcc: required revision has been compacted"),
-    Code.FUTURE_REVISION: (OUT_OF_RANGE, "mvcc: required revision is a future revision"),
-    Code.TOO_LARGE: (INVALID_ARGUMENT, "request is too large"),
-    Code.NO_SUCH_LEASE: (NOT_FOUND, "requested lease not found"),
-    Code.LEASE_EXISTS: (FAILED_PRECONDITION, "lease already exists"),
-    Code.DENIED: (PERMISSION_DENIED, "permission denied"),
-    Code.STOPPING: (UNAVAILABLE, "server stopped"),
+class _Status(NamedTuple):
+    code: int
+    message: str
+
+    def to_error(self) -> EtcdError:
+        return EtcdError(self.code, f"etcdserver: {self.message}")
+
+
+_NO_LEADER = _Status(UNAVAILABLE, "no leader")
+_NO_SPACE = _Status(RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
+_TOO_MANY = _Status(RESOURCE_EXHAUSTED, "too many requests")
+_TIMED_OUT = _Status(UNAVAILABLE, "request timed out")
+_ETCD_EQUIVALENTS = {
+    Code.COMPACTED: _Status(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
+    Code.FUTURE_REVISION: _Status(OUT_OF_RANGE, "mvcc: required revision is a future revision"),
+    Code.TOO_LARGE: _Status(INVALID_ARGUMENT, "request is too large"),
+    Code.NO_SUCH_LEASE: _Status(NOT_FOUND, "requested lease not found"),
+    Code.LEASE_EXISTS: _Status(FAILED_PRECONDITION, "lease already exists"),
+    Code.DENIED: _Status(PERMISSION_DENIED, "permission denied"),
+    Code.STOPPING: _Status(UNAVAILABLE, "server stopped"),
     **dict.fromkeys((Code.QUOTA, Code.DISK_LOW), _NO_SPACE),
     **dict.fromkeys((Code.BUSY, Code.SEQUENCE_WINDOW, Code.SESSIONS_FULL), _TOO_MANY),
     **dict.fromkeys((Code.NO_LEADER, Code.NOT_LEADER, Code.FORMING, Code.NOT_READY), _NO_LEADER),
     **dict.fromkeys((Code.TIMEOUT, Code.LOST, Code.SESSION_LOST), _TIMED_OUT),
 }
-# Where etcd has no such error, the message is dkv's own.
-_STATUS_BY_CODE = {
+# Errors without an etcd equivalent keep dkv's message, and only get a gRPC status code.
+_GRPC_CODES = {
     **dict.fromkeys((Code.INVALID, Code.BAD_REQUEST, Code.TXN_TOO_LARGE), INVALID_ARGUMENT),
     Code.CONDITION_FAILED: FAILED_PRECONDITION,
     Code.LEASES_FULL: RESOURCE_EXHAUSTED,
@@ -56,21 +66,32 @@ _STATUS_BY_CODE = {
 
 
 def no_leader() -> EtcdError:
-    return EtcdError(_NO_LEADER[0], f"etcdserver: {_NO_LEADER[1]}")
+    """Return etcd's `ErrGRPCNoLeader`."""
+    return _NO_LEADER.to_error()
 
 
 def too_many_requests() -> EtcdError:
-    return EtcdError(_TOO_MANY[0], f"etcdserver: {_TOO_MANY[1]}")
+    """Return etcd's `ErrGRPCRequestTooManyRequests`."""
+    return _TOO_MANY.to_error()
 
 
 def permission_denied() -> EtcdError:
+    """Return etcd's `ErrGRPCPermissionDenied`."""
     return EtcdError(PERMISSION_DENIED, "etcdserver: permission denied")
 
 
-def etcd_error(error: RequestError) -> EtcdError:
-    """Return what an etcd client is told. A write that may have happened has always timed out,
-    because clients take every other error for a refusal."""
-    known = _BY_CODE.get(error.code) if error.applied == "no" else _TIMED_OUT
-    if known is None:
-        return EtcdError(_STATUS_BY_CODE.get(error.code, UNAVAILABLE), f"etcdserver: dkv: {error}")
-    return EtcdError(known[0], f"etcdserver: {known[1]}")
+def invalid_argument(message: str) -> EtcdError:
+    """Return an INVALID_ARGUMENT error with etcd's message prefix."""
+    return EtcdError(INVALID_ARGUMENT, f"etcdserver: {message}")
+
+
+def to_etcd_error(error: RequestError) -> EtcdError:
+    """Translate an error of the dkv client for an etcd client.
+
+    A write that may have been applied is always reported as a timeout, because etcd clients take
+    every other error to mean that nothing was written.
+    """
+    status = _ETCD_EQUIVALENTS.get(error.code) if error.applied == "no" else _TIMED_OUT
+    if status is None:
+        status = _Status(_GRPC_CODES.get(error.code, UNAVAILABLE), f"dkv: {error}")
+    return status.to_error()

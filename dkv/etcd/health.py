@@ -1,6 +1,6 @@
-"""The etcd port's /health, /readyz and /livez, and the heartbeat by which its node watches it.
+"""The etcd port's /health, /readyz and /livez endpoints, and its heartbeat to the parent node.
 
-The pages report on the node behind the port, by the rules of `dkv.health`. They need no
+The endpoints report on the node behind the port, using the rules in `dkv.health`. They need no
 authentication, so concurrent requests share one check, and its result is cached for a moment.
 """
 
@@ -32,7 +32,7 @@ class _NodeStatus(NamedTuple):
 
 
 class _SharedCheck(Generic[T]):
-    """Runs a check on demand, once at a time, and caches its result."""
+    """Runs a check on demand, never concurrently, and caches its result."""
 
     def __init__(self, check: Callable[[], Awaitable[T]]) -> None:
         self._check = check
@@ -53,16 +53,16 @@ class _SharedCheck(Generic[T]):
             self._expires_s = time.monotonic() + health.PROBE_CACHE_S
 
 
-class HealthPages:
-    """The health pages of one port."""
+class HealthEndpoints:
+    """Serves the port's health endpoints."""
 
     def __init__(self, node: NodeView) -> None:
         self._node = node
-        self._status = _SharedCheck(self._ask_status)
+        self._status = _SharedCheck(self._fetch_status)
         self._read_error = _SharedCheck(self._try_read)
 
     async def respond(self, request: web.BaseRequest) -> web.Response:
-        """Answer a request for /health, /readyz or /livez with 200 or 503, in etcd's formats."""
+        """Respond to /health, /readyz or /livez with status 200 or 503, in etcd's formats."""
         is_json = request.path == "/health"
         if request.path == "/livez" or (is_json and request.query.get("serializable") == "true"):
             status = await self._status.result()
@@ -82,12 +82,12 @@ class HealthPages:
         body = json.dumps(document, separators=(",", ":")).encode()
         return web.json_response(body=body, status=503 if reason else 200)
 
-    async def _ask_status(self) -> _NodeStatus:
+    async def _fetch_status(self) -> _NodeStatus:
         try:
-            answer = await self._node.kv.request("status", health.PROBE_TIMEOUT_S)
+            reply = await self._node.kv.request("status", health.PROBE_TIMEOUT_S)
         except RequestError:
             return _NodeStatus(stalled=[health.EVENT_LOOP])
-        status: dict[str, Any] = answer.result
+        status: dict[str, Any] = reply.result
         return _NodeStatus(
             stalled=health.stalled_parts(status),
             lacks_space=lacks_space(status),
@@ -95,6 +95,7 @@ class HealthPages:
         )
 
     async def _try_read(self) -> str:
+        """Try a linearizable read. Return the reason for its failure, or "" on success."""
         if not self._node.has_leader:
             return "no leader"
         try:
@@ -102,14 +103,14 @@ class HealthPages:
         except RequestError as error:
             # The message may contain addresses, which unauthenticated clients should not see.
             return error.code.name.lower()
-        # The read may have waited for an election. The port rejects calls until it has heard of
-        # the new leader too.
+        # The read may have waited for an election. The port keeps rejecting calls until its own
+        # polling has found the new leader.
         return "" if self._node.has_leader else "no leader"
 
 
 async def send_heartbeats() -> None:
     """Show the node that this process's event loop is running, until cancelled."""
     while True:
-        with suppress(OSError):  # the node has exited
+        with suppress(OSError):  # The node has exited.
             os.write(sys.stdout.fileno(), HEARTBEAT)
         await asyncio.sleep(HEARTBEAT_S)

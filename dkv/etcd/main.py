@@ -1,5 +1,8 @@
-"""The process of the etcd port. Its node starts it, writes one line of settings to its standard
-input, and closes that to end it."""
+"""Entry point of the etcd port's process.
+
+The node starts this process and writes one line of settings to its standard input. Closing
+standard input makes the process shut down.
+"""
 
 import asyncio
 import gc
@@ -12,10 +15,10 @@ from typing import Any
 
 from dkv.client import AsyncClient
 from dkv.errors import FatalError
-from dkv.etcd.auth.authenticator import Users
+from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
-from dkv.etcd.log import say, warn_rarely
+from dkv.etcd.logging_config import configure_logging, throttled_logger
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
@@ -25,13 +28,16 @@ from dkv.host.heap import keep_large_blocks_off_heap
 from dkv.host.tcp_port import listen
 from dkv.security.errors import CertificateError
 
-_FINISH_S = 1.0  # for the calls that are under way at the end
-_END_S = 2.0  # for all of the end; the node kills the process after 3 s
+logger = logging.getLogger("dkv.etcd.main")  # `__name__` may be "__main__".
+
+_DRAIN_TIMEOUT_S = 1.0  # Time for running calls to finish at shutdown.
+_SHUTDOWN_TIMEOUT_S = 2.0  # The node kills the process after 3 s.
 
 
 def main() -> int:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the node, which ends the port
-    logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # clients can cause its warnings
+    """Serve until the node requests a shutdown, and return the exit code."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C, and stops the port.
+    configure_logging()
     line = sys.stdin.buffer.readline()
     if not line:
         return 0
@@ -50,7 +56,7 @@ async def _serve(settings: PortSettings) -> int:
         )
         listener = listen(settings.listen, "etcd's clients", "--listen-etcd")
     except (CertificateError, FatalError) as error:
-        say("error", str(error))
+        logger.error("%s", error)
         return 1
     if settings.keys is None:
         kv = AsyncClient(settings.endpoint, insecure=True, pin=True)
@@ -59,27 +65,31 @@ async def _serve(settings: PortSettings) -> int:
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)
     port = Port(listener, tls.context if tls else None, dispatcher)
-    say("info", f"serves etcd's API at {settings.listen}, with{'' if settings.cert else 'out'} TLS")
+    logger.info("serves etcd's API at %s, %s TLS", settings.listen, "with" if tls else "without")
     if not settings.is_open and not settings.client_ca:
-        say("info", "users need a password: for certificates, give --etcd-client-ca or etcd-ca.crt")
-    gc.freeze()  # the collector need not visit the libraries again and again
+        logger.info("users need a password: for certificates, give --etcd-client-ca or etcd-ca.crt")
+    gc.freeze()  # Exclude the objects created at startup from future collections.
 
-    ended = asyncio.Event()
-    loop.add_reader(sys.stdin, ended.set)
-    loop.add_signal_handler(signal.SIGTERM, ended.set)
-    async with asyncio.TaskGroup() as group:  # if one of them fails, the process ends
-        accepting = group.create_task(_accept(port, node))
-        chores = [node.follow(), node.part(Users).follow(), dispatcher.end_streams_without_leader()]
-        chores += [dispatcher.budgets.clean_up_forever()]
-        chores += [tls.follow()] if tls else []
-        chores.append(send_heartbeats())
-        tasks = [group.create_task(chore) for chore in chores]
-        await ended.wait()
+    shutdown = asyncio.Event()
+    loop.add_reader(sys.stdin, shutdown.set)
+    loop.add_signal_handler(signal.SIGTERM, shutdown.set)
+    async with asyncio.TaskGroup() as group:  # If any task fails, the process exits.
+        accept_task = group.create_task(_accept(port, node))
+        tasks = [
+            group.create_task(node.poll_forever()),
+            group.create_task(node.singleton(Authenticator).run()),
+            group.create_task(dispatcher.abort_calls_without_leader()),
+            group.create_task(dispatcher.budgets.clean_up_forever()),
+            group.create_task(send_heartbeats()),
+        ]
+        if tls:
+            tasks.append(group.create_task(tls.reload_forever()))
+        await shutdown.wait()
         loop.remove_reader(sys.stdin)
-        accepting.cancel()
+        accept_task.cancel()
         with suppress(TimeoutError):
-            async with asyncio.timeout(_END_S):
-                await dispatcher.stop(_FINISH_S)
+            async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
+                await dispatcher.stop(_DRAIN_TIMEOUT_S)
                 await port.close()
                 for task in tasks:
                     task.cancel()
@@ -90,13 +100,15 @@ async def _serve(settings: PortSettings) -> int:
 
 
 async def _accept(port: Port, node: NodeView) -> None:
-    while not node.facts:  # clients wait in the kernel until the node has told its limits
+    # Handlers need the cluster's limits. Until those are known, clients wait in the listen backlog.
+    while not node.poll_count:
         await asyncio.sleep(0.02)
     await port.accept()
 
 
 def _log_exception(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    warn_rarely(f"unexpected {type(context.get('exception')).__name__}: {context['message']}")
+    error_type = type(context.get("exception"))
+    throttled_logger.warning("unexpected %s: %s", error_type.__name__, context["message"])
 
 
 if __name__ == "__main__":

@@ -1,108 +1,158 @@
-"""What the etcd port knows of its node: members, leader and term, and the client that asks it."""
+"""The etcd port's cached view of its node: cluster members, leader, term and limits."""
 
 import asyncio
+import logging
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
-from dkv.client import AsyncClient, RequestError
-from dkv.etcd.log import say
+from dkv.client import AsyncClient, ClusterInfo, RequestError
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.settings import PortSettings
 from dkv.limits import SECOND, STALL_US, ClusterLimits
 
-Message = dict[str, Any]  # a request or response, with the names of etcd's fields
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
-_ASK_EVERY_S = 0.2
-# An election takes less. Calls wait for it, so clients do not notice most changes of the leader.
-_LEADERLESS_S = 0.6
+_POLL_INTERVAL_S = 0.2
+# Longer than a typical election. Calls wait meanwhile, so clients do not notice most failovers.
+_LEADERLESS_GRACE_S = 0.6
 
 
 class NodeView:
-    """`kv` is the port's own client, which is an admin. `facts` is the last result of `members`;
-    it is empty until the node has answered. `has_leader` turns False when the node has known no
-    leader for a while. `awaits_first_leader` is True until it has known one. `follow` keeps them
-    up to date."""
+    """State that all calls share. `poll_forever` keeps it up to date.
+
+    Attributes:
+        kv: The port's own client, which has admin permissions.
+        settings: The port's settings.
+        poll_count: How many times `cluster_info` has been fetched.
+        has_leader: False once the node has had no leader for a grace period.
+        is_initialized: Whether `initialize` has completed.
+        awaits_first_leader: Whether polling has not yet seen any leader.
+    """
 
     def __init__(self, kv: AsyncClient, settings: PortSettings) -> None:
         self.kv = kv
         self.settings = settings
-        self.facts: dict[str, Any] = {}
+        self.poll_count = 0
+        self._cluster_info: ClusterInfo | None = None
         self.has_leader = True
-        self.has_begun = False
+        self.is_initialized = False
         self.awaits_first_leader = False
-        self._header = {"cluster_id": 0, "member_id": 0, "raft_term": 0}
+        self._cluster_id = 0
+        self._member_id = 0
+        self._term = 0
         self._leaderless = asyncio.Event()
-        self._beginning = asyncio.Lock()
-        self._parts: dict[object, object] = {}
+        self._initialize_lock = asyncio.Lock()
+        self._singletons: dict[object, object] = {}
 
-    def part(self, factory: Callable[["NodeView"], T]) -> T:
-        """Return the one object that this factory makes for the port."""
-        if factory not in self._parts:
-            self._parts[factory] = factory(self)
-        return cast(T, self._parts[factory])
+    @property
+    def cluster_info(self) -> ClusterInfo:
+        """The latest result of `members`. The port accepts no calls before the first result."""
+        assert self._cluster_info is not None
+        return self._cluster_info
 
-    def header(self, revision: int) -> Message:
-        return {**self._header, "revision": revision}
+    @property
+    def max_key_bytes(self) -> int:
+        """The cluster's limit on the length of a key."""
+        return self.cluster_info["limits"]["key_bytes_max"]
+
+    @property
+    def max_value_bytes(self) -> int:
+        """The cluster's limit on the length of a value."""
+        return self.cluster_info["limits"]["value_bytes_max"]
+
+    def singleton(self, factory: Callable[["NodeView"], T]) -> T:
+        """Return the port-wide instance of a class, creating it on first use."""
+        if factory not in self._singletons:
+            self._singletons[factory] = factory(self)
+        return cast(T, self._singletons[factory])
+
+    def header(self, revision: int) -> pb.ResponseHeader:
+        """Return a response header with the given revision."""
+        return pb.ResponseHeader(
+            cluster_id=self._cluster_id,
+            member_id=self._member_id,
+            revision=revision,
+            raft_term=self._term,
+        )
 
     def member_id(self, name: str) -> int:
-        """Return the number by which etcd's clients know a member; 0 for no name."""
-        digest = blake2b(self.facts.get("cluster", b"") + name.encode(), digest_size=8).digest()
-        return int.from_bytes(digest) >> 1 if name else 0
+        """Return the etcd member ID for a node name, or 0 if the name is empty."""
+        return _hash_to_id(self.cluster_info["cluster"] + name.encode()) if name else 0
 
-    async def follow(self) -> None:
-        """Ask the node for its leader, for ever. A node that has not answered for seconds counts as
-        having none, so that clients which require a leader move to another node."""
+    async def poll_forever(self) -> None:
+        """Poll the node until cancelled.
+
+        A node that has not responded for several seconds counts as having no leader, so that
+        clients that require a leader fail over to another node.
+        """
         clock = asyncio.get_running_loop().time
-        led_s = clock()
+        leader_seen_s = clock()
         self.awaits_first_leader = True
         while True:
             try:
-                await self._ask_members()
+                await self._refresh()
             except RequestError:
-                self.has_leader &= clock() - led_s < STALL_US / SECOND
+                self.has_leader &= clock() - leader_seen_s < STALL_US / SECOND
             else:
-                if self.facts["leader"]:
-                    led_s = clock()
+                if self.cluster_info["leader"]:
+                    leader_seen_s = clock()
                     self.awaits_first_leader = False
-                self.has_leader = clock() - led_s < _LEADERLESS_S
-            (self._leaderless.clear if self.has_leader else self._leaderless.set)()
-            await asyncio.sleep(_ASK_EVERY_S)
+                self.has_leader = clock() - leader_seen_s < _LEADERLESS_GRACE_S
+            if self.has_leader:
+                self._leaderless.clear()
+            else:
+                self._leaderless.set()
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def until_leaderless(self) -> None:
+    async def wait_until_leaderless(self) -> None:
+        """Wait until `has_leader` is False."""
         await self._leaderless.wait()
 
-    async def begin(self) -> None:
-        """Make sure that headers are complete: the cluster has its id, and the store is at revision
-        1 at least. A store that no etcd client uses stays as it is. Raises `RequestError`."""
-        async with self._beginning:
-            if not self.has_begun:
+    async def initialize(self) -> None:
+        """Fetch the cluster ID, and advance an empty store to revision 1, where etcd starts.
+
+        This runs on the first call, so a store that no etcd client uses is left unchanged.
+
+        Raises:
+            RequestError: A request to the node failed.
+        """
+        async with self._initialize_lock:
+            if not self.is_initialized:
                 if not (await self.kv.request("get", key=b"\0", serializable=True)).revision:
                     await self.kv.request("begin")
-                await self._ask_members()
-                self.has_begun = True
+                await self._refresh()
+                self.is_initialized = True
 
-    async def _ask_members(self) -> None:
-        facts = await self.kv.members()
-        if not self.facts:
-            _warn_of_low(facts["limits"])
-        self.facts = facts
-        self._header = {
-            "cluster_id": int.from_bytes(blake2b(facts["cluster"], digest_size=8).digest()) >> 1,
-            "member_id": self.member_id(facts["node"]),
-            "raft_term": max(facts["term"], self._header["raft_term"]),
-        }
+    async def _refresh(self) -> None:
+        info = await self.kv.members()
+        if self._cluster_info is None:
+            _warn_about_low_limits(info["limits"])
+        self._cluster_info = info
+        self.poll_count += 1
+        self._cluster_id = _hash_to_id(info["cluster"])
+        self._member_id = self.member_id(info["node"])
+        self._term = max(info["term"], self._term)
 
 
-def _warn_of_low(limits: dict[str, int]) -> None:
-    value = limits["value_bytes_max"]
-    request = limits["request_bytes_max"]
-    usual = ClusterLimits()
-    if value < usual.value_bytes_max or request < usual.request_bytes_max:
-        say(
-            "warning",
-            f"this cluster takes values of {value} bytes and requests of {request}, and etcd's "
+def _hash_to_id(data: bytes) -> int:
+    """Return a 63-bit hash."""
+    return int.from_bytes(blake2b(data, digest_size=8).digest()) >> 1
+
+
+def _warn_about_low_limits(limits: dict[str, int]) -> None:
+    value_bytes = limits["value_bytes_max"]
+    request_bytes = limits["request_bytes_max"]
+    defaults = ClusterLimits()
+    if value_bytes < defaults.value_bytes_max or request_bytes < defaults.request_bytes_max:
+        logger.warning(
+            "this cluster takes values of %d bytes and requests of %d, and etcd's "
             "clients, such as Kubernetes, may send more. To raise the limits, restore a backup "
-            f"with `dkv restore --value-bytes-max {max(value, usual.value_bytes_max)} "
-            f"--request-bytes-max {max(request, usual.request_bytes_max)}`",
+            "with `dkv restore --value-bytes-max %d --request-bytes-max %d`",
+            value_bytes,
+            request_bytes,
+            max(value_bytes, defaults.value_bytes_max),
+            max(request_bytes, defaults.request_bytes_max),
         )

@@ -1,4 +1,4 @@
-"""ClientLimiter the event loop's time between users.
+"""Fair scheduling of the event loop's time between users.
 
 asyncio runs all ready callbacks before it polls the sockets again, so a user with 10,000 ready
 tasks would make everybody wait for all of them. Here each user has a `RunQueue`, which runs for a
@@ -16,33 +16,50 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar
+from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from itertools import count
 from time import perf_counter
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
 
-_LOGIN_TURNS = 8  # enough for a TLS handshake, the settings of HTTP/2 and one small request
-SLICE_S = 0.005  # for each of a turn's three phases
+_LOGIN_TURNS = 8  # Enough for a TLS handshake, the HTTP/2 settings and one small request.
+# A queue's turn has three time slices: parsing input, urgent tasks and normal tasks.
+SLICE_S = 0.005
 _TURN_S = 3 * SLICE_S
-# Accepted work comes before new input. But tasks may stay busy for ever, and renewals are input.
-_TURNS_WITHOUT_INPUT_MAX = 8
+# A backlog of tasks has priority over new input. The backlog may never clear, however, and the
+# input may contain lease renewals, so input is still parsed once in this many turns.
+_MAX_TURNS_WITHOUT_INPUT = 8
 
-_Step = tuple[asyncio.Handle, Context, Callable[..., object], tuple[Any, ...]]
+
+@dataclass(slots=True)
+class _Step:
+    """A deferred `call_soon`, which usually runs a task up to its next `await`."""
+
+    handle: asyncio.Handle
+    context: Context
+    callback: Callable[..., object]
+    args: tuple[Any, ...]
+
+
+class _QueuedSource(NamedTuple):
+    priority: float
+    arrival: int
+    source: "Source"
 
 
 class Owner(Protocol):
-    """Whom a task works for. Urgent tasks run before the other tasks of the same queue."""
+    """The call or connection that a task works for. Urgent tasks run first within their queue."""
 
     run_queue: "RunQueue"
     is_urgent: bool
 
 
 class Source(Protocol):
-    """A connection with unparsed input. The queue adds the time of parsing to `virtual_time_s`."""
+    """A connection with unparsed input. The queue adds its parsing time to `virtual_time_s`."""
 
-    turns: int  # how often its input has been parsed
+    turns: int  # How many times `parse_input` has been called.
     virtual_time_s: float
 
     def parse_input(self) -> None:
@@ -53,7 +70,7 @@ OWNER: ContextVar[Owner] = ContextVar("owner")
 
 
 def create_shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Start a task that serves all users, and so waits in nobody's queue."""
+    """Start a task that serves all users, and therefore bypasses their queues."""
     return asyncio.create_task(work, context=Context())
 
 
@@ -63,11 +80,12 @@ class FairLoop(asyncio.SelectorEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
+        """Schedule a callback, through its owner's queue if the context has an owner."""
         # Only tasks and futures pass a context.
         if context is None or (owner := context.get(OWNER)) is None:
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
-        owner.run_queue.add_step(self, (handle, context, callback, args), owner.is_urgent)
+        owner.run_queue.add_step(self, _Step(handle, context, callback, args), owner.is_urgent)
         return handle
 
 
@@ -75,16 +93,16 @@ class RunQueue:
     """The work of one user that is ready to run.
 
     Args:
-        prefers_new_sources: Parse logins in progress, then the connection that has cost least.
-            This lets a client log in beside any number of flooding connections. Otherwise busy
-            connections get equal time, whatever they have cost before.
+        prefers_new_sources: Parse logins in progress first, then the connection that has used the
+            least time. This lets a client log in despite any number of flooding connections.
+            If False, busy connections get equal time, regardless of their past use.
     """
 
     def __init__(self, prefers_new_sources: bool = False) -> None:
         self._prefers_new_sources = prefers_new_sources
         self._urgent: deque[_Step] = deque()
         self._normal: deque[_Step] = deque()
-        self._sources: list[tuple[float, int, Source]] = []  # a heap
+        self._sources: list[_QueuedSource] = []  # A min-heap.
         self._arrivals = count()
         self._virtual_time_s = 0.0
         self._debt_s = 0.0
@@ -101,17 +119,17 @@ class RunQueue:
         """Queue one call of `source.parse_input`."""
         if not self._prefers_new_sources:
             source.virtual_time_s = max(source.virtual_time_s, self._virtual_time_s)
-        # A login that has begun goes before new connections. Otherwise a steady stream of those
-        # would keep every client from finishing its handshake and sending its credentials.
+        # A login in progress has priority. Otherwise a steady stream of new connections would
+        # keep every client from finishing its handshake and sending its credentials.
         is_logging_in = self._prefers_new_sources and 0 < source.turns < _LOGIN_TURNS
         priority = -1.0 if is_logging_in else source.virtual_time_s
-        heappush(self._sources, (priority, next(self._arrivals), source))
+        heappush(self._sources, _QueuedSource(priority, next(self._arrivals), source))
         if not self._is_scheduled:
             self._schedule(loop)
 
     def remove_source(self, source: Source) -> None:
-        """Forget a closed connection, whose turn may be far away."""
-        self._sources = [entry for entry in self._sources if entry[-1] is not source]
+        """Remove a source now, so that a closed connection is not kept alive until its turn."""
+        self._sources = [entry for entry in self._sources if entry.source is not source]
         heapify(self._sources)
 
     def _schedule(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -119,11 +137,11 @@ class RunQueue:
         loop.call_soon(self._take_turn, loop)
 
     def _take_turn(self, loop: asyncio.AbstractEventLoop) -> None:
-        """A step cannot be interrupted, so a queue that overruns its turn skips the next ones."""
+        """Run one turn. Steps cannot be interrupted, so an overrun is repaid by skipping turns."""
         start_s = perf_counter()
         try:
             if not self._debt_s:
-                if self._backlogged_turns % _TURNS_WITHOUT_INPUT_MAX == 0:
+                if self._backlogged_turns % _MAX_TURNS_WITHOUT_INPUT == 0:
                     self._parse_sources()
                 _run_steps(self._urgent)
                 is_done = _run_steps(self._normal)
@@ -151,9 +169,9 @@ def _run_steps(steps: deque[_Step]) -> bool:
     """Run the steps that are queued now. Returns False if the time slice was too short."""
     end_s = perf_counter() + SLICE_S
     for _ in range(len(steps)):
-        handle, context, callback, args = steps.popleft()
-        if not handle.cancelled():
-            context.run(callback, *args)
+        step = steps.popleft()
+        if not step.handle.cancelled():
+            step.context.run(step.callback, *step.args)
         if perf_counter() > end_s:
             return not steps
     return True

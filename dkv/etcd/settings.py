@@ -1,4 +1,4 @@
-"""What a node tells the process that serves its etcd port: one line of JSON on standard input.
+"""The settings that a node passes to its etcd port, as one line of JSON on standard input.
 
 The keys travel this way because other programs can read a process's arguments and environment.
 """
@@ -11,25 +11,34 @@ from typing import NamedTuple
 from dkv.ids import Address
 
 
+class CurveKeys(NamedTuple):
+    """The Z85-encoded CurveZMQ keys with which the port connects to its node."""
+
+    public_key: str
+    secret_key: str
+    server_key: str
+
+
 class PortSettings(NamedTuple):
     """The settings of one node's etcd port.
 
-    node        the node's name
-    endpoint    HOST:PORT at which this machine reaches the node's client port
-    listen      the address of the etcd port; an empty host means every interface
-    keys        the port's public and secret key and the server's public key, in Z85;
-                None if the node is insecure
-    cert, key   paths of the port's X.509 certificate and its key; empty: no TLS
-    client_ca   path of the authorities that sign clients' certificates; empty: none is asked for
-    is_open     a call needs no user: the node is insecure, or has --etcd-open
-    advertised  member's name → URL of its etcd port (empty: it has none), as in --advertise-etcd
-    token_key   the MAC key of legacy tokens (see `tokens`), in hex; empty if the node is insecure
+    Attributes:
+        node: The node's name.
+        endpoint: The HOST:PORT at which this machine reaches the node's client port.
+        listen: The address of the etcd port. An empty host means all interfaces.
+        keys: The keys for connecting to the node, or None if the node is insecure.
+        cert: Path of the port's X.509 certificate. Empty disables TLS.
+        key: Path of the certificate's private key.
+        client_ca: Path of the CA bundle for client certificates. Empty disables them.
+        is_open: Whether anonymous calls are allowed: the node is insecure or has --etcd-open.
+        advertised: Each member's etcd URL from --advertise-etcd; "" if it has no etcd port.
+        token_key: The MAC key of legacy tokens (see `auth.tokens`) in hex; empty if insecure.
     """
 
     node: str
     endpoint: str
     listen: Address
-    keys: tuple[str, str, str] | None = None
+    keys: CurveKeys | None = None
     cert: str = ""
     key: str = ""
     client_ca: str = ""
@@ -38,14 +47,16 @@ class PortSettings(NamedTuple):
     token_key: str = ""
 
     def __repr__(self) -> str:
-        return f"<PortSettings of {self.node} at {self.listen}>"  # without the keys
+        return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.
 
     def to_line(self) -> bytes:
+        """Serialize the settings as one line of JSON."""
         return json.dumps({**self._asdict(), "advertised": dict(self.advertised)}).encode() + b"\n"
 
     @staticmethod
     def from_line(line: bytes | str) -> "PortSettings":
+        """Parse the output of `to_line`."""
         fields = json.loads(line)
         fields["listen"] = Address(*fields["listen"])
-        fields["keys"] = fields["keys"] and tuple(fields["keys"])
+        fields["keys"] = CurveKeys(*fields["keys"]) if fields["keys"] else None
         return PortSettings(**fields)

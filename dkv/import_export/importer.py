@@ -162,10 +162,10 @@ class Importer:
         async for page in read_pages(source):
             writer = writer or ExportWriter(file, page.revision)
             for item in page.items:
-                key = item["key"]
-                value = item.get("value", b"")
-                if "lease" in item:
-                    self._skip(escape(key), f"it has the lease {item['lease']:x} in etcd")
+                key = item.key
+                value = item.value
+                if item.lease:
+                    self._skip(escape(key), f"it has the lease {item.lease:x} in etcd")
                 elif problem := size_problem(KeyValue(self._prefix + key, value), limits):
                     self._skip(escape(key), problem)
                 else:

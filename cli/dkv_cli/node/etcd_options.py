@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.errors import Misconfigured
-from dkv.etcd.settings import PortSettings
+from dkv.etcd.settings import CurveKeys, PortSettings
 from dkv.host.files import open_input
 from dkv.ids import WILDCARD_HOSTS, Address, check_name, parse_address, split_addresses
 from dkv.security.errors import CertificateError
@@ -49,7 +49,7 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildSpec:
         child = credentials.etcd_port_keys
         if server is None:
             return port_settings.to_line()
-        keys = child.public.decode(), child.secret.decode(), server.public.decode()
+        keys = CurveKeys(child.public.decode(), child.secret.decode(), server.public.decode())
         token_key = blake2b(key=server.secret, person=b"etcd tokens", digest_size=32).hexdigest()
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 

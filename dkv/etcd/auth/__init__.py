@@ -1,0 +1,1 @@
+"""Authentication at the etcd port: passwords, tokens and client certificates."""

@@ -24,23 +24,32 @@ from dkv.limits import (
     MIB,
 )
 
-# as OWASP recommends; etcdctl logs in for every command
+# OWASP's recommended minimum. Higher costs would slow etcdctl, which logs in for every command.
 _PASSES = 2
 _MEMORY_BYTES = 19 * MIB
 _THREADS = 2
 _SEED_BYTES = 32
 T = TypeVar("T")
-_COSTS = re.compile(r"\$argon2id\$v=19\$m=([0-9]+),t=([0-9]+),p=1\$[A-Za-z0-9+/$]+")
-# It fits no password, and takes as long to check as any other.
-_DECOY = f"$argon2id$v=19$m={_MEMORY_BYTES // 1_024},t={_PASSES},p=1${'A' * 22}${'A' * 43}"
+_HASH_FORMAT = re.compile(
+    r"\$argon2id\$v=19\$m=(?P<kib>[0-9]+),t=(?P<passes>[0-9]+),p=1\$[A-Za-z0-9+/$]+"
+)
+# This hash matches no password, but takes as long to check as a real hash.
+_DUMMY_HASH = f"$argon2id$v=19$m={_MEMORY_BYTES // 1_024},t={_PASSES},p=1${'A' * 22}${'A' * 43}"
 
 
 def hash_password(password: str) -> str:
+    """Return a salted argon2id hash of `password`, in PHC string format."""
     return argon2id.str(password.encode(), _PASSES, _MEMORY_BYTES).decode()
 
 
 class Login(NamedTuple):
-    """Who asks for a check. `attempts` counts the failed and waiting logins of its connection."""
+    """The origin of a login, which determines its priority.
+
+    Attributes:
+        host: The client's IP address.
+        name: The user name that the client sent.
+        attempts: The number of failed or pending logins on the client's connection.
+    """
 
     host: str = ""
     name: str = ""
@@ -52,29 +61,40 @@ class _Job(NamedTuple):
     check: Callable[[], object]
 
 
-_UNKNOWN = Login()
+_DEFAULT_LOGIN = Login()
 
 
 class PasswordChecker:
-    """Checks a few passwords at a time, on other threads.
+    """Checks passwords on a small thread pool, in an order that a login flood cannot monopolize.
 
-    Hosts take turns. Within a host, which may be a proxy, the connection with the fewest attempts
-    goes first, and then the name with the fewest waiting logins. So a flood keeps nobody out.
+    Hosts are served round-robin. Within a host, which may be a proxy, the connection with the
+    fewest attempts goes first, and then the user name with the fewest pending logins.
     """
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
         self._running = 0
-        # By host, in the order of their turns; then by the future of each job's result.
+        # Jobs by host, in round-robin order, and then by the future for the job's result.
         self._waiting: dict[str, dict[asyncio.Future[Any], _Job]] = {}
 
-    async def fits(self, password: str, hashed: str, login: Login = _UNKNOWN) -> bool:
-        """Whether it is the password of this hash. No password fits an empty hash, or one that
-        costs too much, and the answer takes the usual time. Raises `EtcdError` if too many wait."""
-        return bool(await self._run(lambda typed: _verify(typed, hashed), password, login))
+    async def verify(
+        self, password: str, password_hash: str, login: Login = _DEFAULT_LOGIN
+    ) -> bool:
+        """Return whether a password matches a hash.
 
-    async def signing_key(
-        self, password: str, user: User, token_key: bytes | None, login: Login = _UNKNOWN
+        An empty or excessively expensive hash never matches, but takes the usual time to check.
+
+        Raises:
+            EtcdError: Too many logins are waiting.
+        """
+        return bool(
+            await self._run(
+                lambda password_bytes: _verify(password_bytes, password_hash), password, login
+            )
+        )
+
+    async def derive_signing_key(
+        self, password: str, user: User, token_key: bytes | None, login: Login = _DEFAULT_LOGIN
     ) -> SigningKey | None:
         """Check a user's password, and derive from it the key that signs the user's tokens.
 
@@ -82,26 +102,30 @@ class PasswordChecker:
             password: What the client has sent.
             user: The user as which the client logs in.
             token_key: The public key that an earlier login has stored, if any.
-            login: Decides its place in the queue.
+            login: Determines the position in the queue.
 
         Returns:
-            None if the password is wrong.
+            The signing key, or None if the password is wrong.
 
         Raises:
             EtcdError: Too many logins are waiting.
         """
-        return await self._run(lambda typed: _signing_key(typed, user, token_key), password, login)
+        return await self._run(
+            lambda password_bytes: _derive_signing_key(password_bytes, user, token_key),
+            password,
+            login,
+        )
 
     async def _run(self, check: Callable[[bytes], T], password: str, login: Login) -> T | None:
-        typed = password.encode(errors="surrogatepass")
-        if len(typed) > MAX_PASSWORD_BYTES:
+        password_bytes = password.encode(errors="surrogatepass")
+        if len(password_bytes) > MAX_PASSWORD_BYTES:
             return None
         jobs = self._waiting.setdefault(login.host, {})
         # First attempts are limited by the number of connections.
         if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
             raise too_many_requests()
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        jobs[result] = _Job(login, partial(check, typed))
+        jobs[result] = _Job(login, partial(check, password_bytes))
         self._start_jobs()
         try:
             return await result
@@ -114,57 +138,63 @@ class PasswordChecker:
             jobs = self._waiting.pop(host)
             if jobs:
                 self._waiting[host] = jobs
-                result = _next_of(jobs)
+                result = _pick_next_job(jobs)
                 self._running += 1
-                running = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
-                # An empty context, so that the next job does not wait for this caller's turn.
-                running.add_done_callback(partial(self._finish, result), context=Context())
+                check = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
+                # Bypass per-user scheduling, so that the next job does not wait for this caller.
+                check.add_done_callback(partial(self._finish, result), context=Context())
 
-    def _finish(self, result: asyncio.Future[Any], finished: asyncio.Future[Any]) -> None:
+    def _finish(self, result: asyncio.Future[Any], check: asyncio.Future[Any]) -> None:
         self._running -= 1
         if not result.done():
-            if error := finished.exception():
+            if error := check.exception():
                 result.set_exception(error)
             else:
-                result.set_result(finished.result())
+                result.set_result(check.result())
         self._start_jobs()
 
 
-def _next_of(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]:
-    names = Counter(job.login.name for job in jobs.values())
-    return min(jobs, key=lambda each: (jobs[each].login.attempts, names[jobs[each].login.name]))
+def _pick_next_job(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]:
+    name_counts = Counter(job.login.name for job in jobs.values())
+    return min(
+        jobs, key=lambda future: (jobs[future].login.attempts, name_counts[jobs[future].login.name])
+    )
 
 
-def _is_usable(hashed: str) -> bool:
-    costs = _COSTS.fullmatch(hashed)
+def _is_usable(password_hash: str) -> bool:
+    costs = _HASH_FORMAT.fullmatch(password_hash)
     if costs is None:
         return False
-    memory_bytes = int(costs[1]) * 1_024
-    passes = int(costs[2])
+    memory_bytes = int(costs["kib"]) * 1_024
+    passes = int(costs["passes"])
     return memory_bytes <= MAX_PASSWORD_MEMORY_BYTES and passes <= MAX_PASSWORD_PASSES
 
 
-def _verify(typed: bytes, hashed: str) -> bool:
-    if not _is_usable(hashed):
-        hashed = _DECOY
+def _verify(password_bytes: bytes, password_hash: str) -> bool:
+    if not _is_usable(password_hash):
+        password_hash = _DUMMY_HASH
     try:
-        return argon2id.verify(hashed.encode(), typed)
+        return argon2id.verify(password_hash.encode(), password_bytes)
     except CryptoError:
         return False
 
 
-def _signing_key(typed: bytes, user: User, token_key: bytes | None) -> SigningKey | None:
-    """Run argon2id with a second salt, so that the stored hash says nothing about the result.
+def _derive_signing_key(
+    password_bytes: bytes, user: User, token_key: bytes | None
+) -> SigningKey | None:
+    """Run argon2id with a second salt, so that the stored hash reveals nothing about the key.
 
-    The costs are those of the hash, so a guess is no cheaper. Once the token key is known, it
-    replaces the check of the hash, so only the first login runs argon2id twice.
+    The cost parameters are those of the hash, so guessing is no cheaper. Once the token key is
+    stored, comparing it replaces the hash check, so only the first login runs argon2id twice.
     """
-    if token_key is None and not _verify(typed, user.password):
+    if token_key is None and not _verify(password_bytes, user.password):
         return None
-    costs = _COSTS.fullmatch(user.password)
+    costs = _HASH_FORMAT.fullmatch(user.password)
     if costs is None or not _is_usable(user.password):
         return None
     salt = user.password_id[: argon2id.SALTBYTES]
-    seed = argon2id.kdf(_SEED_BYTES, typed, salt, int(costs[2]), int(costs[1]) * 1_024)
+    seed = argon2id.kdf(
+        _SEED_BYTES, password_bytes, salt, int(costs["passes"]), int(costs["kib"]) * 1_024
+    )
     key = SigningKey(seed)
     return key if token_key is None or compare_digest(bytes(key.verify_key), token_key) else None

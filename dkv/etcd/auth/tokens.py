@@ -1,11 +1,12 @@
-"""The tokens that users get for their passwords. Every port accepts those of the others.
+"""Auth tokens for password logins. A token from one node's etcd port is valid on all nodes.
 
 A token is `NAME.EXPIRY.SIGNATURE`, signed with an Ed25519 key that is derived from the password at
 each login. The cluster stores only the public key, the user's *token key*. So nothing on a node or
 in a backup can sign a token, and a token contains nothing that could sign another one.
 
-Below feature level 4 the cluster cannot store token keys, and ports of dkv 0.4 must accept the
-tokens too. These *legacy* tokens have a MAC in place of the signature, whose key every node has.
+Until the whole cluster is upgraded to feature level 4, it cannot store token keys, and nodes that
+run dkv 0.4 must accept the tokens too. These *legacy* tokens have a MAC instead of the signature,
+and every node has the MAC key.
 """
 
 import hmac
@@ -26,6 +27,8 @@ _TOKEN = re.compile(
 
 
 class VerifiedToken(NamedTuple):
+    """The user and the format of a valid token."""
+
     user: User
     is_legacy: bool
 
@@ -40,7 +43,7 @@ class Tokens:
     def __init__(self, legacy_key: bytes) -> None:
         self._legacy_key = legacy_key
         # As in etcd, a token does not expire while it is in use: some clients log in only once.
-        self._used_s: OrderedDict[str, float] = OrderedDict()
+        self._last_used_s: OrderedDict[str, float] = OrderedDict()
 
     def issue(self, user: User, key: SigningKey, now_s: float) -> str:
         """Return a token that is signed with the key of the user's password."""
@@ -69,26 +72,28 @@ class Tokens:
                 _check_signature(token, access.token_keys[user.name])
             except (KeyError, CryptoError):
                 return None
-        if now_s > max(int(parts["expiry"]), self._used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
+        if now_s > max(int(parts["expiry"]), self._last_used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
             return None
-        self.note_use(token, now_s)
+        self.record_use(token, now_s)
         return VerifiedToken(user, is_legacy=bool(parts["mac"]))
 
-    def note_use(self, token: str, now_s: float) -> None:
+    def record_use(self, token: str, now_s: float) -> None:
         """Keep a token that `verify` has accepted valid for ETCD_TOKEN_IDLE_S more."""
-        self._used_s[token] = now_s
-        self._used_s.move_to_end(token)
-        if len(self._used_s) > ETCD_MAX_TOKENS_IN_USE:
-            self._used_s.popitem(last=False)
+        self._last_used_s[token] = now_s
+        self._last_used_s.move_to_end(token)
+        if len(self._last_used_s) > ETCD_MAX_TOKENS_IN_USE:
+            self._last_used_s.popitem(last=False)
 
     def _mac(self, user: User, expiry: str) -> str:
-        covered = f"{user.name} {user.serial} {user.password} {expiry}".encode()
-        return hmac.digest(self._legacy_key, covered, "sha256").hex()
+        payload = f"{user.name} {user.serial} {user.password} {expiry}".encode()
+        return hmac.digest(self._legacy_key, payload, "sha256").hex()
 
 
 @lru_cache(maxsize=ETCD_MAX_TOKENS_IN_USE)
 def _check_signature(token: str, token_key: bytes) -> None:
-    """Raise `CryptoError` for a wrong signature. Exceptions are not cached, so invalid tokens
-    cannot push valid ones out of the cache."""
+    """Raise `CryptoError` for a wrong signature.
+
+    Exceptions are not cached, so invalid tokens cannot evict valid tokens from the cache.
+    """
     claim, _dot, signature = token.rpartition(".")
     VerifyKey(token_key).verify(claim.encode(), bytes.fromhex(signature))

@@ -1,69 +1,92 @@
-"""The clients that act for users: one for each user and credential, while it is in use."""
+"""A pool of dkv clients that impersonate etcd users, with one client per credential."""
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from dkv.client import AsyncClient
 from dkv.etcd.errors import too_many_requests
 from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 
 
+class _ClientKey(NamedTuple):
+    name: str
+    serial: int
+    password_id: bytes
+
+
 @dataclass(slots=True)
-class _Held:
+class _PoolEntry:
     kv: AsyncClient
-    calls: int = 0
-    is_used: bool = True  # since the last `close_idle`
+    active_calls: int = 0
+    was_used: bool = True  # Since the last `close_idle`.
 
 
 class UserClients:
-    """`kv` is the port's own client."""
+    """The client pool.
+
+    Args:
+        kv: The port's own client, from which the per-user clients are derived.
+    """
 
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._held: dict[
-            tuple[str, int, bytes], _Held
-        ] = {}  # the one whose last call ended first is first
-        self._closing: set[asyncio.Task[None]] = set()
+        self._entries: OrderedDict[_ClientKey, _PoolEntry] = OrderedDict()  # In LRU order.
+        self._close_tasks: set[asyncio.Task[None]] = set()
 
     @contextmanager
-    def lend(
+    def acquire(
         self, name: str, serial: int, password_id: bytes = b"", is_admin: bool = False
     ) -> Iterator[AsyncClient]:
-        """A client that stays open during the block. Raises `EtcdError` if there is no room."""
-        key = name, serial, password_id
-        held = self._held.get(key)
-        if held is None:
-            if len(self._held) >= ETCD_MAX_USER_CLIENTS:
-                idle = next((x for x, other in self._held.items() if not other.calls), None)
-                if idle is not None:
-                    self._close(idle)
-                elif len(self._held) >= self._limit_for(name, is_admin):
-                    raise too_many_requests()
-            held = self._held[key] = _Held(self._kv.acting_for(*key))
-        held.calls += 1
+        """Provide a client that stays open for the duration of the block.
+
+        Args:
+            name: The user's name.
+            serial: When the credential was issued, in Unix milliseconds.
+            password_id: Identifies the password behind a token. Empty for a certificate.
+            is_admin: Whether the user may use the capacity that is reserved for admins.
+
+        Raises:
+            EtcdError: The pool is full, and no client is idle.
+        """
+        key = _ClientKey(name, serial, password_id)
+        if key not in self._entries:
+            self._ensure_capacity(name, is_admin)
+            self._entries[key] = _PoolEntry(self._kv.acting_for(name, serial, password_id))
+        entry = self._entries[key]
+        entry.active_calls += 1
         try:
-            yield held.kv
+            yield entry.kv
         finally:
-            held.calls = held.calls - 1
-            held.is_used = True
-            self._held[key] = self._held.pop(key)
+            entry.active_calls -= 1
+            entry.was_used = True
+            self._entries.move_to_end(key)
 
     def close_idle(self) -> None:
-        """Close the clients that have had no call since the last time."""
-        for key, held in list(self._held.items()):
-            if not held.calls and not held.is_used:
+        """Close the clients that have not been used since this method last ran."""
+        for key, entry in list(self._entries.items()):
+            if not entry.active_calls and not entry.was_used:
                 self._close(key)
-            held.is_used = False
+            entry.was_used = False
 
-    def _limit_for(self, name: str, is_admin: bool) -> int:
-        """A user with many certificates must not lock out the others, nor many users an admin."""
-        if any(key[0] == name for key in self._held):
-            return ETCD_MAX_USER_CLIENTS
-        return ETCD_MAX_USER_CLIENTS + ETCD_SPARE_CLIENTS * (2 if is_admin else 1)
+    def _ensure_capacity(self, name: str, is_admin: bool) -> None:
+        if len(self._entries) < ETCD_MAX_USER_CLIENTS:
+            return
+        for key, entry in self._entries.items():
+            if not entry.active_calls:
+                self._close(key)
+                return
+        # Spare slots are only for a user's first client, so that a user with many certificates
+        # cannot lock out other users. Admins get further slots, so that they can always connect.
+        has_client = any(key.name == name for key in self._entries)
+        spare_slots = ETCD_SPARE_CLIENTS * (2 if is_admin else 1)
+        if has_client or len(self._entries) >= ETCD_MAX_USER_CLIENTS + spare_slots:
+            raise too_many_requests()
 
-    def _close(self, key: tuple[str, int, bytes]) -> None:
-        task = asyncio.create_task(self._held.pop(key).kv.close())
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+    def _close(self, key: _ClientKey) -> None:
+        task = asyncio.create_task(self._entries.pop(key).kv.close())
+        self._close_tasks.add(task)
+        task.add_done_callback(self._close_tasks.discard)

@@ -1,86 +1,145 @@
-"""The methods of etcd's v3 API: their messages, and their paths in gRPC and in JSON."""
+"""The methods of etcd's v3 API, with their message types and their gRPC and JSON paths."""
 
 from typing import NamedTuple
 
-# Name; its messages without "Request" and "Response", unless dkv refuses it unread; what is a
-# stream; its paths in JSON, after /v3.
-_TABLE = """
-KV.Range                   Range            -        /kv/range
-KV.Put                     Put              -        /kv/put
-KV.DeleteRange             DeleteRange      -        /kv/deleterange
-KV.Txn                     Txn              -        /kv/txn
-KV.Compact                 Compaction       -        /kv/compaction
-Watch.Watch                Watch            both     /watch
-Lease.LeaseGrant           LeaseGrant       -        /lease/grant
-Lease.LeaseRevoke          LeaseRevoke      -        /lease/revoke /kv/lease/revoke
-Lease.LeaseKeepAlive       LeaseKeepAlive   both     /lease/keepalive
-Lease.LeaseTimeToLive      LeaseTimeToLive  -        /lease/timetolive /kv/lease/timetolive
-Lease.LeaseLeases          LeaseLeases      -        /lease/leases /kv/lease/leases
-Cluster.MemberList         MemberList       -        /cluster/member/list
-Cluster.MemberAdd          -                -        /cluster/member/add
-Cluster.MemberRemove       -                -        /cluster/member/remove
-Cluster.MemberUpdate       -                -        /cluster/member/update
-Cluster.MemberPromote      -                -        /cluster/member/promote
-Maintenance.Status         Status           -        /maintenance/status
-Maintenance.Alarm          Alarm            -        /maintenance/alarm
-Maintenance.Defragment     Defragment       -        /maintenance/defragment
-Maintenance.Hash           Hash             -        /maintenance/hash
-Maintenance.HashKV         HashKV           -        /maintenance/hashkv
-Maintenance.Snapshot       -                replies  /maintenance/snapshot
-Maintenance.MoveLeader     -                -        /maintenance/transfer-leadership
-Maintenance.Downgrade      -                -        /maintenance/downgrade
-Auth.Authenticate          Authenticate     -        /auth/authenticate
-Auth.AuthStatus            AuthStatus       -        /auth/status
-Auth.UserList              AuthUserList     -        /auth/user/list
-Auth.UserGet               AuthUserGet      -        /auth/user/get
-Auth.RoleList              AuthRoleList     -        /auth/role/list
-Auth.RoleGet               AuthRoleGet      -        /auth/role/get
-Auth.AuthEnable            -                -        /auth/enable
-Auth.AuthDisable           -                -        /auth/disable
-Auth.UserAdd               -                -        /auth/user/add
-Auth.UserDelete            -                -        /auth/user/delete
-Auth.UserChangePassword    -                -        /auth/user/changepw
-Auth.UserGrantRole         -                -        /auth/user/grant
-Auth.UserRevokeRole        -                -        /auth/user/revoke
-Auth.RoleAdd               -                -        /auth/role/add
-Auth.RoleDelete            -                -        /auth/role/delete
-Auth.RoleGrantPermission   -                -        /auth/role/grant
-Auth.RoleRevokePermission  -                -        /auth/role/revoke
-Lock.Lock                  Lock             -        /lock/lock
-Lock.Unlock                Unlock           -        /lock/unlock
-Election.Campaign          Campaign         -        /election/campaign
-Election.Proclaim          Proclaim         -        /election/proclaim
-Election.Leader            Leader           -        /election/leader
-Election.Observe           Leader           replies  /election/observe
-Election.Resign            Resign           -        /election/resign
-"""
-_PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
+from google.protobuf.message import Message
+
+from dkv.etcd.proto import etcd_pb2 as pb
+
+_JSON_PREFIXES = ("/v3", "/v3beta", "/v3alpha")
+_DEFAULT_PACKAGE = "etcdserverpb"
+_PACKAGES_BY_SERVICE = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 
 
 class Method(NamedTuple):
-    """`name` is "Service.Method". `request` and `response` are names of messages."""
+    """An RPC of etcd's API.
+
+    Attributes:
+        name: "Service.Method".
+        path: The path in the JSON gateway, without the version prefix.
+        request: The request type, or `Empty` if dkv does not support the method.
+        response: The response type, or `Empty` if dkv does not support the method.
+        streams_requests: Whether the client sends a stream of requests.
+        streams_responses: Whether the server sends a stream of responses.
+        path_alias: An alternative to `path`, if etcd has one.
+    """
 
     name: str
-    request: str
-    response: str
-    streams_requests: bool
-    streams_replies: bool
-    grpc_path: str
-    json_paths: tuple[str, ...]
+    path: str
+    request: type[Message] = pb.Empty
+    response: type[Message] = pb.Empty
+    streams_requests: bool = False
+    streams_responses: bool = False
+    path_alias: str = ""
+
+    @property
+    def grpc_path(self) -> str:
+        """The value of the `:path` header in a gRPC call."""
+        service, method = self.name.split(".")
+        return f"/{_PACKAGES_BY_SERVICE.get(service, _DEFAULT_PACKAGE)}.{service}/{method}"
+
+    @property
+    def json_paths(self) -> list[str]:
+        """All paths in the JSON gateway, starting with the canonical path."""
+        paths = [self.path, self.path_alias] if self.path_alias else [self.path]
+        return [prefix + path for prefix in _JSON_PREFIXES for path in paths]
 
 
-def _method(row: str) -> Method:
-    name, stem, streams, *paths = row.split()
-    service, method = name.split(".")
-    return Method(
-        name,
-        "Empty" if stem == "-" else f"{stem}Request",
-        "Empty" if stem == "-" else f"{stem}Response",
-        streams == "both",
-        streams != "-",
-        f"/{_PACKAGES.get(service, 'etcdserverpb')}.{service}/{method}",
-        tuple(f"{version}{path}" for version in ("/v3", "/v3beta", "/v3alpha") for path in paths),
-    )
-
-
-METHODS = {method.name: method for method in map(_method, _TABLE.strip().splitlines())}
+_METHODS = (
+    Method("KV.Range", "/kv/range", pb.RangeRequest, pb.RangeResponse),
+    Method("KV.Put", "/kv/put", pb.PutRequest, pb.PutResponse),
+    Method("KV.DeleteRange", "/kv/deleterange", pb.DeleteRangeRequest, pb.DeleteRangeResponse),
+    Method("KV.Txn", "/kv/txn", pb.TxnRequest, pb.TxnResponse),
+    Method("KV.Compact", "/kv/compaction", pb.CompactionRequest, pb.CompactionResponse),
+    Method(
+        "Watch.Watch",
+        "/watch",
+        pb.WatchRequest,
+        pb.WatchResponse,
+        streams_requests=True,
+        streams_responses=True,
+    ),
+    Method("Lease.LeaseGrant", "/lease/grant", pb.LeaseGrantRequest, pb.LeaseGrantResponse),
+    Method(
+        "Lease.LeaseRevoke",
+        "/lease/revoke",
+        pb.LeaseRevokeRequest,
+        pb.LeaseRevokeResponse,
+        path_alias="/kv/lease/revoke",
+    ),
+    Method(
+        "Lease.LeaseKeepAlive",
+        "/lease/keepalive",
+        pb.LeaseKeepAliveRequest,
+        pb.LeaseKeepAliveResponse,
+        streams_requests=True,
+        streams_responses=True,
+    ),
+    Method(
+        "Lease.LeaseTimeToLive",
+        "/lease/timetolive",
+        pb.LeaseTimeToLiveRequest,
+        pb.LeaseTimeToLiveResponse,
+        path_alias="/kv/lease/timetolive",
+    ),
+    Method(
+        "Lease.LeaseLeases",
+        "/lease/leases",
+        pb.LeaseLeasesRequest,
+        pb.LeaseLeasesResponse,
+        path_alias="/kv/lease/leases",
+    ),
+    Method(
+        "Cluster.MemberList", "/cluster/member/list", pb.MemberListRequest, pb.MemberListResponse
+    ),
+    Method("Cluster.MemberAdd", "/cluster/member/add"),
+    Method("Cluster.MemberRemove", "/cluster/member/remove"),
+    Method("Cluster.MemberUpdate", "/cluster/member/update"),
+    Method("Cluster.MemberPromote", "/cluster/member/promote"),
+    Method("Maintenance.Status", "/maintenance/status", pb.StatusRequest, pb.StatusResponse),
+    Method("Maintenance.Alarm", "/maintenance/alarm", pb.AlarmRequest, pb.AlarmResponse),
+    Method(
+        "Maintenance.Defragment",
+        "/maintenance/defragment",
+        pb.DefragmentRequest,
+        pb.DefragmentResponse,
+    ),
+    Method("Maintenance.Hash", "/maintenance/hash", pb.HashRequest, pb.HashResponse),
+    Method("Maintenance.HashKV", "/maintenance/hashkv", pb.HashKVRequest, pb.HashKVResponse),
+    Method("Maintenance.Snapshot", "/maintenance/snapshot", streams_responses=True),
+    Method("Maintenance.MoveLeader", "/maintenance/transfer-leadership"),
+    Method("Maintenance.Downgrade", "/maintenance/downgrade"),
+    Method(
+        "Auth.Authenticate", "/auth/authenticate", pb.AuthenticateRequest, pb.AuthenticateResponse
+    ),
+    Method("Auth.AuthStatus", "/auth/status", pb.AuthStatusRequest, pb.AuthStatusResponse),
+    Method("Auth.UserList", "/auth/user/list", pb.AuthUserListRequest, pb.AuthUserListResponse),
+    Method("Auth.UserGet", "/auth/user/get", pb.AuthUserGetRequest, pb.AuthUserGetResponse),
+    Method("Auth.RoleList", "/auth/role/list", pb.AuthRoleListRequest, pb.AuthRoleListResponse),
+    Method("Auth.RoleGet", "/auth/role/get", pb.AuthRoleGetRequest, pb.AuthRoleGetResponse),
+    Method("Auth.AuthEnable", "/auth/enable"),
+    Method("Auth.AuthDisable", "/auth/disable"),
+    Method("Auth.UserAdd", "/auth/user/add"),
+    Method("Auth.UserDelete", "/auth/user/delete"),
+    Method("Auth.UserChangePassword", "/auth/user/changepw"),
+    Method("Auth.UserGrantRole", "/auth/user/grant"),
+    Method("Auth.UserRevokeRole", "/auth/user/revoke"),
+    Method("Auth.RoleAdd", "/auth/role/add"),
+    Method("Auth.RoleDelete", "/auth/role/delete"),
+    Method("Auth.RoleGrantPermission", "/auth/role/grant"),
+    Method("Auth.RoleRevokePermission", "/auth/role/revoke"),
+    Method("Lock.Lock", "/lock/lock", pb.LockRequest, pb.LockResponse),
+    Method("Lock.Unlock", "/lock/unlock", pb.UnlockRequest, pb.UnlockResponse),
+    Method("Election.Campaign", "/election/campaign", pb.CampaignRequest, pb.CampaignResponse),
+    Method("Election.Proclaim", "/election/proclaim", pb.ProclaimRequest, pb.ProclaimResponse),
+    Method("Election.Leader", "/election/leader", pb.LeaderRequest, pb.LeaderResponse),
+    Method(
+        "Election.Observe",
+        "/election/observe",
+        pb.LeaderRequest,
+        pb.LeaderResponse,
+        streams_responses=True,
+    ),
+    Method("Election.Resign", "/election/resign", pb.ResignRequest, pb.ResignResponse),
+)
+METHODS = {method.name: method for method in _METHODS}

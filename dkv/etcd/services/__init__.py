@@ -1,0 +1,1 @@
+"""The handlers that translate etcd's methods into dkv operations. `registry` lists them."""

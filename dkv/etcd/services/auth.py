@@ -1,95 +1,105 @@
-"""etcd's Auth service: logging in, and dkv's access in etcd's words.
+"""etcd's Auth service: login, and a read-only view of dkv's users and permissions.
 
-An admin has the role `root`. Another user has its dkv role, such as `writer`; if grants restrict
-it, it has a role of its own, such as `writer:web`.
+An admin appears with etcd's role `root`. Other users appear with their dkv role, such as `writer`.
+A user who is restricted to certain key prefixes gets a personal role, such as `writer:web`.
 """
 
-from dkv.etcd.auth.authenticator import Users
+from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.budgets import Budgets
-from dkv.etcd.call import Call, Message
+from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.kv.access import Access, access_from_dict
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 
-_READ = 0
-_READ_WRITE = 2
 _COMMON_ROLES = ("reader", "root", "writer")
 
 
-async def authenticate(call: Call, request: Message) -> Message:
-    users = call.node.part(Users)
-    name = request.get("name", "")
-    client = call.connection
-    assert client is not None
-    attempts = client.login_attempts
-    client.login_attempts += 1
-    token = await users.log_in(name, request.get("password", ""), client.host, attempts)
-    # From here on, the client no longer competes with unauthenticated ones.
-    budget = call.node.part(Budgets).of(name)
-    client.assign(budget)
+async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+    """Exchange a user name and password for a token."""
+    authenticator = call.node.singleton(Authenticator)
+    connection = call.connection
+    assert connection is not None
+    attempts = connection.login_attempts
+    connection.login_attempts += 1
+    token = await authenticator.log_in(request.name, request.password, connection.host, attempts)
+    # From here on, the connection no longer shares the limits of unauthenticated connections.
+    budget = call.node.singleton(Budgets).for_user(request.name)
+    connection.assign(budget)
     call.account.move_to(budget)
-    client.login_attempts -= 1
-    return {"header": await _header(call), "token": token}
+    connection.login_attempts -= 1
+    return pb.AuthenticateResponse(header=await _read_header(call), token=token)
 
 
-async def status(call: Call, _request: Message) -> Message:
-    is_enabled = await call.node.part(Users).is_enabled()
-    # etcd counts the changes of its users, from 1. dkv does not.
-    return {"header": await _header(call), "enabled": is_enabled, "authRevision": 1}
-
-
-async def user_list(call: Call, _request: Message) -> Message:
-    header, access = await _read(call)
-    _check_admin(call, access)
-    return {"header": header, "users": sorted(access.users)}
-
-
-async def user_get(call: Call, request: Message) -> Message:
-    header, access = await _read(call)
-    name = request.get("name", "")
-    if name != call.user:
-        _check_admin(call, access)
-    if name not in access.users:
-        raise EtcdError(FAILED_PRECONDITION, "etcdserver: user name not found")
-    return {"header": header, "roles": [_role(access, name)]}
-
-
-async def role_list(call: Call, _request: Message) -> Message:
-    header, access = await _read(call)
-    _check_admin(call, access)
-    return {"header": header, "roles": _roles(access)}
-
-
-async def role_get(call: Call, request: Message) -> Message:
-    header, access = await _read(call)
-    role = request.get("role", "")
-    if call.user and role != _role(access, call.user):
-        _check_admin(call, access)
-    if role not in _roles(access):
-        raise EtcdError(FAILED_PRECONDITION, "etcdserver: role name not found")
-    ceiling, _colon, name = role.partition(":")
-    grants = (
-        [each[:2] for each in access.principals[name].grants] if name in access.principals else []
+async def status(call: Call, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+    """Report whether authentication is enabled."""
+    is_enabled = await call.node.singleton(Authenticator).is_enabled()
+    # dkv has no equivalent of etcd's auth revision, so report its initial value.
+    return pb.AuthStatusResponse(
+        header=await _read_header(call), enabled=is_enabled, authRevision=1
     )
-    permissions = [
-        {
-            "permType": _READ_WRITE if write and ceiling != "reader" else _READ,
-            "key": prefix,
-            "range_end": end_of_prefix(prefix) or b"\0",
-        }
-        for prefix, write in (grants if name else [(b"", True)])
-    ]
-    return {"header": header, "perm": permissions}
 
 
-async def _header(call: Call) -> Message:
-    return call.header((await call.ask("get", key=b"\0", serializable=True)).revision)
+async def user_list(call: Call, _request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+    """List all users. Requires an admin."""
+    header, access = await _read_access(call)
+    _check_admin(call, access)
+    return pb.AuthUserListResponse(header=header, users=sorted(access.users))
 
 
-async def _read(call: Call) -> tuple[Message, Access]:
-    """The node tells a user who is no admin only of itself."""
-    facts, revision = await call.ask("access")
-    return call.header(revision), access_from_dict(facts)
+async def user_get(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+    """Return a user's role. Only an admin may query other users."""
+    header, access = await _read_access(call)
+    if request.name != call.user:
+        _check_admin(call, access)
+    if request.name not in access.users:
+        raise EtcdError(FAILED_PRECONDITION, "etcdserver: user name not found")
+    return pb.AuthUserGetResponse(header=header, roles=[_etcd_role(access, request.name)])
+
+
+async def role_list(call: Call, _request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+    """List all roles. Requires an admin."""
+    header, access = await _read_access(call)
+    _check_admin(call, access)
+    return pb.AuthRoleListResponse(header=header, roles=_list_roles(access))
+
+
+async def role_get(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+    """Return a role's permissions. Only an admin may query a role other than their own."""
+    header, access = await _read_access(call)
+    if call.user and request.role != _etcd_role(access, call.user):
+        _check_admin(call, access)
+    if request.role not in _list_roles(access):
+        raise EtcdError(FAILED_PRECONDITION, "etcdserver: role name not found")
+    base_role, _colon, user = request.role.partition(":")
+    may_write = base_role != "reader"
+    response = pb.AuthRoleGetResponse(header=header)
+    if not user:
+        response.perm.append(_make_permission(b"", may_write))
+    elif user in access.principals:
+        for grant in access.principals[user].grants:
+            response.perm.append(_make_permission(grant.prefix, may_write and grant.write))
+    return response
+
+
+def _make_permission(prefix: bytes, may_write: bool) -> pb.Permission:
+    return pb.Permission(
+        permType=pb.Permission.READWRITE if may_write else pb.Permission.READ,
+        key=prefix,
+        range_end=end_of_prefix(prefix) or b"\0",
+    )
+
+
+async def _read_header(call: Call) -> pb.ResponseHeader:
+    reply = await call.execute(ops.Get(key=b"\0", serializable=True))
+    return call.header(reply.revision)
+
+
+async def _read_access(call: Call) -> tuple[pb.ResponseHeader, Access]:
+    """Read the users and permissions. The node shows non-admins only their own."""
+    reply = await call.request("access")
+    return call.header(reply.revision), access_from_dict(reply.result)
 
 
 def _check_admin(call: Call, access: Access) -> None:
@@ -97,12 +107,12 @@ def _check_admin(call: Call, access: Access) -> None:
         raise permission_denied()
 
 
-def _role(access: Access, name: str) -> str:
+def _etcd_role(access: Access, name: str) -> str:
     role = access.user_role(name)
     if role == "admin":
         return "root"
     return f"{role}:{name}" if access.required or name in access.principals else role
 
 
-def _roles(access: Access) -> list[str]:
-    return sorted({*_COMMON_ROLES, *(_role(access, name) for name in access.users)})
+def _list_roles(access: Access) -> list[str]:
+    return sorted({*_COMMON_ROLES, *(_etcd_role(access, name) for name in access.users)})

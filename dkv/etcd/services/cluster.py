@@ -1,7 +1,7 @@
-"""etcd's Cluster service: the members, and where their etcd ports are.
+"""etcd's Cluster service: the member list, with the URL of each member's etcd port.
 
-Patroni and other clients replace their endpoints by this list. So a member gets no URL rather than
-one that leads to another member, or to the client's own machine.
+Patroni and other clients replace their endpoints with this list. It is therefore better to omit a
+member's URL than to return a URL that leads to another member, or to the client's own machine.
 """
 
 from collections import Counter
@@ -9,89 +9,98 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 
-from dkv.client import RequestError
+from dkv.client import MemberInfo, RequestError
 from dkv.errors import Misconfigured
-from dkv.etcd.budgets import Work
-from dkv.etcd.call import Call, Message
+from dkv.etcd.budgets import RequestKind
+from dkv.etcd.call import Call
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.settings import PortSettings
 from dkv.ids import WILDCARD_HOSTS, Address, parse_address
 
-_LEADER_S = 0.5  # clients ask for the members just when a leader has died, so this is short
+# Short, because clients tend to list the members right after the leader has failed.
+_LEADER_TIMEOUT_S = 0.5
 
 
-async def member_list(call: Call, _request: Message) -> Message:
-    """List every member. This needs no leader, but only a leader tells who is a learner."""
-    node = call.node
+async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberListResponse:
+    """List all members. This works without a leader, but then cannot identify learners."""
     scheme = "https" if call.is_tls else "http"
-    roles = {member["name"]: member["role"] for member in await problem_seen_by_leader(call)}
-    known = (await call.ask("members")).result["members"]
-    urls = client_urls(node.settings, known, scheme, call.authority)
-    members = []
-    for member in known:
+    roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
+    members = (await call.request("members")).result["members"]
+    urls = client_urls(call.node.settings, members, scheme, call.authority)
+    response = pb.MemberListResponse(header=call.header(0))
+    for member in members:
         name = member["name"]
-        peer = member["peer_address"]
-        members.append(
-            {
-                "ID": node.member_id(name),
-                "name": name,
-                # Clients accept only these schemes, although the nodes speak no HTTP.
-                "peerURLs": [f"{scheme}://{peer}"] if peer else [],
-                "clientURLs": [urls[name]] if urls[name] and roles.get(name) != "invited" else [],
-                "isLearner": roles.get(name) in ("learner", "invited"),
-            }
+        peer_address = member["peer_address"]
+        has_joined = roles.get(name) != "invited"
+        response.members.append(
+            pb.Member(
+                ID=call.node.member_id(name),
+                name=name,
+                # Peers do not use HTTP, but etcd clients accept no other scheme.
+                peerURLs=[f"{scheme}://{peer_address}"] if peer_address else [],
+                clientURLs=[urls[name]] if urls[name] and has_joined else [],
+                isLearner=roles.get(name) == "learner" or not has_joined,
+            )
         )
-    return {"header": call.header(0), "members": members}
+    return response
 
 
-async def problem_seen_by_leader(call: Call) -> tuple[dict[str, Any], ...]:
-    """Return the members of the operation `member_list`; none if no leader answers at once."""
+async def fetch_members_from_leader(call: Call) -> tuple[dict[str, Any], ...]:
+    """Return the leader's member list, or an empty tuple if no leader responds promptly."""
     if call.node.has_leader:
         with suppress(RequestError):
-            async with call.window(Work.READ):
-                return tuple((await call.kv.request("member_list", _LEADER_S)).result["members"])
+            async with call.window(RequestKind.READ):
+                return tuple(
+                    (await call.kv.request("member_list", _LEADER_TIMEOUT_S)).result["members"]
+                )
     return ()
 
 
 def client_urls(
-    settings: PortSettings, members: list[dict[str, Any]], scheme: str, authority: str
+    settings: PortSettings, members: list[MemberInfo], scheme: str, authority: str
 ) -> dict[str, str]:
-    """Return the URL of each member's etcd port by its name; empty if it is not known.
+    """Map each member's name to the URL of its etcd port, or to "" if that is unknown.
 
-    --advertise-etcd decides. Otherwise another member is taken to listen like this one, on its own
-    host. `authority` is the address by which the client has come."""
+    --advertise-etcd takes precedence. Otherwise, each member is assumed to listen on its own host
+    with the same port number as this node. `authority` is the address that the client dialed.
+    """
     listen = settings.listen
-    came_by = _address_of(authority)
-    hosts = {member["name"]: _host_of(member) for member in members}
-    sharing = Counter(hosts.values())
-    is_remote = came_by is not None and not _is_loopback(came_by.host)
+    dialed_address = _parse_dialable_address(authority)
+    hosts = {member["name"]: _member_host(member) for member in members}
+    members_per_host = Counter(hosts.values())
+    is_remote = dialed_address is not None and not _is_loopback(dialed_address.host)
     urls = {}
     for name, host in hosts.items():
         is_usable = bool(host) and not (is_remote and _is_loopback(host))
         address = Address(host, listen.port)
         if name != settings.node:
-            is_usable &= sharing[host] == 1 and (
+            is_usable &= members_per_host[host] == 1 and (
                 _is_loopback(host) or not _is_loopback(listen.host)
             )
             urls[name] = f"{scheme}://{address}" if is_usable else ""
             continue
         if listen.host not in WILDCARD_HOSTS:
-            # A host name stays, because the port's certificate has it.
-            is_named = is_usable and not address.is_ip and not _is_loopback(listen.host)
-            address = address if is_named else listen
-        elif not is_usable or len(hosts) == 1:  # a single node may be behind a forwarded port
-            address = came_by or Address(host or "127.0.0.1", listen.port)
+            # Prefer a host name to the listen address, because the TLS certificate has the name.
+            use_host_name = is_usable and not address.is_ip and not _is_loopback(listen.host)
+            address = address if use_host_name else listen
+        elif not is_usable or len(hosts) == 1:  # A single node may be behind a forwarded port.
+            address = dialed_address or Address(host or "127.0.0.1", listen.port)
         urls[name] = f"{scheme}://{address}"
     return {name: settings.advertised.get(name, url) for name, url in urls.items()}
 
 
-def _host_of(member: dict[str, Any]) -> str:
-    """Return the host at which clients reach a member, else that for its peers, else ""."""
-    address = _address_of(member["client_address"]) or _address_of(member["peer_address"])
-    return "" if address is None else "127.0.0.1" if address.host == "localhost" else address.host
+def _member_host(member: MemberInfo) -> str:
+    """Return the host of a member's client address, or else of its peer address, or else ""."""
+    address = _parse_dialable_address(member["client_address"]) or _parse_dialable_address(
+        member["peer_address"]
+    )
+    if address is None:
+        return ""
+    return "127.0.0.1" if address.host == "localhost" else address.host
 
 
-def _address_of(text: str) -> Address | None:
-    """Return an address to which one can connect, or None."""
+def _parse_dialable_address(text: str) -> Address | None:
+    """Parse an address. Return None if it is invalid or a wildcard."""
     with suppress(Misconfigured):
         address = parse_address(text)
         return None if address.host in WILDCARD_HOSTS else address

@@ -1,166 +1,207 @@
 """etcd's KV service: Range, Put, DeleteRange, Txn and Compact.
 
-Writes go through the client's session, so each is executed once although the client repeats it
-after a change of leader. Every read is made as the caller, within the keys that the call names.
+Writes use the dkv client's session, so each is applied only once even if it is retried after a
+failover. All reads run as the caller, and only touch the keys in the request.
 """
 
+from contextlib import suppress
+
+from msgspec.structs import replace
+
 from dkv.errors import Compacted, ConditionFailed, RequestError
-from dkv.etcd.call import Call, Message
-from dkv.etcd.errors import OUT_OF_RANGE, EtcdError
-from dkv.etcd.services.ranges import RangeRead, bounds_of, key_bytes_max, pair_of, pairs_before
-from dkv.etcd.services.txn import TxnTooLarge, execute, put_arguments, unanswered
-from dkv.etcd.services.validation import (
-    KEY_NOT_FOUND,
-    check_key,
-    check_put,
-    check_range,
-    check_txn,
-    invalid,
+from dkv.etcd.call import Call
+from dkv.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.results import ListResult, parse_item, to_key_value
+from dkv.etcd.services.range_tree import KeyRange
+from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
+from dkv.etcd.services.txn import (
+    TxnTooLargeError,
+    commit_txn,
+    error_after_write,
+    execute_txn,
+    translate_put,
 )
+from dkv.etcd.services.validation import KEY_NOT_FOUND, check_key, check_put, check_range, check_txn
 from dkv.limits import MAX_TXN_KEYS
+from dkv.protocol import ops
 
-_GET_FIELDS = frozenset(("key", "limit", "serializable"))  # of a range that dkv's `get` can answer
-_RANGE_TRIES = 3
-_MOD = 2  # as the target of a compare
+_MAX_RANGE_ATTEMPTS = 3
 
 
-async def range_(call: Call, request: Message) -> Message:
+async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
+    """Read a key or a range of keys."""
     check_range(request)
-    key = request["key"]
-    serializable = request.get("serializable")
-    longest = key_bytes_max(call)
-    if request.keys() <= _GET_FIELDS and len(key) <= longest:
-        answer = await call.ask("get", key=key, serializable=serializable)
-        pairs = [pair_of((key, *answer.result))] if answer.result else []
-        return {"header": call.header(answer.revision), "kvs": pairs, "count": len(pairs)}
-    read = RangeRead(request, longest)
-    is_old = read.arguments["revision"] > 0
-    tries = 1
-    while True:
+    key = request.key
+    plain_get = pb.RangeRequest(key=key, limit=request.limit, serializable=request.serializable)
+    if request == plain_get and len(key) <= call.node.max_key_bytes:
+        reply = await call.execute(ops.Get(key=key, serializable=request.serializable))
+        kvs = [to_key_value(parse_item((key, *reply.result)))] if reply.result else []
+        return pb.RangeResponse(header=call.header(reply.revision), kvs=kvs, count=len(kvs))
+    for _ in range(_MAX_RANGE_ATTEMPTS - 1):
         try:
-            answer = await call.ask("list", serializable=serializable, **read.arguments)
-            response = await read.finish(call, answer.result)
-        except Compacted:  # between two pages, unless the caller has named the revision
-            if is_old or tries == _RANGE_TRIES:
+            return await _read_range(call, request)
+        except Compacted:
+            if request.revision > 0:
                 raise
-            tries += 1
+            # The store was compacted between two pages. Start over at the latest revision.
             call.account.resize_response(0)
-            continue
-        # Clients watch from the header's revision on, so for the present it is that of the pages.
-        return response | {"header": call.header(answer.result[4] if is_old else answer.revision)}
+    return await _read_range(call, request)
 
 
-async def put(call: Call, request: Message) -> Message:
-    check_put(request, call.node.facts["limits"])
-    try:
-        # The answer's own revision may be that of a later write in the same message.
-        revision = (await call.ask("put", **put_arguments(request))).result
-    except ConditionFailed as error:
-        raise invalid(KEY_NOT_FOUND) from error
-    response = {"header": call.header(revision)}
-    if request.get("prev_kv"):
-        try:
-            for pair in await pairs_before(call, request, revision):
-                response["prev_kv"] = pair
-        except (RequestError, EtcdError) as error:
-            raise unanswered(error) from error
+async def _read_range(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
+    reader = RangeReader(request, call.node.max_key_bytes)
+    reply = await call.execute(replace(reader.first_op, serializable=request.serializable))
+    first_page = ListResult(*reply.result)
+    # Clients start watches from the header's revision, so unless the request is for a specific
+    # revision, the header must have exactly the revision that was read.
+    revision = first_page.current_revision if request.revision > 0 else reply.revision
+    response = pb.RangeResponse(header=call.header(revision))
+    await reader.fill_response(call, first_page, response)
     return response
 
 
-async def delete_range(call: Call, request: Message) -> Message:
-    check_key(request)
+async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
+    """Write a key."""
+    check_put(request, call.node)
     try:
-        return await _delete_at_once(call, request)
-    except TxnTooLarge:
-        pass
-    try:
-        return await _delete_in_parts(call, request)
-    except (RequestError, EtcdError) as error:
-        raise unanswered(error) from error
-
-
-async def _delete_at_once(call: Call, request: Message) -> Message:
-    """Only a transaction tells the deletion's own revision, and takes one for 4,096 keys."""
-    response, revision = await execute(call, {"success": [{"request_delete_range": request}]})
-    deletion: Message = response["responses"][0]["response_delete_range"]
-    return deletion | {"header": call.header(revision)}
-
-
-async def _delete_in_parts(call: Call, request: Message) -> Message:
-    """Delete a range that is too large for one revision, from its start on."""
-    longest = key_bytes_max(call)
-    bounds = bounds_of(request, longest)
-    assert bounds
-    deleted = 0
-    pairs = []
-    limit = MAX_TXN_KEYS
-    while True:
-        start, end = bounds
-        page = await call.ask("list", start=start, end=end, limit=limit, keys_only=True)
-        items, _count, more = page.result[:3]
-        stop = items[-1][0] + b"\0" if more and items else end or b"\0"
-        is_last = not (more and items)
-        del page, items  # they are not charged, and the deletion may have to wait
+        # Use the result, because the reply's revision may belong to a later write in the batch.
+        revision = (await call.execute(translate_put(request))).result
+    except ConditionFailed as error:
+        raise invalid_argument(KEY_NOT_FOUND) from error
+    response = pb.PutResponse(header=call.header(revision))
+    if request.prev_kv:
         try:
-            part = await _delete_at_once(call, request | {"key": start, "range_end": stop})
-        except TxnTooLarge:  # keys were put since the list
-            limit = max(limit // 2, 1)
-            continue
-        deleted += part["deleted"]
-        pairs += part["prev_kvs"]
-        bounds = None if is_last else bounds_of(request | {"key": stop}, longest)
-        if not bounds:
-            return part | {"deleted": deleted, "prev_kvs": pairs}
+            for item in await read_previous_items(call, revision, request.key):
+                response.prev_kv.CopyFrom(to_key_value(item))
+        except (RequestError, EtcdError) as error:
+            raise error_after_write(error) from error
+    return response
 
 
-async def txn(call: Call, request: Message) -> Message:
-    check_txn(request, call.node.facts["limits"])
-    if response := await _compare_and_swap(call, request):
+async def delete_range(call: Call, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+    """Delete a key or a range. A range beyond the transaction limit takes several revisions."""
+    check_key(request.key)
+    response = pb.DeleteRangeResponse()
+    with suppress(TxnTooLargeError):
+        await _delete_atomically(call, request, response)
         return response
-    response, revision = await execute(call, request)
-    return response | {"header": call.header(revision)}
-
-
-async def _compare_and_swap(call: Call, request: Message) -> Message | None:
-    """Try "if the key is at this revision, put or delete it, else read it" as one plain write.
-    Returns None, and has changed nothing, if the request is another one or its compare fails.
-
-    Nearly all writes of Kubernetes have this shape. A transaction with a read must be alone in its
-    message, which costs the nodes three times as much."""
-    compares = request.get("compare", ())
-    then = request.get("success", ())
-    if len(compares) != 1 or len(then) != 1:
-        return None
-    compare = compares[0]
-    op = then[0]
-    key = compare["key"]
-    expected = compare.get("mod_revision", 0)
-    if compare.get("target") != _MOD or compare.get("result") or compare.get("range_end"):
-        return None
-    if expected < 0 or request.get("failure", []) not in ([], [{"request_range": {"key": key}}]):
-        return None
-    write = op.get("request_put") or op.get("request_delete_range")
-    if not write or write["key"] != key or not write.keys() <= {"key", "value", "lease"}:
-        return None
     try:
-        if "request_put" in op:
-            revision = (await call.ask("put", expected=expected, **put_arguments(write))).result
-            done: Message = {"response_put": {"header": {"revision": revision}}}
-        elif expected and len(key) <= key_bytes_max(call):
-            revision = (await call.ask("delete", key=key, expected=expected)).result
-            done = {"response_delete_range": {"header": {"revision": revision}, "deleted": 1}}
+        await _delete_in_batches(call, request, response)
+    except (RequestError, EtcdError) as error:
+        raise error_after_write(error) from error
+    return response
+
+
+async def _delete_atomically(
+    call: Call, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
+) -> None:
+    """Delete a range, and add the outcome to `response`.
+
+    Only a transaction deletes up to 4,096 keys in a single revision, and returns that revision.
+    """
+    deletion = pb.RequestOp(request_delete_range=request)
+    result = await commit_txn(call, pb.TxnRequest(success=[deletion]))
+    response.header.CopyFrom(call.header(result.revision))
+    response.deleted += result.changes
+    if request.prev_kv and result.changes:
+        try:
+            items = await read_previous_items(call, result.revision, request.key, request.range_end)
+        except (RequestError, EtcdError) as error:
+            raise error_after_write(error) from error
+        await move_items(items, response.prev_kvs)
+
+
+async def _delete_in_batches(
+    call: Call, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
+) -> None:
+    """Delete a range that is too large for one transaction, in key order."""
+    keys = clamp_range(request.key, request.range_end, call.node.max_key_bytes)
+    batch_size = MAX_TXN_KEYS
+    while keys is not None:
+        split_key = await _find_split_key(call, keys, batch_size)
+        batch = pb.DeleteRangeRequest(
+            key=keys.start, range_end=split_key or keys.end or b"\0", prev_kv=request.prev_kv
+        )
+        try:
+            await _delete_atomically(call, batch, response)
+        except TxnTooLargeError:  # Keys were added after the batch was chosen.
+            batch_size = max(batch_size // 2, 1)
+            continue
+        if split_key is None:
+            return
+        keys = clamp_range(split_key, request.range_end, call.node.max_key_bytes)
+
+
+async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes | None:
+    """Return the exclusive end of a range's first batch, or None if there is only one batch."""
+    op = ops.List(start=keys.start, end=keys.end, limit=batch_size, keys_only=True)
+    page = ListResult(*(await call.execute(op)).result)
+    return parse_item(page.rows[-1]).key + b"\0" if page.token and page.rows else None
+
+
+async def txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
+    """Run a transaction."""
+    check_txn(request, call.node)
+    return await _try_compare_and_swap(call, request) or await execute_txn(call, request)
+
+
+def _is_compare_and_swap(request: pb.TxnRequest) -> bool:
+    """Match "if the key is at this mod revision, put or delete it, else optionally read it"."""
+    if len(request.compare) != 1 or len(request.success) != 1:
+        return False
+    (compare,) = request.compare
+    (op,) = request.success
+    if compare.target != pb.Compare.MOD or compare.result != pb.Compare.EQUAL:
+        return False
+    if compare.range_end or compare.mod_revision < 0:
+        return False
+    plain_get = pb.RequestOp(request_range=pb.RangeRequest(key=compare.key))
+    if list(request.failure) not in ([], [plain_get]):
+        return False
+    if op.HasField("request_put"):
+        write = op.request_put
+        has_options = write.prev_kv or write.ignore_value or write.ignore_lease
+        return write.key == compare.key and not has_options
+    return op.request_delete_range == pb.DeleteRangeRequest(key=compare.key)
+
+
+async def _try_compare_and_swap(call: Call, request: pb.TxnRequest) -> pb.TxnResponse | None:
+    """Run a compare-and-swap transaction as a plain conditional write.
+
+    Nearly all writes of Kubernetes have this shape. A transaction that contains a read cannot be
+    batched with other requests, which makes it three times as expensive for the nodes.
+
+    Returns:
+        None, without having changed anything, if the request has another shape or its compare
+        is false.
+    """
+    if not _is_compare_and_swap(request):
+        return None
+    (compare,) = request.compare
+    (op,) = request.success
+    response_op = pb.ResponseOp()
+    try:
+        if op.HasField("request_put"):
+            reply = await call.execute(translate_put(op.request_put, compare.mod_revision))
+            response_op.response_put.header.revision = reply.result
+        elif compare.mod_revision and len(compare.key) <= call.node.max_key_bytes:
+            reply = await call.execute(ops.Delete(key=compare.key, expected=compare.mod_revision))
+            response_op.response_delete_range.header.revision = reply.result
+            response_op.response_delete_range.deleted = 1
         else:
             return None
     except ConditionFailed:
         return None
-    return {"header": call.header(revision), "succeeded": True, "responses": [done]}
+    return pb.TxnResponse(header=call.header(reply.result), succeeded=True, responses=[response_op])
 
 
-async def compact(call: Call, request: Message) -> Message:
-    """`physical` changes nothing: each node deletes the old versions when it has time."""
-    revision = request.get("revision", 0)
-    # dkv accepts a revision that is compacted already. With 0 it only tells where history begins.
-    compacted = (await call.ask("compact", revision=0)).result[0]
-    if revision < 0 or 0 < compacted >= revision:
+async def compact(call: Call, request: pb.CompactionRequest) -> pb.CompactionResponse:
+    """Compact the history. `physical` is ignored: nodes delete old versions in the background."""
+    # Unlike etcd, dkv accepts an already compacted revision, so check for that here. Compacting
+    # to revision 0 changes nothing, and returns the current compact revision.
+    (compact_revision,) = (await call.execute(ops.Compact(revision=0))).result
+    if request.revision < 0 or (compact_revision and request.revision <= compact_revision):
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
-    return {"header": call.header((await call.ask("compact", revision=revision)).revision)}
+    reply = await call.execute(ops.Compact(revision=request.revision))
+    return pb.CompactionResponse(header=call.header(reply.revision))

@@ -1,4 +1,4 @@
-"""etcd's Lease service. Its leases are dkv's, with the same ids; TTLs are whole seconds."""
+"""etcd's Lease service. etcd leases are dkv leases with the same IDs, and TTLs in whole seconds."""
 
 import asyncio
 import random
@@ -6,137 +6,162 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from dkv.client import Code, Rejected
-from dkv.etcd.call import Call, Message
-from dkv.etcd.errors import OUT_OF_RANGE, EtcdError
+from dkv.etcd.call import Call
+from dkv.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.services.validation import check_lease, invalid
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.results import LeaseRow
+from dkv.etcd.services.validation import check_lease
 from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
+from dkv.protocol import ops
 
-# Twice what its task and request take: Python cannot reuse the memory of small objects for large
-# ones while a few of them survive.
+# The memory charged per pending renewal. This is twice the size of its task and request, to allow
+# for fragmentation: a few surviving small objects keep Python from reusing a whole block.
 _RENEWAL_BYTES = 12 * KIB
-_RENEWALS_IF_SHORT = 32  # unanswered, of one stream, while half of its user's memory is taken
-_RANDOM_BITS = 10  # after the microseconds, which fit into the other 52 until the year 2112
+# The limit of pending renewals per stream while its user has used up half of the memory budget.
+_MAX_RENEWALS_UNDER_PRESSURE = 32
+# A lease ID is 52 bits of Unix microseconds, which last until 2112, followed by these bits.
+_RANDOM_BITS = 10
 
 
-class LeaseIds:
-    """Draws ids that rise, as etcd's do. Two ports rarely draw the same."""
+class LeaseIdGenerator:
+    """Generates increasing lease IDs, as etcd does. Collisions between nodes are rare."""
 
     def __init__(self, _node: NodeView) -> None:
-        self._last = 0
+        self._last_id = 0
 
-    def draw(self) -> int:
-        now = time.time_ns() // 1_000 << _RANDOM_BITS | random.getrandbits(_RANDOM_BITS)
-        self._last = max(now, self._last + 1)
-        return self._last
+    def generate(self) -> int:
+        """Return a new ID."""
+        now_us = time.time_ns() // 1_000
+        candidate = now_us << _RANDOM_BITS | random.getrandbits(_RANDOM_BITS)
+        self._last_id = max(candidate, self._last_id + 1)
+        return self._last_id
 
 
-async def grant(call: Call, request: Message) -> Message:
-    """Grant a lease. The node raises a TTL to its minimum."""
-    given = request.get("ID", 0)
-    ttl_ms = max(request.get("TTL", 0), 0) * 1_000
+async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
+    """Grant a lease. The node rounds a short TTL up to its minimum."""
+    ttl_ms = max(request.TTL, 0) * 1_000
     if ttl_ms > MAX_LEASE_TTL_MS:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: too large lease TTL")
-    if not 0 <= given <= MAX_LEASE_ID:
-        raise invalid("dkv's lease IDs are from 1 to 2^62-1: send 0, and the server draws one")
+    if not 0 <= request.ID <= MAX_LEASE_ID:
+        raise invalid_argument(
+            "dkv's lease IDs are from 1 to 2^62-1: send 0, and the server draws one"
+        )
     while True:
-        lease = given or call.node.part(LeaseIds).draw()
+        lease = request.ID or call.node.singleton(LeaseIdGenerator).generate()
         try:
-            granted_ms, revision = await call.ask("grant", lease=lease, ttl_ms=ttl_ms)
-            return {"header": call.header(revision), "ID": lease, "TTL": granted_ms // 1_000}
+            granted_ms, revision = await call.execute(ops.Grant(lease=lease, ttl_ms=ttl_ms))
+            return pb.LeaseGrantResponse(
+                header=call.header(revision), ID=lease, TTL=granted_ms // 1_000
+            )
         except Rejected as error:
-            if given or error.code is not Code.LEASE_EXISTS:
+            if request.ID or error.code is not Code.LEASE_EXISTS:
                 raise
 
 
-async def revoke(call: Call, request: Message) -> Message:
-    """End a lease, and delete its keys in one revision."""
-    lease = request.get("ID", 0)
-    check_lease(lease, least=1)
-    return {"header": call.header((await call.ask("revoke", lease=lease)).revision)}
+async def revoke(call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+    """Revoke a lease, and delete its keys in one revision."""
+    check_lease(request.ID)
+    reply = await call.execute(ops.Revoke(lease=request.ID))
+    return pb.LeaseRevokeResponse(header=call.header(reply.revision))
 
 
-async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGenerator[Message, None]:
-    """Renew leases, and answer in the order of the requests.
+async def keep_alive(
+    call: Call, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
+) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
+    """Renew leases, and respond in request order.
 
-    A node collects renewals for up to 250 ms, so they run at the same time. While
-    ETCD_MAX_RENEWALS of them wait to be answered, no further request is read."""
-    renewals: asyncio.Queue[asyncio.Task[Message] | None] = asyncio.Queue()
+    The node batches renewals for up to 250 ms, so they must run concurrently. While too many are
+    pending, no further requests are read.
+    """
+    renewals: asyncio.Queue[asyncio.Task[pb.LeaseKeepAliveResponse] | None] = asyncio.Queue()
     budget = call.account.budget
-    answered = asyncio.Event()
-    unanswered = 0
+    response_sent = asyncio.Event()
+    pending_count = 0
 
-    def has_room() -> bool:
-        is_short = budget.held_bytes > budget.port.limits.user_bytes // 2
-        return unanswered < (_RENEWALS_IF_SHORT if is_short else ETCD_MAX_RENEWALS)
+    def has_capacity() -> bool:
+        if budget.used_bytes > budget.port.limits.user_bytes // 2:
+            return pending_count < _MAX_RENEWALS_UNDER_PRESSURE
+        return pending_count < ETCD_MAX_RENEWALS
 
-    async def read() -> None:
-        nonlocal unanswered
+    async def read_requests() -> None:
+        nonlocal pending_count
         try:
             async for request in requests:
                 call.account.charge(_RENEWAL_BYTES)
-                renewals.put_nowait(asyncio.create_task(_renew(call, request.get("ID", 0))))
-                unanswered += 1
-                while not has_room():
-                    answered.clear()
-                    await answered.wait()
+                renewals.put_nowait(asyncio.create_task(_renew(call, request.ID)))
+                pending_count += 1
+                while not has_capacity():
+                    response_sent.clear()
+                    await response_sent.wait()
         finally:
             renewals.put_nowait(None)
 
-    reader = asyncio.create_task(read())
+    reader = asyncio.create_task(read_requests())
     try:
         while renewal := await renewals.get():
             yield await renewal
             call.account.charge(-_RENEWAL_BYTES)
-            unanswered -= 1
-            answered.set()
-        await reader  # it raises if a request was bad
+            pending_count -= 1
+            response_sent.set()
+        await reader  # Raises if a request was invalid.
     finally:
-        left = [reader, *filter(None, [renewals.get_nowait() for _ in range(renewals.qsize())])]
-        for task in left:
+        tasks: list[asyncio.Task[object]] = [reader]
+        while not renewals.empty():
+            if renewal := renewals.get_nowait():
+                tasks.append(renewal)
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def time_to_live(call: Call, request: Message) -> Message:
-    """Tell how many whole seconds a lease has left; -1 if it has ended."""
-    lease = request.get("ID", 0)
-    keys = list[bytes]()
-    token = b""
+async def time_to_live(
+    call: Call, request: pb.LeaseTimeToLiveRequest
+) -> pb.LeaseTimeToLiveResponse:
+    """Return a lease's remaining TTL in whole seconds, or -1 if the lease does not exist."""
+    lease = request.ID
     if not 0 < lease <= MAX_LEASE_ID:
-        return {"header": await _present_header(call), "ID": lease, "TTL": -1}
+        return pb.LeaseTimeToLiveResponse(header=await _read_header(call), ID=lease, TTL=-1)
+    keys: list[bytes] = []
+    token = b""
     while True:
-        (rows, token), revision = await call.ask("leases", lease=lease, token=token)
-        reply = {"header": call.header(revision), "ID": lease, "TTL": -1}
+        (rows, token), revision = await call.execute(ops.Leases(lease=lease, token=token))
+        header = call.header(revision)
         if not rows:
-            return reply
-        _lease, ttl_ms, left_ms, _owner, _count, more_keys = rows[0][:6]
-        keys += more_keys if request.get("keys") else ()
+            return pb.LeaseTimeToLiveResponse(header=header, ID=lease, TTL=-1)
+        row = LeaseRow(*rows[0])
+        if request.keys:
+            keys += row.keys
         if not (token and keys):
-            # Some time has passed since the entry from which `left_ms` counts.
-            left = max(left_ms - 1, 0) // 1_000
-            return reply | {"TTL": left, "grantedTTL": ttl_ms // 1_000, "keys": keys}
+            # `remaining_ms` is as of the last log entry, so the true value is always lower.
+            remaining_s = max(row.remaining_ms - 1, 0) // 1_000
+            return pb.LeaseTimeToLiveResponse(
+                header=header, ID=lease, TTL=remaining_s, grantedTTL=row.ttl_ms // 1_000, keys=keys
+            )
 
 
-async def list_leases(call: Call, _request: Message) -> Message:
-    """List the leases in the order in which they would expire, as etcd does."""
-    found = []
+async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
+    """List the leases in order of expiry, as etcd does."""
+    leases: list[LeaseRow] = []
     token = b""
     while True:
-        (rows, token), revision = await call.ask("leases", token=token)
-        found += [(left_ms, lease) for lease, _ttl_ms, left_ms, *_more in rows]
+        (rows, token), revision = await call.execute(ops.Leases(token=token))
+        leases += [LeaseRow(*row) for row in rows]
         if not token:
-            leases = [{"ID": lease} for _left_ms, lease in sorted(found)]
-            return {"header": call.header(revision), "leases": leases}
+            break
+    leases.sort(key=lambda lease: (lease.remaining_ms, lease.id))
+    statuses = (pb.LeaseStatus(ID=lease.id) for lease in leases)
+    return pb.LeaseLeasesResponse(header=call.header(revision), leases=statuses)
 
 
-async def _renew(call: Call, lease: int) -> Message:
+async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
     if not 0 < lease <= MAX_LEASE_ID:
-        return {"header": await _present_header(call), "ID": lease, "TTL": 0}
-    ttl_ms, revision = await call.ask("renew", lease=lease)
-    return {"header": call.header(revision), "ID": lease, "TTL": ttl_ms // 1_000}
+        return pb.LeaseKeepAliveResponse(header=await _read_header(call), ID=lease, TTL=0)
+    ttl_ms, revision = await call.execute(ops.Renew(lease=lease))
+    return pb.LeaseKeepAliveResponse(header=call.header(revision), ID=lease, TTL=ttl_ms // 1_000)
 
 
-async def _present_header(call: Call) -> Message:
-    """For a request about an id that no lease can have. Every user may ask for a lease."""
-    return call.header((await call.ask("leases", lease=MAX_LEASE_ID)).revision)
+async def _read_header(call: Call) -> pb.ResponseHeader:
+    """Return a header with the current revision, using a lookup that every user may make."""
+    reply = await call.execute(ops.Leases(lease=MAX_LEASE_ID))
+    return call.header(reply.revision)

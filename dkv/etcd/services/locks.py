@@ -1,8 +1,8 @@
 """etcd's Lock and Election services. An election is a lock whose keys have values.
 
-A contender puts the key NAME/LEASE, with its lease in hex, and the oldest key under NAME/ holds the
-lock. etcd's clients and `dkv.client.lock` use the same keys, so they all exclude each other.
-Everything is asked as the user, who needs only a grant to write NAME/.
+A contender puts the key NAME/LEASE, with its lease ID in hex, and the oldest key under NAME/ holds
+the lock. etcd's client libraries and `dkv.client` use the same keys, so they exclude each other.
+All requests run as the caller, who only needs write permission for NAME/.
 """
 
 import asyncio
@@ -13,280 +13,331 @@ from copy import copy
 from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Item, RequestError, Unavailable
-from dkv.etcd.budgets import Work, size_in_memory
-from dkv.etcd.call import Call, Message
+from dkv.etcd.budgets import RequestKind
+from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.proto.reflection import estimate_message_bytes
+from dkv.etcd.results import ListResult, TxnResult, parse_item, to_key_value
 from dkv.etcd.services import leases
-from dkv.etcd.services.ranges import pair_of
 from dkv.etcd.services.validation import check_key, check_put
 from dkv.etcd.services.watch import watch
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.txn import Txn
+from dkv.protocol.txn import Compare, Txn
 
-_OWN_LEASE_S = 60  # of a request without a lease, as in etcd
+_DEFAULT_LEASE_TTL_S = 60  # For requests without a lease, as in etcd.
 _RETRY_S = 0.1
-_ACQUIRED_KEPT = 1_000
+_MAX_RECENT_HOLDERS = 1_000
 
 
-class _Joined(NamedTuple):
-    """A call's key: the revisions of its creation and of its last put."""
+class _Contender(NamedTuple):
+    """The key that a call has created, or has taken over from an earlier call."""
 
-    created: int
-    revision: int
+    create_revision: int
+    mod_revision: int
     is_new: bool
 
 
-class Acquired(deque[int]):
-    """The creation revisions of the last keys that got their lock at this port. If such a holder
-    asks again, nothing is written, as in etcd."""
+class _QueuePosition(NamedTuple):
+    """A contender's key and the next older key, at `revision`. Either may be missing."""
+
+    item: Item | None
+    predecessor: Item | None
+    revision: int
+
+
+class RecentHolders(deque[int]):
+    """The create revisions of the keys that most recently acquired a lock through this port.
+
+    If such a holder repeats its request, nothing is written, as in etcd.
+    """
 
     def __init__(self, _node: NodeView) -> None:
-        super().__init__(maxlen=_ACQUIRED_KEPT)
+        super().__init__(maxlen=_MAX_RECENT_HOLDERS)
 
 
-class Withdrawals(dict[bytes, asyncio.Task[None]]):
-    """The deletions that are under way for calls that have ended, by key."""
+class CleanupTasks(dict[bytes, asyncio.Task[None]]):
+    """The running tasks that delete the keys of cancelled or failed calls, by key."""
 
     def __init__(self, _node: NodeView) -> None:
         super().__init__()
 
-    def begin(self, key: bytes, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self[key] = asyncio.create_task(work)
-        task.add_done_callback(lambda _: self.get(key) is task and self.pop(key))
-        return task
+    def start(self, key: bytes, cleanup: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a cleanup, and track it until it is done."""
+
+        def forget(task: asyncio.Task[None]) -> None:
+            if self.get(key) is task:
+                del self[key]
+
+        self[key] = asyncio.create_task(cleanup)
+        self[key].add_done_callback(forget)
+        return self[key]
 
 
 # -- Lock ----------------------------------------------------------------------------------------
-async def lock(call: Call, request: Message) -> Message:
+async def lock(call: Call, request: pb.LockRequest) -> pb.LockResponse:
     """Wait for a lock, and return the key that holds it."""
-    own, revision = await _acquire(call, request)
-    return {"header": call.header(revision), "key": own.key}
+    item, revision = await _acquire(call, request.name + b"/", request.lease)
+    return pb.LockResponse(header=call.header(revision), key=item.key)
 
 
-async def unlock(call: Call, request: Message) -> Message:
-    """Delete the key of a lock."""
-    check_key(request)
-    deleted_at, revision = await call.ask("delete", key=request["key"])
-    return {"header": call.header(deleted_at or revision)}
+async def unlock(call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
+    """Release a lock by deleting its key."""
+    check_key(request.key)
+    delete_revision, revision = await call.execute(ops.Delete(key=request.key))
+    return pb.UnlockResponse(header=call.header(delete_revision or revision))
 
 
 # -- Election ------------------------------------------------------------------------------------
-async def campaign(call: Call, request: Message) -> Message:
-    """Wait until a candidate leads. If its lease has campaigned before, it keeps its place."""
-    own, revision = await _acquire(call, request, request.get("value", b""))
-    key = {"name": request.get("name", b""), "key": own.key, "rev": own.created, "lease": own.lease}
-    return {"header": call.header(revision), "leader": key}
+async def campaign(call: Call, request: pb.CampaignRequest) -> pb.CampaignResponse:
+    """Wait to become the leader. A repeated campaign with the same lease keeps its position."""
+    item, revision = await _acquire(call, request.name + b"/", request.lease, request.value)
+    leader_key = pb.LeaderKey(name=request.name, key=item.key, rev=item.created, lease=item.lease)
+    return pb.CampaignResponse(header=call.header(revision), leader=leader_key)
 
 
-async def proclaim(call: Call, request: Message) -> Message:
-    """Give the leader's key another value."""
-    leader_key = _leader_key(request)
-    value = request.get("value", b"")
-    key = leader_key["key"]
-    lease = leader_key.get("lease", 0)
-    check_put({"key": key, "value": value, "lease": lease}, call.node.facts["limits"])
-    put = "put", key, value, None, lease, not lease  # without a lease it keeps the key's
-    succeeded, revision = await _if_created(call, key, leader_key.get("rev", 0), put)
-    if not succeeded:
+async def proclaim(call: Call, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
+    """Update the leader's value."""
+    _check_leader_key(request)
+    key = request.leader.key
+    lease = request.leader.lease
+    check_put(pb.PutRequest(key=key, value=request.value, lease=lease), call.node)
+    put = ops.Put(key=key, value=request.value, lease=lease, keep_lease=not lease)
+    result = await _write_if_created_at(call, request.leader.rev, put)
+    if not result.succeeded:
         raise EtcdError(UNKNOWN, "election: not leader")
-    return {"header": call.header(revision)}
+    return pb.ProclaimResponse(header=call.header(result.revision))
 
 
-async def resign(call: Call, request: Message) -> Message:
-    """Delete the leader's key, unless it was deleted before."""
-    leader_key = _leader_key(request)
-    key = leader_key["key"]
-    _done, revision = await _if_created(call, key, leader_key.get("rev", 0), ("delete", key))
-    return {"header": call.header(revision)}
+async def resign(call: Call, request: pb.ResignRequest) -> pb.ResignResponse:
+    """Delete the leader's key, unless it has already been deleted or recreated."""
+    _check_leader_key(request)
+    result = await _write_if_created_at(call, request.leader.rev, ops.Delete(request.leader.key))
+    return pb.ResignResponse(header=call.header(result.revision))
 
 
-async def leader(call: Call, request: Message) -> Message:
+async def leader(call: Call, request: pb.LeaderRequest) -> pb.LeaderResponse:
     """Return the leader's key and value."""
-    item, revision = await _read_leader(call, _prefix_of(request))
+    item, revision = await _read_leader(call, request.name + b"/")
     if item is None:
         raise EtcdError(UNKNOWN, "election: no leader")
-    return {"header": call.header(revision), "kv": pair_of(item)}
+    return pb.LeaderResponse(header=call.header(revision), kv=to_key_value(item))
 
 
-async def observe(call: Call, request: Message) -> AsyncGenerator[Message, None]:
-    """Tell the leader's key and each put of it, then those of the next leader."""
-    prefix = _prefix_of(request)
+async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
+    """Stream each value of the current leader, and then those of each following leader."""
+    prefix = request.name + b"/"
     sent_revision = 0
+    # Values are only charged to the user's memory budget until they are sent, so no local variable
+    # may keep one alive while this generator waits.
     while True:
         item, revision = await _read_leader(call, prefix)
-        key = None if item is None else item.key
-        response: Message = {}
+        leader_key = None if item is None else item.key
+        unsent = []
         if item is not None and item.key_revision != sent_revision:
             sent_revision = item.key_revision
-            response = {"header": call.header(revision), "kv": pair_of(item)}
-            call.collect(size_in_memory(response))
-        del item  # its value is charged only until it is sent
-        if response:
-            yield response
-        async with aclosing(_events_after(call, prefix, revision)) as events:
+            unsent.append(pb.LeaderResponse(header=call.header(revision), kv=to_key_value(item)))
+            call.charge_response(estimate_message_bytes(unsent[0]))
+        del item
+        if unsent:
+            yield unsent.pop()
+        async with aclosing(_watch_prefix(call, prefix, revision + 1)) as events:
             async for event in events:
-                key = key or event["kv"]["key"]  # without candidates, the first one leads
-                if event["kv"]["key"] == key:
-                    if event.get("type"):  # a deletion
-                        break
-                    sent_revision = event["kv"]["mod_revision"]
-                    yield {"header": call.header(sent_revision), "kv": event["kv"]}
-                del event  # it is charged only until the next one is requested
+                leader_key = leader_key or event.kv.key  # The first candidate wins a vacant seat.
+                is_leader = event.kv.key == leader_key
+                is_deletion = event.type == pb.Event.DELETE
+                if is_leader and not is_deletion:
+                    sent_revision = event.kv.mod_revision
+                    yield pb.LeaderResponse(header=call.header(sent_revision), kv=event.kv)
+                del event
+                if is_leader and is_deletion:
+                    break
 
 
-async def _events_after(call: Call, prefix: bytes, revision: int) -> AsyncGenerator[Message, None]:
-    """Yield the events of a prefix, and end if the next ones are compacted.
+async def _watch_prefix(
+    call: Call, prefix: bytes, start_revision: int
+) -> AsyncGenerator[pb.Event, None]:
+    """Yield the events under a prefix. Stop if the next events have been compacted.
 
-    They come from the Watch service, which charges them. The client library's watch would buffer
-    whole revisions outside the user's budget.
+    This uses the Watch service, which charges the events to the user. The dkv client's watch would
+    buffer whole revisions outside the user's budget.
     """
 
-    async def requests() -> AsyncGenerator[Message, None]:
-        keys = {"key": prefix, "range_end": end_of_prefix(prefix)}
-        yield {"create_request": {**keys, "start_revision": revision + 1}}
+    async def requests() -> AsyncGenerator[pb.WatchRequest, None]:
+        create = pb.WatchCreateRequest(
+            key=prefix, range_end=end_of_prefix(prefix), start_revision=start_revision
+        )
+        yield pb.WatchRequest(create_request=create)
 
     async with aclosing(watch(call, requests())) as responses:
         async for response in responses:
-            if reason := response.get("cancel_reason"):
-                await _read_leader(call, prefix)  # raises the usual error if permission was lost
-                raise EtcdError(UNAVAILABLE, reason)
-            if response.get("canceled"):
+            if response.cancel_reason:
+                await _read_leader(call, prefix)  # Raises the usual error if permission was lost.
+                raise EtcdError(UNAVAILABLE, response.cancel_reason)
+            if response.canceled:
                 return
-            events = deque(response.pop("events", ()))
-            while events:
-                yield events.popleft()
+            # A response is only charged until the next is requested, and a leftover reference to
+            # any of its events would keep all of it in memory.
+            for index in range(len(response.events)):
+                yield response.events[index]
+            del response
 
 
-# -- the queue -----------------------------------------------------------------------------------
-async def _acquire(call: Call, request: Message, value: bytes | None = None) -> tuple[Item, int]:
-    """Return the own key once it is the oldest, and the revision at which it was. A call that ends
-    before that deletes the key. With `value`, a key that exists gets that value."""
-    prefix = _prefix_of(request)
-    withdrawals = call.node.part(Withdrawals)
-    lease = request.get("lease", 0) or (await leases.grant(call, {"TTL": _OWN_LEASE_S}))["ID"]
+# -- The queue of contenders ---------------------------------------------------------------------
+async def _acquire(
+    call: Call, prefix: bytes, lease: int, value: bytes | None = None
+) -> tuple[Item, int]:
+    """Put the caller's key, and wait until it is the oldest. Delete it if the call is aborted.
+
+    Args:
+        call: The Lock or Campaign call.
+        prefix: The prefix of all contenders' keys.
+        lease: The caller's lease, or 0 to grant one.
+        value: The key's value. None keeps the value of an existing key.
+
+    Returns:
+        The caller's key, and a revision at which it held the lock.
+    """
+    cleanups = call.node.singleton(CleanupTasks)
+    if not lease:
+        lease = (await leases.grant(call, pb.LeaseGrantRequest(TTL=_DEFAULT_LEASE_TTL_S))).ID
     key = b"%b%x" % (prefix, lease)
-    check_put({"key": key, "value": value or b"", "lease": lease}, call.node.facts["limits"])
-    if key in withdrawals:  # the client tries again: the key must not vanish after it is told
-        await asyncio.wait([withdrawals[key]])
-    # The put outlasts a short deadline, because only its answer tells which key to delete.
-    patient = copy(call)
-    patient.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
-    joining = asyncio.create_task(_join(patient, key, lease, value))
+    check_put(pb.PutRequest(key=key, value=value or b"", lease=lease), call.node)
+    if key in cleanups:
+        # This is a retry. The earlier call must not delete the key after this call has succeeded.
+        await asyncio.wait([cleanups[key]])
+    # The put must outlive a short deadline, because the cleanup needs its result.
+    put_call = copy(call)
+    put_call.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
+    enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
     has_waited = False
     try:
-        created = (await asyncio.shield(joining)).created
+        create_revision = (await asyncio.shield(enqueue_task)).create_revision
         while True:
             try:
-                async with call.window(Work.READ):
-                    own, before, revision = await _read_place(call, prefix, key, created)
-                if own is None or own.lease != lease:
+                async with call.window(RequestKind.READ):
+                    position = await _read_position(call, prefix, key, create_revision)
+                if position.item is None or position.item.lease != lease:
                     raise EtcdError(UNKNOWN, "mutex: session is expired")
-                if before is None:
-                    call.node.part(Acquired).append(created)
-                    return own, revision
+                if position.predecessor is None:
+                    call.node.singleton(RecentHolders).append(create_revision)
+                    return position.item, position.revision
                 has_waited = True
-                # Its deletion proves nothing: it may have been a waiter that gave up.
-                async with call.kv.watch(before.key, revision=revision + 1, only="deletes") as ends:
-                    await anext(ends)
-            except (Unavailable, Compacted):  # a contender keeps its place during an outage
+                # Check again after the deletion: the predecessor may be a waiter that gave up.
+                async with call.kv.watch(
+                    position.predecessor.key, revision=position.revision + 1, only="deletes"
+                ) as deletions:
+                    await anext(deletions)
+            except (Unavailable, Compacted):  # A contender keeps its position during an outage.
                 await asyncio.sleep(_RETRY_S)
     except BaseException:
-        withdrawal = _withdraw(call, key, lease, joining, has_waited)
-        await asyncio.wait([withdrawals.begin(key, withdrawal)])
+        cleanup = _dequeue(call, key, lease, enqueue_task, has_waited)
+        await asyncio.wait([cleanups.start(key, cleanup)])
         raise
 
 
-async def _join(call: Call, key: bytes, lease: int, value: bytes | None) -> _Joined:
-    """Put a key, or take over that of an earlier call."""
-    put = "put", key, value or b"", None, lease
-    txn = Txn((("created", "=", 0, key),), (put,), (("get", key),))
-    (is_new, results, revision, *_more), _ = await call.ask("txn", body=txn)
-    if is_new:
-        return _Joined(revision, revision, is_new=True)
-    item = Item(key, *results[0][:7])
-    revision = item.key_revision
+async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _Contender:
+    """Create a contender's key, or take over the key of an earlier call with the same lease."""
+    txn = Txn(
+        compares=(Compare("created", "=", 0, key),),
+        then=(ops.Put(key=key, value=value or b"", lease=lease),),
+        otherwise=(ops.Get(key),),
+    )
+    result = TxnResult(*(await call.request("txn", body=txn)).result)
+    if result.succeeded:
+        return _Contender(result.revision, result.revision, is_new=True)
+    (get_result,) = result.results
+    item = parse_item((key, *get_result))
+    mod_revision = item.key_revision
     value = item.value if value is None else value
-    # The earlier call may still run, also at another port. After a put it cannot delete the key.
-    if value != item.value or item.created not in call.node.part(Acquired):
-        keeping_lease = "put", key, value, None, 0, True
-        _done, revision = await _if_created(call, key, item.created, keeping_lease)
-    return _Joined(item.created, revision, is_new=False)
+    # The earlier call may still be running, possibly on another node. Rewriting the key changes
+    # its mod revision, which stops that call's cleanup from deleting it.
+    if value != item.value or item.created not in call.node.singleton(RecentHolders):
+        put = ops.Put(key=key, value=value or b"", keep_lease=True)
+        mod_revision = (await _write_if_created_at(call, item.created, put)).revision
+    return _Contender(item.created, mod_revision, is_new=False)
 
 
-async def _withdraw(
-    call: Call, key: bytes, lease: int, joining: asyncio.Task[_Joined], has_waited: bool
+async def _dequeue(
+    call: Call, key: bytes, lease: int, enqueue_task: asyncio.Task[_Contender], has_waited: bool
 ) -> None:
-    """Delete the key of a call that has ended. The key stays if another call with this lease may
-    hold the lock. If the cluster does not answer, the key ends with its lease."""
+    """Delete the key of an aborted call, unless another call with this lease may hold the lock.
+
+    If the cluster is unavailable, the key remains until its lease expires.
+    """
     with suppress(EtcdError, RequestError):
-        created, revision, is_new = await joining
-        if is_new or has_waited:
-            delete = (("delete", key),)
-            if_lost = Txn((("created", "=", created, key), ("lease", "!=", lease, key)), delete, ())
-            txn = Txn((("revision", "=", revision, key),), delete, (("txn", if_lost),))
-            async with call.window(Work.WRITE):
+        contender = await enqueue_task
+        if contender.is_new or has_waited:
+            is_unchanged = Compare("revision", "=", contender.mod_revision, key)
+            is_same_key = Compare("created", "=", contender.create_revision, key)
+            has_lost_lease = Compare("lease", "!=", lease, key)
+            delete = ops.Delete(key)
+            fallback = Txn(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
+            txn = Txn(compares=(is_unchanged,), then=(delete,), otherwise=(fallback,))
+            async with call.window(RequestKind.WRITE):
                 await call.kv.request("txn", body=txn)
 
 
-async def _read_place(
-    call: Call, prefix: bytes, key: bytes, created: int
-) -> tuple[Item | None, Item | None, int]:
-    """Return the own key, the one before it in the queue, and the revision. Values are left out."""
-    own = before = None
+async def _read_position(
+    call: Call, prefix: bytes, key: bytes, create_revision: int
+) -> _QueuePosition:
+    """Find a contender's key and its predecessor, without reading values."""
+    own_item = None
+    predecessor = None
     token = b""
     while True:
         page = await call.kv.page(prefix, keys_only=True, token=token)
         for item in page.items:
-            if (item.key, item.created) == (key, created):
-                own = item
-            elif (before.created if before else 0) < item.created < created:
-                before = item
+            if item.key == key and item.created == create_revision:
+                own_item = item
+            elif (predecessor.created if predecessor else 0) < item.created < create_revision:
+                predecessor = item
         if not (token := page.token):
-            return own, before, page.revision
+            return _QueuePosition(own_item, predecessor, page.revision)
 
 
 async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
-    """Return the oldest key with a prefix, and the revision."""
-    arguments = {"start": prefix, "end": end_of_prefix(prefix), "keys_only": True}
+    """Return the oldest item under a prefix, and the revision at which it was read."""
     while True:
-        with suppress(Compacted):  # between two reads
-            oldest: list[tuple[int, bytes]] = []
-            token = b""
-            while True:
-                (items, _count, token, *_), revision = await call.ask(
-                    "list", token=token, **arguments
-                )
-                oldest = sorted([*oldest, *[(item[3], item[0]) for item in items]])[:1]
-                del items  # a page is not charged, so it must not wait for the next response
-                if not token:
-                    break
-            if not oldest:
+        with suppress(Compacted):  # Start over after a compaction between two reads.
+            key, revision = await _find_oldest_key(call, prefix)
+            if key is None:
                 return None, revision
-            key = oldest[0][1]
-            found, _ = await call.ask("get", key=key, revision=revision)
-            return Item(key, *found[:7]), revision
+            reply = await call.execute(ops.Get(key=key, revision=revision))
+            return parse_item((key, *reply.result)), revision
 
 
-async def _if_created(call: Call, key: bytes, created: int, op: Any) -> tuple[bool, int]:
-    """Execute an operation if a key exists and has this creation revision. Returns whether it did,
-    and the revision."""
-    compares = ("created", "=", max(created, 0), key), ("version", ">", 0, key)
-    (succeeded, _results, revision, *_more), _ = await call.ask(
-        "txn", body=Txn(compares, (op,), ())
+async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int]:
+    oldest: Item | None = None
+    token = b""
+    while True:
+        op = ops.List(start=prefix, end=end_of_prefix(prefix), token=token, keys_only=True)
+        reply = await call.execute(op)
+        page = ListResult(*reply.result)
+        for item in map(parse_item, page.rows):
+            if oldest is None or item.created < oldest.created:
+                oldest = item
+        if not (token := page.token):
+            return (oldest.key if oldest else None), reply.revision
+        del reply, page  # The page is not charged, so free it before waiting for the next.
+
+
+async def _write_if_created_at(
+    call: Call, create_revision: int, op: ops.Put | ops.Delete
+) -> TxnResult:
+    """Run a write only if its key exists and has the given create revision."""
+    compares = (
+        Compare("created", "=", max(create_revision, 0), op.key),
+        Compare("version", ">", 0, op.key),
     )
-    return succeeded, revision
+    reply = await call.request("txn", body=Txn(compares=compares, then=(op,), otherwise=()))
+    return TxnResult(*reply.result)
 
 
-def _prefix_of(request: Message) -> bytes:
-    name: bytes = request.get("name", b"")
-    return name + b"/"
-
-
-def _leader_key(request: Message) -> Message:
-    if "leader" not in request:
+def _check_leader_key(request: pb.ProclaimRequest | pb.ResignRequest) -> None:
+    if not request.HasField("leader"):
         raise EtcdError(UNKNOWN, '"leader" field must be provided')
-    leader_key: Message = request["leader"]
-    check_key(leader_key)
-    return leader_key
+    check_key(request.leader.key)

@@ -1,96 +1,104 @@
-"""etcd's Maintenance service, as far as it only reads: status, alarms and hashes."""
+"""The read-only part of etcd's Maintenance service: status, alarms and hashes."""
 
+from collections.abc import Mapping
 from typing import Any
 
-from dkv.etcd.call import Call, Message
+from dkv.etcd.call import Call
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
-from dkv.etcd.services.cluster import problem_seen_by_leader
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.services.cluster import fetch_members_from_leader
 from dkv.health import read_problem, stalled_parts
+from dkv.protocol import ops
 
-VERSION = "3.5.21"  # of the etcd whose API this is; clients choose their features by it
-# actions
-_GET = 0
-_DEACTIVATE = 2
-# alarms
-_ANY = 0
-_NOSPACE = 1
+VERSION = "3.5.21"  # The etcd version that dkv reports. Clients enable features based on it.
 
 
-async def status(call: Call, _request: Message) -> Message:
-    """Tell the state of this node. This needs no leader."""
-    facts = (await call.ask("status")).result
-    consensus = facts["consensus"]
-    machine = facts["machine"]
+async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
+    """Report this node's status. This works without a leader."""
+    node_status = (await call.request("status")).result
+    consensus = node_status["consensus"]
+    machine = node_status["machine"]
     node = call.node
     errors = [] if consensus["leader"] else [no_leader().message]
-    if problem := read_problem(stalled_parts(facts)):
+    if problem := read_problem(stalled_parts(node_status)):
         errors.append(f"etcdserver: dkv: {node.settings.node} {problem}")
-    if lacks_space(facts):
+    if lacks_space(node_status):
         errors.append(f"memberID:{node.member_id(node.settings.node)} alarm:NOSPACE ")
-    roles = {member["name"]: member["role"] for member in await problem_seen_by_leader(call)}
-    return {
-        "header": call.header(machine["revision"]),
-        "version": VERSION,
-        "dbSize": machine["state_bytes"],
-        "dbSizeInUse": min(machine["live_bytes"], machine["state_bytes"]),
-        "dbSizeQuota": machine["quota"],
-        "leader": node.member_id(consensus["leader"]),
-        "raftIndex": max(consensus["commit"], machine["applied"]),  # they are read at two moments
-        "raftTerm": consensus["term"],
-        "raftAppliedIndex": machine["applied"],
-        "isLearner": roles.get(node.settings.node) == "learner",
-        "errors": errors,
-    }
+    roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
+    return pb.StatusResponse(
+        header=call.header(machine["revision"]),
+        version=VERSION,
+        dbSize=machine["state_bytes"],
+        dbSizeInUse=min(machine["live_bytes"], machine["state_bytes"]),
+        dbSizeQuota=machine["quota"],
+        leader=node.member_id(consensus["leader"]),
+        # The two indexes are sampled at different times, so the applied index may be ahead.
+        raftIndex=max(consensus["commit"], machine["applied"]),
+        raftTerm=consensus["term"],
+        raftAppliedIndex=machine["applied"],
+        isLearner=roles.get(node.settings.node) == "learner",
+        errors=errors,
+    )
 
 
-async def alarm(call: Call, request: Message) -> Message:
-    """Tell NOSPACE for each member whose disk is low, and for this one at its quota. An alarm ends
-    with its cause, so DEACTIVATE does nothing."""
-    action = request.get("action", _GET)
+async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
+    """Report NOSPACE for members that are low on disk space, and for this node if at its quota.
+
+    An alarm clears automatically with its cause, so DEACTIVATE does nothing.
+    """
+    if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
+        raise _unsupported("to raise an alarm; use `dkv --quota` to limit the data")
+    node_status = (await call.request("status")).result
     names = set()
-    if action not in (_GET, _DEACTIVATE):
-        raise _refused("to raise an alarm; use `dkv --quota` to limit the data")
-    facts = (await call.ask("status")).result
-    if action == _GET and request.get("alarm", _ANY) in (_ANY, _NOSPACE):
-        names = {
-            member["name"] for member in await problem_seen_by_leader(call) if member["space_level"]
-        }
-        names |= {call.node.settings.node} if lacks_space(facts) else set()
-    alarms = [{"memberID": call.node.member_id(name), "alarm": _NOSPACE} for name in sorted(names)]
-    return {"header": call.header(facts["machine"]["revision"]), "alarms": alarms}
+    if request.action == pb.AlarmRequest.GET and request.alarm in (pb.NONE, pb.NOSPACE):
+        members = await fetch_members_from_leader(call)
+        names = {member["name"] for member in members if member["space_level"]}
+        if lacks_space(node_status):
+            names.add(call.node.settings.node)
+    alarms = [
+        pb.AlarmMember(memberID=call.node.member_id(name), alarm=pb.NOSPACE)
+        for name in sorted(names)
+    ]
+    return pb.AlarmResponse(header=call.header(node_status["machine"]["revision"]), alarms=alarms)
 
 
-async def defragment(call: Call, _request: Message) -> Message:
-    """Do nothing, because a node gives free space back by itself. Scheduled jobs call this."""
-    return {"header": call.header((await call.ask("status")).result["machine"]["revision"])}
+async def defragment(call: Call, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
+    """Do nothing, but succeed for the sake of cron jobs. dkv frees disk space automatically."""
+    node_status = (await call.request("status")).result
+    return pb.DefragmentResponse(header=call.header(node_status["machine"]["revision"]))
 
 
-async def hash_(call: Call, _request: Message) -> Message:
-    """Tell 32 bits of the state hash. Members that have applied the same entry have the same."""
-    (_index, text), revision = await call.ask("hash", serializable=True)
-    return {"header": call.header(revision), "hash": int(text, 16) & 0xFFFF_FFFF}
+async def hash_(call: Call, _request: pb.HashRequest) -> pb.HashResponse:
+    """Return 32 bits of the state hash, which is equal on members with the same applied index."""
+    reply = await call.execute(ops.Hash(serializable=True))
+    _applied_index, hex_hash = reply.result
+    return pb.HashResponse(header=call.header(reply.revision), hash=int(hex_hash, 16) & 0xFFFF_FFFF)
 
 
-async def hash_kv(call: Call, request: Message) -> Message:
-    """As `hash_`. A node keeps no hashes of earlier revisions."""
-    reply = await hash_(call, request)
-    revision = reply["header"]["revision"]
-    wanted = request.get("revision", 0)
-    if wanted > revision:
+async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
+    """Return the same hash as `hash_`. Only the current revision is supported."""
+    current = await hash_(call, pb.HashRequest())
+    revision = current.header.revision
+    if request.revision > revision:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
-    if 0 < wanted < revision:
-        raise _refused(
+    if 0 < request.revision < revision:
+        raise _unsupported(
             "the hash of an earlier revision; the members compare their hashes by themselves, "
             "and `dkvctl health` tells a difference"
         )
-    compacted = (await call.ask("status")).result["machine"]["compacted"]
-    return reply | {"hash_revision": revision, "compact_revision": compacted or -1}
+    compact_revision = (await call.request("status")).result["machine"]["compacted"]
+    return pb.HashKVResponse(
+        header=current.header,
+        hash=current.hash,
+        hash_revision=revision,
+        compact_revision=compact_revision or -1,
+    )
 
 
-def lacks_space(facts: dict[str, Any]) -> bool:
-    """Whether a node has the alarm NOSPACE, given its response to `status`."""
-    return bool(facts["machine"]["quota_reached"] or facts["log"].get("space_level"))
+def lacks_space(node_status: Mapping[str, Any]) -> bool:
+    """Return whether a node has the NOSPACE alarm, given the result of its `status` operation."""
+    return bool(node_status["machine"]["quota_reached"] or node_status["log"].get("space_level"))
 
 
-def _refused(what: str) -> EtcdError:
+def _unsupported(what: str) -> EtcdError:
     return EtcdError(UNIMPLEMENTED, f"etcdserver: not supported by dkv: {what}")

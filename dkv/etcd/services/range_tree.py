@@ -1,70 +1,90 @@
-"""Finds the watched ranges that contain a key, in a time that grows with the logarithm of their
-number.
+"""An immutable interval tree that finds the key ranges containing a key in logarithmic time.
 
-It is an interval tree: a search tree of the ranges in which each node knows the highest end below
-it. The ranges' hashes keep it balanced, as the priorities of a treap. A client cannot choose them,
-because each process has its own hash function. Trees never change; None is the empty one.
+It is a binary search tree of ranges, in which each node also stores the highest range end in its
+subtree. It is balanced as a treap, with each range's hash as its priority. Clients cannot choose
+the priorities, because Python randomizes hashes per process. None is the empty tree.
 """
 
 from typing import NamedTuple
 
-KeyRange = tuple[bytes, bytes]  # from the first key to before the second; b"": without an end
+
+class KeyRange(NamedTuple):
+    """The keys from `start` up to, but excluding, `end`. An empty `end` means no upper bound."""
+
+    start: bytes
+    end: bytes
+
+    @staticmethod
+    def from_etcd(key: bytes, range_end: bytes) -> "KeyRange":
+        """Convert from etcd, where an empty `range_end` means one key and a zero byte no bound."""
+        if range_end == b"\0":
+            return KeyRange(key, b"")
+        return KeyRange(key, range_end or key + b"\0")
+
+    def contains(self, key: bytes) -> bool:
+        """Return whether the key is in the range."""
+        return self.start <= key and (key < self.end or not self.end)
+
+    def is_empty(self) -> bool:
+        """Return whether no key can be in the range."""
+        return not self.contains(self.start)
 
 
 class RangeTree(NamedTuple):
+    """A tree node. `max_end` is the highest range end in its subtree, or empty if unbounded."""
+
     keys: KeyRange
     left: "RangeTree | None"
     right: "RangeTree | None"
-    reach: bytes  # the highest end in this tree
+    max_end: bytes
 
 
-def with_range(tree: RangeTree | None, keys: KeyRange) -> RangeTree | None:
-    """Return the tree with a range that it did not have."""
+def insert_range(tree: RangeTree | None, keys: KeyRange) -> RangeTree | None:
+    """Return a new tree that includes the range."""
     lower, higher = _split(tree, keys)
-    return _merged(_merged(lower, _node(keys, None, None)), higher)
+    return _merge(_merge(lower, _make_node(keys, None, None)), higher)
 
 
-def without_range(tree: RangeTree | None, keys: KeyRange) -> RangeTree | None:
-    return _merged(*_split(tree, keys))
+def remove_range(tree: RangeTree | None, keys: KeyRange) -> RangeTree | None:
+    """Return a new tree without the range."""
+    return _merge(*_split(tree, keys))
 
 
-def ranges_with(tree: RangeTree | None, key: bytes) -> list[KeyRange]:
+def find_ranges(tree: RangeTree | None, key: bytes) -> list[KeyRange]:
     """Return the ranges that contain a key."""
-    found = []
-    trees = [tree]
-    for each in trees:  # it grows meanwhile
-        if each is not None:
-            keys, left, right, reach = each
-            if key < reach or not reach:
-                trees.append(left)
-                if keys[0] <= key:
-                    trees.append(right)
-                    if key < keys[1] or not keys[1]:
-                        found.append(keys)
-    return found
+    matches = []
+    nodes = [tree]
+    for node in nodes:  # A breadth-first search: the list grows during the loop.
+        if node is not None and (key < node.max_end or not node.max_end):
+            nodes.append(node.left)
+            if node.keys.start <= key:
+                nodes.append(node.right)
+                if node.keys.contains(key):
+                    matches.append(node.keys)
+    return matches
 
 
-def _node(keys: KeyRange, left: RangeTree | None, right: RangeTree | None) -> RangeTree:
-    ends = [keys[1], *[each.reach for each in (left, right) if each is not None]]
+def _make_node(keys: KeyRange, left: RangeTree | None, right: RangeTree | None) -> RangeTree:
+    ends = [keys.end, *[child.max_end for child in (left, right) if child is not None]]
     return RangeTree(keys, left, right, max(ends) if all(ends) else b"")
 
 
 def _split(tree: RangeTree | None, keys: KeyRange) -> tuple[RangeTree | None, RangeTree | None]:
-    """Return the ranges before this one, and those after it."""
+    """Return the trees of the ranges that sort before and after `keys`."""
     if tree is None:
         return None, None
     if tree.keys == keys:
         return tree.left, tree.right
     if tree.keys < keys:
         lower, higher = _split(tree.right, keys)
-        return _node(tree.keys, tree.left, lower), higher
+        return _make_node(tree.keys, tree.left, lower), higher
     lower, higher = _split(tree.left, keys)
-    return lower, _node(tree.keys, higher, tree.right)
+    return lower, _make_node(tree.keys, higher, tree.right)
 
 
-def _merged(lower: RangeTree | None, higher: RangeTree | None) -> RangeTree | None:
+def _merge(lower: RangeTree | None, higher: RangeTree | None) -> RangeTree | None:
     if lower is None or higher is None:
         return lower or higher
     if hash(lower.keys) > hash(higher.keys):
-        return _node(lower.keys, lower.left, _merged(lower.right, higher))
-    return _node(higher.keys, _merged(lower, higher.left), higher.right)
+        return _make_node(lower.keys, lower.left, _merge(lower.right, higher))
+    return _make_node(higher.keys, _merge(lower, higher.left), higher.right)

@@ -1,152 +1,184 @@
-"""Read a range as etcd does: all of it in one reply, filtered, sorted and limited.
+"""Reads a key range as etcd does: filtered, sorted, limited, and in a single response.
 
-A node answers in pages, which all show the store as of the first one's revision. The port collects
-them. With a limit it keeps only the pairs that can still be part of the reply.
+The node returns pages, which all show the store at the revision of the first page. The port
+collects these pages. With a limit, it keeps only the items that can still be part of the response.
 """
 
 import asyncio
-from operator import itemgetter
-from typing import Any
+from collections.abc import MutableSequence
+from operator import attrgetter
 
-from dkv.etcd.call import Call, Message
+from msgspec.structs import replace
+
+from dkv.client import Item
+from dkv.etcd.call import Call
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.results import ListResult, parse_item, to_key_value
+from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import ETCD_MAX_RANGES_BYTES, MAX_LIST_LIMIT, MIB
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 
-Item = tuple[Any, ...]  # as in a page of `list`
-Page = tuple[Any, ...]  # the result of `list` with `total`
-Bounds = tuple[bytes, bytes]  # dkv's start and end
-
-SORT_ORDERS = NONE, ASCEND, DESCEND = range(3)
-SORT_TARGETS = KEY, VERSION, CREATE, MOD, VALUE = range(5)
-_PLACES = {KEY: 0, VALUE: 1, MOD: 2, CREATE: 3, VERSION: 4}  # in an item
-_FILTERS = "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"
-_PAIR_BYTES = 512  # about the memory of a pair beside its key and value
+_SORT_KEYS = {
+    pb.RangeRequest.KEY: attrgetter("key"),
+    pb.RangeRequest.VERSION: attrgetter("version"),
+    pb.RangeRequest.CREATE: attrgetter("created"),
+    pb.RangeRequest.MOD: attrgetter("key_revision"),
+    pb.RangeRequest.VALUE: attrgetter("value"),
+}
+_ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
+_COPY_BYTES_PER_STEP = MIB
 _TOO_LARGE = (
     f"etcdserver: the reply exceeds dkv's limit of {ETCD_MAX_RANGES_BYTES // MIB} MiB: "
     "read the range in parts, with a limit"
 )
 
 
-def _bytes_of(items: list[Item]) -> int:
-    return sum([len(item[0]) + len(item[1] or b"") + _PAIR_BYTES for item in items])
+def clamp_range(key: bytes, range_end: bytes, max_key_bytes: int) -> KeyRange | None:
+    """Convert an etcd range to bounds that the node accepts, or None if no key can be in it.
+
+    The node rejects bounds longer than `max_key_bytes`, but a client sends such a bound when it
+    continues a list after a maximum-length key. That bound is rounded up to the next possible key.
+    """
+    start, end = KeyRange.from_etcd(key, range_end)
+    if len(start) > max_key_bytes:
+        start = end_of_prefix(start[:max_key_bytes])
+    if len(end) > max_key_bytes:
+        end = end_of_prefix(end[:max_key_bytes])
+    keys = KeyRange(start, end)
+    return None if not start or keys.is_empty() else keys
 
 
-def key_bytes_max(call: Call) -> int:
-    return int(call.node.facts["limits"]["key_bytes_max"])
+class RangeReader:
+    """Executes a validated `RangeRequest`.
 
+    Attributes:
+        first_op: Reads the first page. The caller sends it, alone or inside a transaction.
+    """
 
-def bounds_of(request: Message, longest: int) -> Bounds | None:
-    """Return the bounds of `key` and `range_end`, or None if no key can be between them.
+    def __init__(self, request: pb.RangeRequest, max_key_bytes: int) -> None:
+        self._request = request
+        self._limit = max(request.limit, 0)
+        self._is_filtered = bool(
+            request.min_mod_revision
+            or request.max_mod_revision
+            or request.min_create_revision
+            or request.max_create_revision
+        )
+        self._is_descending = request.sort_order == pb.RangeRequest.DESCEND
+        self._needs_sort = self._is_descending or request.sort_target != pb.RangeRequest.KEY
+        self._node_applies_limit = self._limit > 0 and not (self._needs_sort or self._is_filtered)
+        keys = clamp_range(request.key, request.range_end, max_key_bytes)
+        self._is_empty = keys is None
+        if keys is None:
+            # The node must still check permissions and the revision, so let it count one key.
+            keys = clamp_range(request.key[:max_key_bytes], b"", max_key_bytes)
+            assert keys is not None
+        self.first_op = ops.List(
+            start=keys.start,
+            end=keys.end,
+            limit=self._page_limit(0),
+            revision=max(request.revision, 0),
+            keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
+            count_only=self._is_empty or request.count_only,
+            total=True,
+        )
 
-    No key has more than `longest` bytes, and a node refuses longer bounds. Such a bound becomes the
-    next key that can exist: a client that continues after the longest key sends one."""
-    start = request["key"]
-    end = request.get("range_end", b"")
-    end = b"" if end == b"\0" else end or start + b"\0"
-    if len(start) > longest:
-        start = end_of_prefix(start[:longest])
-    if len(end) > longest:
-        end = end_of_prefix(end[:longest])
-    return (start, end) if start and (start < end or not end) else None
+    async def fill_response(
+        self, call: Call, first_page: ListResult, response: pb.RangeResponse
+    ) -> None:
+        """Read the remaining pages, and set all fields of `response` except its header."""
+        items, has_more = await self.read_items(call, first_page)
+        if self._request.keys_only and not self.first_op.keys_only:
+            items = [item._replace(value=None) for item in items]  # Only read for sorting.
+        await move_items(items, response.kvs)
+        response.more = has_more
+        response.count = 0 if self._is_empty else first_page.total
 
-
-def pair_of(item: Item) -> Message:
-    """Return etcd's KeyValue for an item of a page."""
-    return {
-        "key": item[0],
-        "value": item[1] or b"",
-        "mod_revision": item[2],
-        "create_revision": item[3],
-        "version": item[4],
-        "lease": item[7] if len(item) > 7 else 0,
-    }
-
-
-class RangeRead:
-    """A checked RangeRequest. `arguments` are those of the `list` that reads its first page."""
-
-    def __init__(self, request: Message, longest: int) -> None:
-        get = request.get
-        self._limit = max(get("limit", 0), 0)
-        self._keys_only = get("keys_only", False)
-        self._filters = [get(name, 0) for name in _FILTERS]
-        self._target = get("sort_target", KEY)
-        self._descends = get("sort_order") == DESCEND
-        self._sorts = self._descends or self._target != KEY
-        bounds = bounds_of(request, longest)
-        # The node must judge the rights and the revision of an empty range too. It counts one key.
-        self._is_empty = bounds is None
-        start, end = bounds or bounds_of({"key": request["key"][:longest]}, longest) or (b"", b"")
-        self._reads_all = self._sorts or any(self._filters) or not self._limit
-        self.arguments: dict[str, Any] = {
-            "start": start,
-            "end": end,
-            "limit": self._page_limit(0),
-            "revision": max(get("revision", 0), 0),
-            "keys_only": self._keys_only and self._target != VALUE,
-            "count_only": self._is_empty or get("count_only", False),
-            "total": True,
-        }
-
-    def _page_limit(self, collected: int) -> int:
-        return MAX_LIST_LIMIT if self._reads_all else min(self._limit - collected, MAX_LIST_LIMIT)
-
-    async def finish(self, call: Call, page: Page) -> Message:
-        """Read the pages after the first one, and return the RangeResponse without its header."""
-        items, _count, token, total = page[:4]
-        kept: list[Item] = []
+    async def read_items(self, call: Call, first_page: ListResult) -> tuple[list[Item], bool]:
+        """Read the remaining pages. Return the items, and whether the limit has cut off others."""
+        page = first_page
+        items: list[Item] = []
         limit = self._limit
-        more = False
+        has_more = False
         while True:
-            items = self._filter(items) if any(self._filters) else items
-            call.collect(_bytes_of(items))
+            new_items = [parse_item(row) for row in page.rows]
+            if self._is_filtered:
+                new_items = [item for item in new_items if self._matches(item)]
+            token = page.token
+            del page  # Rows that were filtered out are not charged, so they must not be kept.
+            call.charge_response(sum(map(_item_bytes, new_items)))
             if call.account.response_bytes > ETCD_MAX_RANGES_BYTES:
                 raise EtcdError(RESOURCE_EXHAUSTED, _TOO_LARGE)
-            kept += items
-            if limit and len(kept) > limit:
-                self._sort(kept)
-                call.collect(-_bytes_of(kept[limit:]))
-                del kept[limit:]
-                more = True
-            if not self._reads_all and len(kept) == limit:
-                more = total > limit  # a token may lead only to keys that did not exist then
+            items += new_items
+            if limit and len(items) > limit:
+                self._sort(items)
+                call.charge_response(-sum(map(_item_bytes, items[limit:])))
+                del items[limit:]
+                has_more = True
+            if self._node_applies_limit and len(items) == limit:
+                # A token does not imply more keys: they may not have existed at this revision.
+                has_more = first_page.total > limit
                 break
-            if not token or (more and not self._sorts):
+            if not token or (has_more and not self._needs_sort):
                 break
-            # This node has answered the first page, so it has that revision without the leader.
-            following = {"token": token, "total": False, "limit": self._page_limit(len(kept))}
-            answer = await call.ask("list", serializable=True, **self.arguments | following)
-            items, _count, token = answer.result[:3]
-        self._sort(kept)
-        if self._keys_only and self._target == VALUE:
-            kept = [(item[0], None, *item[2:]) for item in kept]
-        pairs: list[Message] = []
-        while kept:  # a page at a time, so that other users run, and nothing is held twice
-            if pairs:
-                await asyncio.sleep(0)
-            pairs += map(pair_of, kept[:MAX_LIST_LIMIT])
-            del kept[:MAX_LIST_LIMIT]
-        return {"kvs": pairs, "more": more, "count": 0 if self._is_empty else total}
+            # This node served the first page, so it has the revision without asking the leader.
+            next_op = replace(
+                self.first_op,
+                token=token,
+                total=False,
+                limit=self._page_limit(len(items)),
+                serializable=True,
+            )
+            page = ListResult(*(await call.execute(next_op)).result)
+        self._sort(items)
+        return items, has_more
 
-    def _filter(self, items: list[Item]) -> list[Item]:
-        min_mod, max_mod, min_create, max_create = self._filters
-        return [
-            item
-            for item in items
-            if min_mod <= item[2] <= (max_mod or item[2])
-            and min_create <= item[3] <= (max_create or item[3])
-        ]
+    def _page_limit(self, item_count: int) -> int:
+        if self._node_applies_limit:
+            return min(self._limit - item_count, MAX_LIST_LIMIT)
+        return MAX_LIST_LIMIT
+
+    def _matches(self, item: Item) -> bool:
+        request = self._request
+        max_mod = request.max_mod_revision or item.key_revision
+        max_create = request.max_create_revision or item.created
+        return (
+            request.min_mod_revision <= item.key_revision <= max_mod
+            and request.min_create_revision <= item.created <= max_create
+        )
 
     def _sort(self, items: list[Item]) -> None:
-        if self._sorts:
-            items.sort(key=itemgetter(_PLACES[self._target]), reverse=self._descends)
+        if self._needs_sort:
+            items.sort(key=_SORT_KEYS[self._request.sort_target], reverse=self._is_descending)
 
 
-async def pairs_before(call: Call, request: Message, revision: int) -> list[Message]:
-    """Return the pairs that a write of this revision found in its `key` and `range_end`."""
-    keys = {"key": request["key"], "range_end": request.get("range_end", b"")}
-    read = RangeRead(keys | {"revision": revision - 1}, key_bytes_max(call))
-    answer = await call.ask("list", serializable=True, **read.arguments)
-    pairs: list[Message] = (await read.finish(call, answer.result))["kvs"]
-    return pairs
+async def read_previous_items(
+    call: Call, revision: int, key: bytes, range_end: bytes = b""
+) -> list[Item]:
+    """Return the items that were in a range just before the write at `revision`."""
+    request = pb.RangeRequest(key=key, range_end=range_end, revision=revision - 1)
+    reader = RangeReader(request, call.node.max_key_bytes)
+    reply = await call.execute(replace(reader.first_op, serializable=True))
+    items, _has_more = await reader.read_items(call, ListResult(*reply.result))
+    return items
+
+
+async def move_items(items: list[Item], destination: MutableSequence[pb.KeyValue]) -> None:
+    """Append items to a repeated field, periodically yielding to other tasks.
+
+    protobuf copies the values, so `items` is emptied along the way to avoid holding them twice.
+    """
+    items.reverse()
+    step_bytes = 0
+    while items:
+        if step_bytes >= _COPY_BYTES_PER_STEP:
+            step_bytes = 0
+            await asyncio.sleep(0)
+        step_bytes += _item_bytes(items[-1])
+        destination.append(to_key_value(items.pop()))
+
+
+def _item_bytes(item: Item) -> int:
+    return len(item.key) + len(item.value or b"") + _ITEM_OVERHEAD_BYTES

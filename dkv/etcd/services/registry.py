@@ -1,4 +1,4 @@
-"""Which function serves each method of etcd's API, and what to use for those that dkv refuses."""
+"""The handler of each supported etcd method, and the alternative to each unsupported method."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,8 +6,8 @@ from typing import Any
 from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
 from dkv.etcd.services import auth, cluster, kv, leases, locks, maintenance, watch
 
-# A handler takes a `Call` and the request, or an async iterator if the requests are a stream. It
-# is a coroutine that returns the reply, or an async generator if the replies are a stream.
+# A handler takes a `Call` and the request, or an async iterator for streamed requests. It is a
+# coroutine that returns the response, or an async generator for streamed responses.
 HANDLERS: dict[str, Callable[..., Any]] = {
     "KV.Range": kv.range_,
     "KV.Put": kv.put,
@@ -41,9 +41,9 @@ HANDLERS: dict[str, Callable[..., Any]] = {
     "Auth.RoleGet": auth.role_get,
 }
 
-_USERS = "use `dkvctl access user`"
-_ROLES = "the roles are reader, writer and admin; use `dkvctl access grant` for rights to keys"
-_INSTEAD = {
+_USERS_HINT = "use `dkvctl access user`"
+_ROLES_HINT = "the roles are reader, writer and admin; use `dkvctl access grant` for rights to keys"
+_ALTERNATIVES = {
     "KV.RangeStream": "use Range",
     "Cluster.MemberAdd": "use `dkvctl member add`",
     "Cluster.MemberRemove": "use `dkvctl member remove`",
@@ -54,19 +54,21 @@ _INSTEAD = {
     "Maintenance.Downgrade": "use `dkv --feature-level-max` before an upgrade",
     "Auth.AuthEnable": "a secured node asks for users, unless it runs with `dkv --etcd-open`",
     "Auth.AuthDisable": "use `dkv --etcd-open`",
-    "Auth.UserAdd": _USERS,
-    "Auth.UserDelete": _USERS,
-    "Auth.UserChangePassword": _USERS,
-    "Auth.UserGrantRole": _USERS,
-    "Auth.UserRevokeRole": _USERS,
-    "Auth.RoleAdd": _ROLES,
-    "Auth.RoleDelete": _ROLES,
+    "Auth.UserAdd": _USERS_HINT,
+    "Auth.UserDelete": _USERS_HINT,
+    "Auth.UserChangePassword": _USERS_HINT,
+    "Auth.UserGrantRole": _USERS_HINT,
+    "Auth.UserRevokeRole": _USERS_HINT,
+    "Auth.RoleAdd": _ROLES_HINT,
+    "Auth.RoleDelete": _ROLES_HINT,
     "Auth.RoleGrantPermission": "use `dkvctl access grant`",
     "Auth.RoleRevokePermission": "use `dkvctl access remove`",
 }
 
 
-def not_served(name: str) -> EtcdError:
+def unsupported_method_error(name: str) -> EtcdError:
     """Return the error for a method, such as "Cluster.MemberAdd", that has no handler."""
-    instead = _INSTEAD.get(name, "see `dkvctl --help`")
-    return EtcdError(UNIMPLEMENTED, f"etcdserver: not supported by dkv: {name[:100]}; {instead}")
+    alternative = _ALTERNATIVES.get(name, "see `dkvctl --help`")
+    return EtcdError(
+        UNIMPLEMENTED, f"etcdserver: not supported by dkv: {name[:100]}; {alternative}"
+    )

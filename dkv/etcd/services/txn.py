@@ -1,37 +1,44 @@
-"""Translate a checked TxnRequest to dkv's transaction, and its outcome back.
+"""Translates a validated `TxnRequest` to a dkv transaction, and its result back.
 
-Every range is a `list`, because the node can end a list early but must drop the whole answer if
-gets do not fit. `prev_kv` adds no operation: the port reads those pairs afterwards, as of the
-revision before.
+Every range becomes a `list`, even for one key: if the results are too large for one message, the
+node can paginate a `list`, but must fail a `get`. `prev_kv` adds no operation. Instead, the port
+reads the previous values afterwards, at the revision before the transaction.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import eq, gt, lt, ne
 from typing import Any
 
 from dkv.errors import Code, Rejected, RequestError
-from dkv.etcd.call import Call, Message
-from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError
-from dkv.etcd.services.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
-from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
+from dkv.etcd.call import Call
+from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError, invalid_argument
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.results import ListResult, TxnResult, to_key_value
+from dkv.etcd.services.range_tree import KeyRange
+from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
+from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
 from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import Txn, classify_txn
+from dkv.protocol import ops
+from dkv.protocol.txn import Compare, Txn, classify_txn
 
-# By the numbers of etcd's enums: dkv's target and etcd's field; dkv's relation and its meaning.
-_TARGETS = (
-    ("version", "version"),
-    ("created", "create_revision"),
-    ("revision", "mod_revision"),
-    ("value", "value"),
-    ("lease", "lease"),
-)
-_RELATIONS = ("=", eq), (">", gt), ("<", lt), ("!=", ne)
+_TARGETS = {
+    pb.Compare.VERSION: "version",
+    pb.Compare.CREATE: "created",
+    pb.Compare.MOD: "revision",
+    pb.Compare.VALUE: "value",
+    pb.Compare.LEASE: "lease",
+}
+_RELATIONS = {
+    pb.Compare.EQUAL: "=",
+    pb.Compare.GREATER: ">",
+    pb.Compare.LESS: "<",
+    pb.Compare.NOT_EQUAL: "!=",
+}
+_OPERATORS = {"=": eq, ">": gt, "<": lt, "!=": ne}
 
 
-class TxnTooLarge(EtcdError):
-    """A transaction exceeds a limit that etcd does not have. Nothing was done."""
+class TxnTooLargeError(EtcdError):
+    """A transaction exceeds a limit that etcd does not have. It was not applied."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -43,139 +50,185 @@ class TxnTooLarge(EtcdError):
         )
 
 
-def put_arguments(request: Message) -> dict[str, Any]:
-    """Return the arguments of dkv's `put`. A put without options is the cheapest for the nodes."""
-    arguments = {"key": request["key"], "value": request.get("value", b"")}
-    if request.get("lease"):
-        arguments["lease"] = request["lease"]
-    if request.get("ignore_lease"):
-        arguments["keep_lease"] = True
-    if request.get("ignore_value"):
-        arguments["keep_value"] = True
-    return arguments
+def translate_put(request: pb.PutRequest, expected_revision: int | None = None) -> ops.Put:
+    """Return the dkv operation for a put, optionally conditional on the key's mod revision."""
+    return ops.Put(
+        key=request.key,
+        value=request.value,
+        expected=expected_revision,
+        lease=request.lease,
+        keep_lease=request.ignore_lease,
+        keep_value=request.ignore_value,
+    )
 
 
-def unanswered(error: RequestError | EtcdError) -> EtcdError:
-    """Return the error for a failure after a write. It must not sound as if nothing was done."""
+def error_after_write(error: RequestError | EtcdError) -> EtcdError:
+    """Translate a failure that followed a write, so that it does not look like a rejection."""
     if isinstance(error, EtcdError) and "dkv's limit" in error.message:
         reason = error.message.removeprefix("etcdserver: ")
         return EtcdError(error.code, f"etcdserver: the write was done, but {reason}")
     return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
 
 
-async def execute(call: Call, request: Message) -> tuple[Message, int]:
-    """Return the TxnResponse with an empty header, and the store's revision after it."""
-    longest = key_bytes_max(call)
-    body = _translate(request, longest)
+async def execute_txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
+    """Run a validated transaction, and build its response."""
+    result = await commit_txn(call, request)
+    response = pb.TxnResponse()
+    try:
+        await _ResponseBuilder(call, result).fill_txn(request, result, response)
+    except (RequestError, EtcdError) as error:
+        if result.changes:
+            raise error_after_write(error) from error
+        raise
+    response.header.CopyFrom(call.header(result.revision))
+    return response
+
+
+async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
+    """Run a validated transaction, and return the node's result.
+
+    Raises:
+        TxnTooLargeError: The transaction exceeds dkv's limits.
+    """
+    body = _translate_txn(request, call.node.max_key_bytes)
     try:
         if classify_txn(body).writes:
-            answer = await call.ask("txn", body=body)
+            reply = await call.request("txn", body=body)
         else:
-            answer = await call.ask("read", body=body, serializable=_is_serializable(request))
+            reply = await call.request("read", body=body, serializable=_is_serializable(request))
     except Rejected as error:
         if error.code == Code.TXN_TOO_LARGE:
-            raise TxnTooLarge from error
+            raise TxnTooLargeError from error
         if error.code == Code.CONDITION_FAILED:
-            raise invalid(KEY_NOT_FOUND) from error
+            raise invalid_argument(KEY_NOT_FOUND) from error
         if error.code == Code.INVALID:
-            raise invalid(DUPLICATE_KEY) from error
+            raise invalid_argument(DUPLICATE_KEY) from error
         raise
-    revision, changes = answer.result[2:4]
-    responder = _Responder(call, revision - 1 if changes else revision, revision)
-    try:
-        return await responder.txn(request, answer.result), revision
-    except (RequestError, EtcdError) as error:
-        if changes:
-            raise unanswered(error) from error
-        raise
+    return TxnResult(*reply.result)
 
 
-def _is_serializable(request: Message) -> bool:
-    ops = [*request.get("success", ()), *request.get("failure", ())]
-    return bool(ops) and all(op.get("request_range", {}).get("serializable") for op in ops)
+def _is_serializable(request: pb.TxnRequest) -> bool:
+    all_ops = [*request.success, *request.failure]
+    return bool(all_ops) and all(op.request_range.serializable for op in all_ops)
 
 
-def _translate(request: Message, longest: int) -> Txn:
-    compares = [_compare(each, longest) for each in request.get("compare", ())]
-    then, otherwise = (_branch(request.get(x, []), longest) for x in ("success", "failure"))
-    return Txn(tuple(compares), tuple(then), tuple(otherwise))
+def _translate_txn(request: pb.TxnRequest, max_key_bytes: int) -> Txn:
+    return Txn(
+        compares=tuple(_translate_compare(compare, max_key_bytes) for compare in request.compare),
+        then=tuple(_translate_branch(request.success, max_key_bytes)),
+        otherwise=tuple(_translate_branch(request.failure, max_key_bytes)),
+    )
 
 
-def _compare(compare: Message, longest: int) -> RawOp:
-    target, field = _TARGETS[compare.get("target", 0)]
-    relation, holds = _RELATIONS[compare.get("result", 0)]
-    operand = compare.get(field, b"" if target == "value" else 0)
-    bounds = bounds_of(compare, longest)
-    if bounds and (target == "value" or operand >= 0):
-        return target, relation, operand, *(bounds if compare.get("range_end") else bounds[:1])
-    # No key can be there, or the operand is below that of every key: the store does not matter.
-    is_true = target != "value" and holds(0, operand)
-    return "count", "<", 2 if is_true else 0, compare["key"][:longest]
+def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
+    relation = _RELATIONS[compare.result]
+    operand = _get_operand(compare)
+    keys = clamp_range(compare.key, compare.range_end, max_key_bytes)
+    if keys is not None and (isinstance(operand, bytes) or operand >= 0):
+        end = keys.end if compare.range_end else None
+        return Compare(_TARGETS[compare.target], relation, operand, keys.start, end)
+    # With an empty range or a negative operand, the outcome does not depend on the store.
+    # Substitute a constant compare on the same key, so that the node still checks permissions.
+    is_true = isinstance(operand, int) and _OPERATORS[relation](0, operand)
+    return Compare("count", "<", 2 if is_true else 0, compare.key[:max_key_bytes])
 
 
-def _branch(ops: list[Message], longest: int) -> Iterator[RawOp]:
-    """Yield one operation for each, except for the deletion of a range in which no key can be."""
-    for op in ops:
-        if put := op.get("request_put"):
-            yield operation("put", **put_arguments(put))
-        elif read := op.get("request_range"):
-            yield operation("list", **RangeRead(read, longest).arguments)
-        elif deletion := op.get("request_delete_range"):
-            if bounds := bounds_of(deletion, longest):
-                is_range = deletion.get("range_end")
-                yield ("delete_range", *bounds) if is_range else ("delete", bounds[0])
+def _get_operand(compare: pb.Compare) -> int | bytes:
+    match compare.target:
+        case pb.Compare.VERSION:
+            return compare.version
+        case pb.Compare.CREATE:
+            return compare.create_revision
+        case pb.Compare.MOD:
+            return compare.mod_revision
+        case pb.Compare.VALUE:
+            return compare.value
+        case _:
+            return compare.lease
+
+
+def _translate_branch(
+    branch: Iterable[pb.RequestOp], max_key_bytes: int
+) -> Iterator[ops.Operation | Txn]:
+    """Yield one dkv operation per etcd operation, but skip deletions of empty ranges."""
+    for op in branch:
+        if op.HasField("request_put"):
+            yield translate_put(op.request_put)
+        elif op.HasField("request_range"):
+            yield RangeReader(op.request_range, max_key_bytes).first_op
+        elif op.HasField("request_delete_range"):
+            deletion = op.request_delete_range
+            keys = clamp_range(deletion.key, deletion.range_end, max_key_bytes)
+            if keys is not None and deletion.range_end:
+                yield ops.DeleteRange(start=keys.start, end=keys.end)
+            elif keys is not None:
+                yield ops.Delete(key=keys.start)
         else:
-            yield "txn", _translate(op["request_txn"], longest)
+            yield _translate_txn(op.request_txn, max_key_bytes)
 
 
-class _Responder:
-    """Makes the responses of a transaction in their order. Their headers have the revision `before`
-    up to the first change, and `after` from there on."""
+class _ResponseBuilder:
+    """Builds the responses to a transaction's operations, in order.
 
-    def __init__(self, call: Call, before: int, after: int) -> None:
+    As in etcd, their headers have the old revision until the first change, and the new revision
+    from there on. Responses are filled in place, because nesting a finished message copies it.
+    """
+
+    def __init__(self, call: Call, result: TxnResult) -> None:
         self._call = call
-        self._revision = before
-        self._after = after
-        self._longest = key_bytes_max(call)
-        self._deletions: list[tuple[bytes, bytes]] = []  # the bounds of those so far
+        self._revision = result.revision - 1 if result.changes else result.revision
+        self._new_revision = result.revision
+        self._max_key_bytes = call.node.max_key_bytes
+        self._deleted_ranges: list[KeyRange] = []
 
-    async def txn(self, request: Message, outcome: tuple[Any, ...]) -> Message:
-        succeeded = outcome[0]
-        results = iter(outcome[1])
-        responses = []
-        for op in request.get("success" if succeeded else "failure", ()):
-            if put := op.get("request_put"):
+    async def fill_txn(
+        self, request: pb.TxnRequest, result: TxnResult, response: pb.TxnResponse
+    ) -> None:
+        response.header.SetInParent()  # etcd gives nested transactions an empty header.
+        response.succeeded = result.succeeded
+        results = iter(result.results)
+        for op in request.success if result.succeeded else request.failure:
+            response_op = response.responses.add()
+            if op.HasField("request_put"):
                 next(results)
-                responses.append({"response_put": await self._put(put)})
-            elif read := op.get("request_range"):
-                responses.append({"response_range": await self._range(read, next(results))})
-            elif deletion := op.get("request_delete_range"):
-                responses.append({"response_delete_range": await self._delete(deletion, results)})
+                await self._fill_put(op.request_put, response_op.response_put)
+            elif op.HasField("request_range"):
+                page = ListResult(*next(results))
+                reader = RangeReader(op.request_range, self._max_key_bytes)
+                response_op.response_range.header.revision = self._revision
+                await reader.fill_response(self._call, page, response_op.response_range)
+            elif op.HasField("request_delete_range"):
+                await self._fill_delete(
+                    op.request_delete_range, results, response_op.response_delete_range
+                )
             else:
-                responses.append({"response_txn": await self.txn(op["request_txn"], next(results))})
-        return {"header": {}, "succeeded": succeeded, "responses": responses}
+                nested_result = TxnResult(*next(results))
+                await self.fill_txn(op.request_txn, nested_result, response_op.response_txn)
 
-    async def _put(self, request: Message) -> Message:
-        self._revision = self._after
-        response: Message = {"header": {"revision": self._revision}}
-        if request.get("prev_kv"):
-            for pair in await pairs_before(self._call, request, self._after):
-                response["prev_kv"] = pair
-        return response
+    async def _fill_put(self, request: pb.PutRequest, response: pb.PutResponse) -> None:
+        self._revision = self._new_revision
+        response.header.revision = self._revision
+        if request.prev_kv:
+            for item in await read_previous_items(self._call, self._revision, request.key):
+                response.prev_kv.CopyFrom(to_key_value(item))
 
-    async def _range(self, request: Message, page: tuple[Any, ...]) -> Message:
-        response = await RangeRead(request, self._longest).finish(self._call, page)
-        return response | {"header": {"revision": self._revision}}
-
-    async def _delete(self, request: Message, results: Iterator[Any]) -> Message:
-        bounds = bounds_of(request, self._longest)
-        deleted = next(results) if bounds else 0
-        pairs = []
-        if bounds and deleted:
-            self._revision = self._after
-            if request.get("prev_kv"):
-                pairs = await pairs_before(self._call, request, self._after)
-                for start, end in self._deletions if len(pairs) > deleted else ():
-                    pairs = [x for x in pairs if x["key"] < start or b"" < end <= x["key"]]
-            self._deletions.append(bounds)
-        return {"header": {"revision": self._revision}, "deleted": deleted, "prev_kvs": pairs}
+    async def _fill_delete(
+        self,
+        request: pb.DeleteRangeRequest,
+        results: Iterator[Any],
+        response: pb.DeleteRangeResponse,
+    ) -> None:
+        keys = clamp_range(request.key, request.range_end, self._max_key_bytes)
+        if keys is not None and (deleted_count := next(results)):
+            response.deleted = deleted_count
+            self._revision = self._new_revision
+            if request.prev_kv:
+                items = await read_previous_items(
+                    self._call, self._revision, request.key, request.range_end
+                )
+                if len(items) > deleted_count:  # Earlier operations deleted the other keys.
+                    for earlier_range in self._deleted_ranges:
+                        items = [item for item in items if not earlier_range.contains(item.key)]
+                await move_items(items, response.prev_kvs)
+            self._deleted_ranges.append(keys)
+        response.header.revision = self._revision

@@ -1,127 +1,142 @@
-"""What the KV service refuses before it asks the node, in the order in which etcd checks it.
+"""Validation of KV requests, in the same order as in etcd. Every check raises `EtcdError`.
 
-Clients recognise an error by its exact message. Only where dkv has a limit that etcd lacks, the
-message is dkv's own.
+Clients recognize an error by its exact message, so the messages are etcd's, except where dkv has
+a limit that etcd lacks.
 """
 
 from bisect import bisect_left
+from collections.abc import Iterable
+from typing import NamedTuple
 
-from dkv.etcd.call import Message
-from dkv.etcd.errors import INVALID_ARGUMENT, NOT_FOUND, EtcdError
-from dkv.etcd.services.ranges import SORT_ORDERS, SORT_TARGETS
+from dkv.etcd.errors import NOT_FOUND, EtcdError, invalid_argument
+from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
 
 KEY_NOT_FOUND = "key not found"
 DUPLICATE_KEY = "duplicate key given in txn request"
-_PUT_BYTES = 1_536 * KIB  # etcd's limit, which counts the key, too
-_COMPARE_TARGETS = range(5)
-_COMPARE_RESULTS = range(4)
-# The keys that operations may put, and the `key` and `range_end` of their deletions.
-_Writes = tuple[set[bytes], list[tuple[bytes, bytes]]]
+_ETCD_MAX_PUT_BYTES = 1_536 * KIB  # etcd's limit for the key and value together.
+# protobuf accepts any number for an enum field.
+_SORT_ORDERS = pb.RangeRequest.SortOrder.values()
+_SORT_TARGETS = pb.RangeRequest.SortTarget.values()
+_COMPARE_TARGETS = pb.Compare.CompareTarget.values()
+_COMPARE_RESULTS = pb.Compare.CompareResult.values()
 
 
-def invalid(message: str) -> EtcdError:
-    return EtcdError(INVALID_ARGUMENT, f"etcdserver: {message}")
+class _WriteSet(NamedTuple):
+    """The keys that some operations may put, and the ranges that they may delete."""
+
+    puts: set[bytes]
+    deletions: list[KeyRange]
+
+    def conflicts_with(self, other: "_WriteSet") -> bool:
+        return (
+            bool(self.puts & other.puts)
+            or _contains_any(self.deletions, other.puts)
+            or _contains_any(other.deletions, self.puts)
+        )
+
+    def update(self, other: "_WriteSet") -> None:
+        self.puts.update(other.puts)
+        self.deletions.extend(other.deletions)
 
 
-def check_key(request: Message) -> None:
-    if not request.get("key"):
-        raise invalid("key is not provided")
+def check_key(key: bytes) -> None:
+    """Reject an empty key."""
+    if not key:
+        raise invalid_argument("key is not provided")
 
 
-def check_range(request: Message) -> None:
-    check_key(request)
-    order = request.get("sort_order", 0)
-    target = request.get("sort_target", 0)
-    if order not in SORT_ORDERS or target not in SORT_TARGETS:
-        raise invalid("invalid sort option")
+def check_range(request: pb.RangeRequest) -> None:
+    """Check the key and sort options of a range request."""
+    check_key(request.key)
+    if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
+        raise invalid_argument("invalid sort option")
 
 
-def check_put(request: Message, limits: dict[str, int]) -> None:
-    """`limits` are the cluster's, as `members` tells them."""
-    check_key(request)
-    key = request["key"]
-    value = request.get("value", b"")
-    lease = request.get("lease", 0)
-    if value and request.get("ignore_value"):
-        raise invalid("value is provided")
-    if lease and request.get("ignore_lease"):
-        raise invalid("lease is provided")
-    most = limits["value_bytes_max"]
-    if len(value) > most or len(key) + len(value) > max(most, _PUT_BYTES):
-        raise invalid("request is too large")
-    if len(key) > limits["key_bytes_max"]:
-        raise invalid(f"key is too long: dkv's limit is {limits['key_bytes_max']} bytes")
-    check_lease(lease)
+def check_put(request: pb.PutRequest, node: NodeView) -> None:
+    """Check a put's options, and its size against the cluster's limits."""
+    check_key(request.key)
+    key_bytes = len(request.key)
+    value_bytes = len(request.value)
+    if value_bytes and request.ignore_value:
+        raise invalid_argument("value is provided")
+    if request.lease and request.ignore_lease:
+        raise invalid_argument("lease is provided")
+    max_total_bytes = max(node.max_value_bytes, _ETCD_MAX_PUT_BYTES)
+    if value_bytes > node.max_value_bytes or key_bytes + value_bytes > max_total_bytes:
+        raise invalid_argument("request is too large")
+    if key_bytes > node.max_key_bytes:
+        raise invalid_argument(f"key is too long: dkv's limit is {node.max_key_bytes} bytes")
+    if request.lease:
+        check_lease(request.lease)
 
 
-def check_lease(lease: int, least: int = 0) -> None:
-    """Refuse an id that no lease can have."""
-    if not least <= lease <= MAX_LEASE_ID:
+def check_lease(lease: int) -> None:
+    """Reject an ID that no lease can have."""
+    if not 0 < lease <= MAX_LEASE_ID:
         raise EtcdError(NOT_FOUND, "etcdserver: requested lease not found")
 
 
-def check_txn(request: Message, limits: dict[str, int]) -> None:
-    """Check both branches, whichever will be taken."""
-    _check_parts(request, limits, MAX_TXN_LIST_LENGTH)
-    _writes_of_txn(request)
+def check_txn(request: pb.TxnRequest, node: NodeView) -> None:
+    """Check both branches of a transaction, regardless of which will be taken."""
+    _check_txn_ops(request, node, MAX_TXN_LIST_LENGTH)
+    _check_txn_conflicts(request)
 
 
-def _check_parts(request: Message, limits: dict[str, int], room: int) -> None:
-    compares, then, otherwise = (request.get(x, []) for x in ("compare", "success", "failure"))
-    room -= max(len(compares), len(then), len(otherwise))
-    if room < 0:
-        raise invalid("too many operations in txn request")
-    for compare in compares:
-        check_key(compare)
-        target = compare.get("target", 0)
-        result = compare.get("result", 0)
-        if target not in _COMPARE_TARGETS or result not in _COMPARE_RESULTS:
-            raise invalid("a compare has an unknown target or result")
-    for op in (*then, *otherwise):
-        if "request_put" in op:
-            check_put(op["request_put"], limits)
-        elif "request_range" in op:
-            check_range(op["request_range"])
-        elif "request_delete_range" in op:
-            check_key(op["request_delete_range"])
-        elif "request_txn" in op:
-            _check_parts(op["request_txn"], limits, room)
+def _check_txn_ops(request: pb.TxnRequest, node: NodeView, max_ops: int) -> None:
+    op_count = max(len(request.compare), len(request.success), len(request.failure))
+    if op_count > max_ops:
+        raise invalid_argument("too many operations in txn request")
+    for compare in request.compare:
+        check_key(compare.key)
+        if compare.target not in _COMPARE_TARGETS or compare.result not in _COMPARE_RESULTS:
+            raise invalid_argument("a compare has an unknown target or result")
+    for op in (*request.success, *request.failure):
+        if op.HasField("request_put"):
+            check_put(op.request_put, node)
+        elif op.HasField("request_range"):
+            check_range(op.request_range)
+        elif op.HasField("request_delete_range"):
+            check_key(op.request_delete_range.key)
+        elif op.HasField("request_txn"):
+            _check_txn_ops(op.request_txn, node, max_ops - op_count)
         else:
-            raise invalid(KEY_NOT_FOUND)
+            raise invalid_argument(KEY_NOT_FOUND)
 
 
-def _writes_of_txn(request: Message) -> _Writes:
-    """Only one branch is taken, so the two may write the same keys."""
-    then, otherwise = (_writes_of_branch(request.get(x, [])) for x in ("success", "failure"))
-    return then[0] | otherwise[0], then[1] + otherwise[1]
+def _check_txn_conflicts(request: pb.TxnRequest) -> _WriteSet:
+    """Check each branch separately, because only one runs. Return the writes of both."""
+    writes = _check_branch_conflicts(request.success)
+    writes.update(_check_branch_conflicts(request.failure))
+    return writes
 
 
-def _writes_of_branch(ops: list[Message]) -> _Writes:
-    """Raises `EtcdError` if one operation may put a key that another one puts or deletes."""
-    puts: set[bytes] = set()
-    deletions: list[tuple[bytes, bytes]] = []
-    for op in ops:
-        own: _Writes
-        if put := op.get("request_put"):
-            own = {put["key"]}, []
-        elif deletion := op.get("request_delete_range"):
-            own = set(), [(deletion["key"], deletion.get("range_end", b""))]
-        elif nested := op.get("request_txn"):
-            own = _writes_of_txn(nested)
+def _check_branch_conflicts(branch: Iterable[pb.RequestOp]) -> _WriteSet:
+    """Reject a put of a key that another operation puts or deletes. Return the branch's writes."""
+    branch_writes = _WriteSet(puts=set(), deletions=[])
+    for op in branch:
+        if op.HasField("request_put"):
+            op_writes = _WriteSet(puts={op.request_put.key}, deletions=[])
+        elif op.HasField("request_delete_range"):
+            deletion = op.request_delete_range
+            keys = KeyRange.from_etcd(deletion.key, deletion.range_end)
+            op_writes = _WriteSet(puts=set(), deletions=[keys])
+        elif op.HasField("request_txn"):
+            op_writes = _check_txn_conflicts(op.request_txn)
         else:
             continue
-        if puts & own[0] or _deletes_any(deletions, own[0]) or _deletes_any(own[1], puts):
-            raise invalid(DUPLICATE_KEY)
-        puts |= own[0]
-        deletions += own[1]
-    return puts, deletions
+        if branch_writes.conflicts_with(op_writes):
+            raise invalid_argument(DUPLICATE_KEY)
+        branch_writes.update(op_writes)
+    return branch_writes
 
 
-def _deletes_any(deletions: list[tuple[bytes, bytes]], keys: set[bytes]) -> bool:
-    ordered = sorted(keys) if deletions else []
-    for start, end in deletions:
-        place = bisect_left(ordered, start)
-        if place < len(ordered) and (end == b"\0" or ordered[place] < (end or start + b"\0")):
+def _contains_any(ranges: list[KeyRange], keys: set[bytes]) -> bool:
+    sorted_keys = sorted(keys) if ranges else []
+    for key_range in ranges:
+        index = bisect_left(sorted_keys, key_range.start)
+        if index < len(sorted_keys) and key_range.contains(sorted_keys[index]):
             return True
     return False

@@ -1,226 +1,285 @@
-"""etcd's Watch service: a stream with many watches.
+"""etcd's Watch service. Each stream multiplexes many watches.
 
-All messages of a stream pass one queue, in their order, so progress cannot overtake an event. The
-feed fills the queue. Between two rounds of sending, the stream reads from history for one of its
-watches that are behind; so a client that does not read causes no work.
+All responses of a stream pass through one queue, so a progress notification cannot overtake an
+event. The shared feed (see `watch_feed`) queues the events of synced watches. Whenever the stream
+has sent a round of responses, it reads from history for one unsynced watch. A client that does not
+read therefore causes no work.
 """
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable
+from functools import partial
 from itertools import groupby
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Denied, Invalid, RequestError, Response
-from dkv.etcd.budgets import Work, size_in_memory
-from dkv.etcd.call import Call, Message
-from dkv.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, too_many_requests
+from dkv.etcd.budgets import RequestKind, estimate_result_bytes
+from dkv.etcd.call import Call
+from dkv.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.results import UNKNOWN_ACCESS
 from dkv.etcd.services.range_tree import KeyRange
-from dkv.etcd.services.watch_feed import Feed, weight_of
+from dkv.etcd.services.watch_feed import Feed, watch_weight
 from dkv.etcd.services.watch_history import (
-    OBJECT_BYTES,
-    UNKNOWN_ACCESS,
+    OVERHEAD_BYTES,
     Batch,
-    Change,
-    Position,
-    RevisionTooLarge,
+    KeyChange,
+    RevisionTooLargeError,
+    WatchPosition,
     read_changes,
-    read_present,
+    read_current_position,
 )
-from dkv.etcd.services.watch_permissions import approve_together
-from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
+from dkv.etcd.services.watch_permissions import authorize_ranges
+from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
 
-_NO_WATCH = -1  # the id in a message that is of no watch, or of all
-# of etcd's `FilterType`
-_NO_PUT = 0
-_NO_DELETE = 1
-_SEPARATE_MAX = 16  # if more revisions come at once, they share a message
-_APPROVED_ALONE_MAX = 4  # if more watches need the node's approval again, they ask together
-_RETRY_S = 0.1  # while other streams take all the room, and after a failure
+_NO_WATCH = -1  # The watch ID in rejections and in stream-wide progress notifications.
+_MAX_SEPARATE_REVISIONS = 16  # A batch that spans more revisions is sent as one response.
+_MAX_INDIVIDUAL_AUTH_CHECKS = 4  # More watches than this are reauthorized in bulk.
+_RETRY_S = 0.1
+_COPY_BYTES_PER_STEP = MIB
 
-# etcd's reasons, which its clients know by their text
+# Cancel reasons. Clients recognize etcd's reasons by their exact text.
 _DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-_EMPTY = "mvcc: watcher range is empty"
-_DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
-_NEGATIVE = "etcdserver: mvcc: required revision has been compacted"
-_TOO_MANY = "etcdserver: dkv: too many watches of this stream, user or node: cancel some"
-_NO_ROOM = "etcdserver: dkv: other streams of this user have too many unread events"
+_EMPTY_RANGE = "mvcc: watcher range is empty"
+_DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
+_NEGATIVE_REVISION = "etcdserver: mvcc: required revision has been compacted"
+_TOO_MANY_WATCHES = "etcdserver: dkv: too many watches of this stream, user or node: cancel some"
+_QUEUES_FULL = "etcdserver: dkv: other streams of this user have too many unread events"
 
 
-async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncGenerator[Message, None]:
-    """Serve a stream until its client goes away. It ends with `Unavailable` if the node does
-    not answer, so that the client watches again. Without a leader, the dispatcher ends it."""
+async def watch(
+    call: Call, requests: AsyncIterator[pb.WatchRequest]
+) -> AsyncGenerator[pb.WatchResponse, None]:
+    """Serve a watch stream until the client closes it.
+
+    If the node does not respond, the stream fails with UNAVAILABLE, so that the client reopens it.
+    The dispatcher aborts the stream if the node loses its leader.
+    """
     stream = _Stream(call)
     tasks = [
         asyncio.create_task(stream.run(work))
-        for work in (stream.serve(requests), stream.tell_progress())
+        for work in (stream.serve(requests), stream.notify_progress_forever())
     ]
     try:
         while True:
-            for _ in range(await stream.fill()):
-                yield stream.next_message()
-                stream.sent()
+            for _ in range(await stream.wait_for_responses()):
+                yield await stream.pop_response()
+                stream.mark_sent()
     finally:
         for task in tasks:
             task.cancel()
         stream.close()
-        await asyncio.wait(tasks)  # the caller may want to read the rest of the request
+        await asyncio.wait(tasks)  # Stop reading `requests` before the transport drains the body.
+
+
+class _QueuedResponse(NamedTuple):
+    """A response whose events are only added when it is sent, because protobuf copies them."""
+
+    response: pb.WatchResponse
+    changes: list[KeyChange]
+    prev_kv: bool
+    size: int
 
 
 class _Watch:
-    """See `feed.Watcher`. `is_idle`: it has had no event since the last time for progress."""
+    """One watch of a stream. Implements `watch_feed.Watcher`."""
 
     def __init__(
-        self, stream: "_Stream", number: int, keys: KeyRange, position: Position, request: Message
+        self,
+        stream: "_Stream",
+        watch_id: int,
+        keys: KeyRange,
+        position: WatchPosition,
+        request: pb.WatchCreateRequest,
     ) -> None:
         self._stream = stream
-        self.id = number
+        self.id = watch_id
         self.keys = keys
         self.position = position
         self.user = stream.call.user
         self.budget = stream.call.account.budget
-        self.previous = bool(request.get("prev_kv"))
-        self.fragment = bool(request.get("fragment"))
-        self.wants_progress = bool(request.get("progress_notify"))
-        self.is_idle = True
-        filters = request.get("filters", ())
-        self._is_wanted = _NO_PUT not in filters, _NO_DELETE not in filters  # by `is_deletion`
+        self.prev_kv = request.prev_kv
+        self.fragment = request.fragment
+        self.wants_progress = request.progress_notify
+        self.is_idle = True  # No events in the current progress interval.
+        self._wants_puts = pb.WatchCreateRequest.NOPUT not in request.filters
+        self._wants_deletions = pb.WatchCreateRequest.NODELETE not in request.filters
 
-    def has_room(self) -> bool:
-        return self._stream.has_room()
+    def has_capacity(self) -> bool:
+        return self._stream.has_capacity()
 
-    def fall_behind(self) -> None:
-        self._stream.fall_behind(self)
+    def mark_unsynced(self) -> None:
+        self._stream.mark_unsynced(self)
 
     def fail(self, error: Exception) -> None:
         self._stream.fail(error)
 
-    def take(self, changes: list[Change]) -> None:
-        if changes := self.wanted(changes):
-            if changes[-1].revision - changes[0].revision >= _SEPARATE_MAX:
-                self.tell(changes, changes[-1].revision)
+    def deliver(self, changes: list[KeyChange]) -> None:
+        if changes := self.filter_changes(changes):
+            if changes[-1].revision - changes[0].revision >= _MAX_SEPARATE_REVISIONS:
+                self.enqueue_events(changes, changes[-1].revision)
                 return
-            for revision, together in groupby(changes, lambda change: change.revision):
-                self.tell([*together], revision)
+            for revision, group in groupby(changes, lambda change: change.revision):
+                self.enqueue_events(group, revision)
 
-    def wanted(self, changes: list[Change]) -> list[Change]:
-        after = self.position.revision
-        is_wanted = self._is_wanted
-        return [each for each in changes if each.revision > after and is_wanted[each.is_deletion]]
+    def filter_changes(self, changes: list[KeyChange]) -> list[KeyChange]:
+        return [
+            change
+            for change in changes
+            if change.revision > self.position.revision
+            and (self._wants_deletions if change.is_deletion else self._wants_puts)
+        ]
 
-    def tell(self, changes: list[Change], revision: int) -> None:
-        """Queue whole revisions as one message, or as its fragments."""
+    def enqueue_events(self, changes: Iterable[KeyChange], revision: int) -> None:
+        """Queue complete revisions as one response, fragmented if the client allows that."""
         stream = self._stream
         self.is_idle = False
-        most = stream.feed.limits.fragment_bytes
-        events: list[Message] = []
+        batch: list[KeyChange] = []
         size = 0
         for change in changes:
-            event = change.events[self.previous]
-            if self.fragment and events and size + event.size > most:
-                stream.queue(revision, size, watch_id=self.id, events=events, fragment=True)
-                events = []
+            event_size = change.size(self.prev_kv)
+            if self.fragment and batch and size + event_size > stream.feed.limits.fragment_bytes:
+                fragment = pb.WatchResponse(watch_id=self.id, fragment=True)
+                stream.enqueue(revision, fragment, batch, self.prev_kv, size)
+                batch = []
                 size = 0
-            events.append(event.message)
-            size += event.size
-        stream.queue(revision, size, watch_id=self.id, events=events)
+            batch.append(change)
+            size += event_size
+        stream.enqueue(revision, pb.WatchResponse(watch_id=self.id), batch, self.prev_kv, size)
 
 
 class _Stream:
+    """The watches and the response queue of one call."""
+
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.feed = call.node.part(Feed)
+        self.feed = call.node.singleton(Feed)
         self._watches: dict[int, _Watch] = {}
-        self._behind: OrderedDict[int, _Watch] = OrderedDict()  # they take turns
-        self._next_id = self._weight = 0
-        self._queue: deque[tuple[Message, int]] = deque()
-        self._bytes = self._sending_bytes = 0  # the first includes the second
-        self._progress_owed = 0  # requests that have no answer yet
-        # The revisions that the next answer and the last one must reach. With one for both, a
-        # client that asks again and again would never hear from a feed that is a little late.
-        self._next_goal = self._last_goal = 0
-        self._newest = 0  # progress is not told below this revision, or clients would go back
-        self._access = self.feed.position.access  # for which `_approve_again` has run
+        self._unsynced: OrderedDict[int, _Watch] = OrderedDict()  # In round-robin order.
+        self._next_id = 0
+        self._weight = 0  # The total of `watch_weight` over the stream's watches.
+        self._queue: deque[_QueuedResponse] = deque()
+        self._queued_bytes = 0  # Includes the response that is being sent.
+        self._sending_bytes = 0
+        self._pending_progress_requests = 0
+        # The revisions that the feed must reach for the next and for the last pending progress
+        # request. With a single target, frequent requests would keep raising it, and a slightly
+        # lagging feed would never reach it.
+        self._next_progress_target = 0
+        self._last_progress_target = 0
+        # Reporting progress below this revision would make clients resume from too far back.
+        self._highest_revision = 0
+        self._access_version = self.feed.position.access_version  # As of the last `_reauthorize`.
         self._error: Exception | None = None
         self._has_work = asyncio.Event()
         self._has_sent = asyncio.Event()
 
-    # -- the queue -------------------------------------------------------------------------------
-    def has_room(self) -> bool:
-        """Whether a watch may queue one more batch. The last part of its user's room
-        is for streams that have sent everything."""
-        most = self.feed.limits
-        budget = self.call.account.budget
-        queued = budget.queued_event_bytes
-        # Events can wait in the node's history, which is better than evicting a call for them.
-        is_port_full = budget.port.held_bytes > budget.port.limits.port_bytes // 2
-        if self.call.account.is_closed or (is_port_full and queued >= most.stream_bytes):
-            return False
-        if not self._bytes:
-            return queued < most.total_bytes
-        return self._bytes < most.stream_bytes and queued < most.shared_bytes
+    # -- The response queue ----------------------------------------------------------------------
+    def has_capacity(self) -> bool:
+        """Return whether a watch may queue another batch.
 
-    def queue(self, revision: int, size: int = 0, **message: Any) -> None:
-        message["header"] = self.call.header(revision)
-        size += OBJECT_BYTES
-        self._count(size)
-        self._queue.append((message, size))
-        self._newest = max(self._newest, revision)
+        The last part of a user's queue capacity is reserved for streams with an empty queue.
+        """
+        limits = self.feed.limits
+        budget = self.call.account.budget
+        user_bytes = budget.queued_event_bytes
+        # Events can wait in the node's history, which is better than evicting a call for them.
+        is_port_full = budget.port.used_bytes > budget.port.limits.port_bytes // 2
+        if self.call.account.is_closed or (is_port_full and user_bytes >= limits.stream_bytes):
+            return False
+        if not self._queued_bytes:
+            return user_bytes < limits.total_bytes
+        return self._queued_bytes < limits.stream_bytes and user_bytes < limits.shared_bytes
+
+    def enqueue(
+        self,
+        revision: int,
+        response: pb.WatchResponse,
+        changes: Iterable[KeyChange] = (),
+        prev_kv: bool = False,
+        event_bytes: int = 0,
+    ) -> None:
+        """Queue a response with `revision` in its header, and `changes` as its events."""
+        response.header.CopyFrom(self.call.header(revision))
+        size = event_bytes + OVERHEAD_BYTES
+        self._charge(size)
+        self._queue.append(_QueuedResponse(response, list(changes), prev_kv, size))
+        self._highest_revision = max(self._highest_revision, revision)
         self._has_work.set()
 
-    async def fill(self) -> int:
-        """Wait until there are messages, and return their number. Raises `EtcdError`."""
-        had_room_s = monotonic()
+    async def wait_for_responses(self) -> int:
+        """Work on unsynced watches until responses are queued, and return their number.
+
+        Raises:
+            EtcdError: The stream has failed.
+        """
+        last_capacity_s = monotonic()
         while self._error is None:
             self._has_work.clear()
-            if self._behind and self.has_room():
-                is_new = self.call.user and self._access != self.feed.position.access
-                await self.run(self._approve_again() if is_new else self._catch_up())
-            if self._progress_owed and not self._behind:
-                self._answer_progress()
+            if self._unsynced and self.has_capacity():
+                permissions_changed = (
+                    self.call.user and self._access_version != self.feed.position.access_version
+                )
+                await self.run(self._reauthorize() if permissions_changed else self._catch_up())
+            if self._pending_progress_requests and not self._unsynced:
+                self._respond_to_progress_request()
             if self._queue:
                 return len(self._queue)
-            if not self._behind:
+            if not self._unsynced:
                 await self._has_work.wait()
-            elif self.has_room():
+            elif self.has_capacity():
                 await asyncio.sleep(0)
-            elif monotonic() - had_room_s < 2 * self.call.account.budget.port.limits.stall_s:
+            elif monotonic() - last_capacity_s < 2 * self.call.account.budget.port.limits.stall_s:
                 await asyncio.sleep(_RETRY_S)
                 continue
             else:
-                self.fail(EtcdError(UNAVAILABLE, _NO_ROOM))
-            had_room_s = monotonic()
-        await asyncio.sleep(_RETRY_S)  # some clients watch again without a pause
+                self.fail(EtcdError(UNAVAILABLE, _QUEUES_FULL))
+            last_capacity_s = monotonic()
+        await asyncio.sleep(_RETRY_S)  # Some clients reopen the stream without any backoff.
         raise self._error
 
-    def next_message(self) -> Message:
-        """Take a message from the queue. It counts until `sent`."""
-        message, self._sending_bytes = self._queue.popleft()
-        return message
+    async def pop_response(self) -> pb.WatchResponse:
+        """Dequeue a response and add its events. It stays charged until `mark_sent`."""
+        entry = self._queue.popleft()
+        self._sending_bytes = entry.size
+        # Drop each change once it is copied, so that a large revision is not in memory twice.
+        entry.changes.reverse()
+        step_bytes = 0
+        while entry.changes:
+            if step_bytes >= _COPY_BYTES_PER_STEP:
+                step_bytes = 0
+                await asyncio.sleep(0)
+            step_bytes += entry.changes[-1].size(entry.prev_kv)
+            entry.response.events.append(entry.changes.pop().to_event(entry.prev_kv))
+        return entry.response
 
-    def sent(self) -> None:
-        self._count(-self._sending_bytes)
+    def mark_sent(self) -> None:
+        self._charge(-self._sending_bytes)
         self._has_sent.set()
 
-    def _count(self, size: int) -> None:
-        self._bytes += size
+    def _charge(self, size: int) -> None:
+        self._queued_bytes += size
         self.call.account.budget.queued_event_bytes += size
         self.call.account.charge(size)
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- Failure and cleanup ---------------------------------------------------------------------
     async def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do a part of the stream's work. If it fails, the stream does."""
+        """Await `work`, and fail the stream if it raises."""
         try:
             await work
         except Exception as error:
             self.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """End the stream. Go's client watches again only after
-        `Unavailable`, and not if the message is exactly etcd's "no leader"."""
+        """Abort the stream, making transient errors retryable.
+
+        The Go client only reopens a stream after UNAVAILABLE, and not if the message is exactly
+        etcd's "no leader".
+        """
         if isinstance(error, RequestError):
-            error = EtcdError(UNAVAILABLE, etcd_error(error).message)
+            error = EtcdError(UNAVAILABLE, to_etcd_error(error).message)
         if isinstance(error, EtcdError) and error.message == too_many_requests().message:
             error = EtcdError(UNAVAILABLE, error.message)
         if isinstance(error, EtcdError) and error.code == UNAVAILABLE:
@@ -231,184 +290,231 @@ class _Stream:
 
     def close(self) -> None:
         self._remove_all()
-        self.feed.waiting.discard(self._has_work)
-        self._count(-self._bytes)
+        self.feed.progress_waiters.discard(self._has_work)
+        self._charge(-self._queued_bytes)
         self._queue.clear()
 
     def _remove_all(self) -> None:
-        self._progress_owed = 0
-        for each in [*self._watches.values()]:
-            self._remove(each)
+        self._pending_progress_requests = 0
+        for watch in [*self._watches.values()]:
+            self._remove(watch)
 
     def _remove(self, watch: _Watch) -> None:
         del self._watches[watch.id]
-        self._behind.pop(watch.id, None)
-        self._weight -= weight_of(watch.keys)
+        self._unsynced.pop(watch.id, None)
+        self._weight -= watch_weight(watch.keys)
         self.feed.remove(watch)
 
-    # -- requests --------------------------------------------------------------------------------
-    async def serve(self, requests: AsyncIterator[Message]) -> None:
-        """Answer the requests in their order. They wait while the client does not read."""
+    # -- Requests --------------------------------------------------------------------------------
+    async def serve(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
+        """Handle requests in order, pausing while the client does not read the responses."""
         async for request in requests:
-            while self._bytes and not self.has_room():
+            while self._queued_bytes and not self.has_capacity():
                 self._has_sent.clear()
                 await self._has_sent.wait()
-            if "create_request" in request:
-                await self._create(request["create_request"])
-            elif "cancel_request" in request:
-                if found := self._watches.get(request["cancel_request"].get("watch_id", 0)):
-                    revision = max(self._newest, self.feed.position.revision)
-                    self._cancel(found, revision)
-            elif "progress_request" in request:
-                self._last_goal = await self._stores_revision()
-                if not self._progress_owed:
-                    self._next_goal = self._last_goal
-                self._progress_owed += self._error is None
+            if request.HasField("create_request"):
+                if reason := await self._create(request.create_request):
+                    await self._reject(reason)
+            elif request.HasField("cancel_request"):
+                if watch := self._watches.get(request.cancel_request.watch_id):
+                    self._cancel(watch, max(self._highest_revision, self.feed.position.revision))
+            elif request.HasField("progress_request"):
+                self._last_progress_target = await self._read_store_revision()
+                if not self._pending_progress_requests:
+                    self._next_progress_target = self._last_progress_target
+                if self._error is None:
+                    self._pending_progress_requests += 1
                 self._has_work.set()
 
-    async def _stores_revision(self) -> int:
-        """The feed may not have heard yet of a write that the client knows."""
-        async with self.call.window(Work.READ):
+    async def _read_store_revision(self) -> int:
+        """Read the node's revision. The feed may lag behind a write that the client has seen."""
+        async with self.call.window(RequestKind.READ):
             return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
 
-    async def _create(self, request: Message) -> None:
-        start = request.get("key") or b"\0"
-        end = request.get("range_end", b"")
-        keys = start, b"" if end == b"\0" else end or start + b"\0"
-        if keys[1] and keys[1] <= start:
-            return await self._refuse(_EMPTY)
-        first = request.get("start_revision", 0)
-        number = request.get("watch_id", 0)
-        if first < 0:
-            return await self._refuse(_NEGATIVE)
+    async def _create(self, request: pb.WatchCreateRequest) -> str | None:
+        """Create a watch, or return the reason for rejecting it."""
+        keys = KeyRange.from_etcd(request.key or b"\0", request.range_end)
+        if keys.is_empty():
+            return _EMPTY_RANGE
+        if request.start_revision < 0:
+            return _NEGATIVE_REVISION
         try:
-            position = present = await read_present(self.call.ask, *keys)
+            current = await read_current_position(self.call.request, keys)
         except Denied:
-            return await self._refuse(_DENIED)
+            return _DENIED
         except Invalid as error:
-            return await self._refuse(etcd_error(error).message)
-        if number and number in self._watches:
-            return await self._refuse(_DUPLICATE)
-        if first:  # only a read from history tells whether a revision is compacted or lost
-            is_upcoming = 0 < first - present.revision <= MAX_WATCH_AHEAD_REVISIONS
-            access = present.access if is_upcoming else UNKNOWN_ACCESS
-            position = Position(present.cluster, min(first, MAX_REVISION - 1) - 1, access)
-        while not number and self._next_id in self._watches:
+            return to_etcd_error(error).message
+        if self._error is not None:
+            return None
+        if request.watch_id and request.watch_id in self._watches:
+            return _DUPLICATE_ID
+        while not request.watch_id and self._next_id in self._watches:
             self._next_id += 1
-        new = _Watch(self, number or self._next_id, keys, position, request)
-        weight = self._weight + weight_of(keys)
-        is_allowed = self._error is None and weight <= self.feed.limits.watches_of_a_stream
-        if not (is_allowed and self.feed.add(new, present)):
-            return None if self._error else await self._refuse(_TOO_MANY)
-        self._watches[new.id] = new
+        position = _start_position(request.start_revision, current)
+        watch = _Watch(self, request.watch_id or self._next_id, keys, position, request)
+        weight = self._weight + watch_weight(keys)
+        if weight > self.feed.limits.watches_per_stream or not self.feed.add(watch, current):
+            return _TOO_MANY_WATCHES
+        self._watches[watch.id] = watch
         self._weight = weight
-        self._next_id += not number
-        self.queue(present.revision, watch_id=new.id, created=True)
-        return None if self.has_room() and self.feed.join(new) else self.fall_behind(new)
+        if not request.watch_id:
+            self._next_id += 1
+        self.enqueue(current.revision, pb.WatchResponse(watch_id=watch.id, created=True))
+        if not (self.has_capacity() and self.feed.try_sync(watch)):
+            self.mark_unsynced(watch)
+        return None
 
-    async def _refuse(self, reason: str) -> None:
-        await self.call.node.begin()
-        revision = await self._stores_revision()
-        self.queue(revision, watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+    async def _reject(self, reason: str) -> None:
+        await self.call.node.initialize()
+        response = pb.WatchResponse(
+            watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason
+        )
+        self.enqueue(await self._read_store_revision(), response)
 
-    def _cancel(self, watch: _Watch, revision: int, **why: Any) -> None:
-        self._remove(watch)
-        self.queue(revision, watch_id=watch.id, canceled=True, **why)
+    def _cancel(
+        self, watch: _Watch, revision: int = 0, *, reason: str = "", compact_revision: int = 0
+    ) -> None:
+        if self._is_active(watch):
+            self._remove(watch)
+            response = pb.WatchResponse(
+                watch_id=watch.id,
+                canceled=True,
+                cancel_reason=reason,
+                compact_revision=compact_revision,
+            )
+            self.enqueue(revision, response)
 
-    # -- watches that are behind -----------------------------------------------------------------
-    def fall_behind(self, watch: _Watch) -> None:
-        self._behind[watch.id] = watch
+    def _is_active(self, watch: _Watch) -> bool:
+        """Return False if the watch has been cancelled, which can happen during any `await`."""
+        return self._watches.get(watch.id) is watch
+
+    # -- Unsynced watches ------------------------------------------------------------------------
+    def mark_unsynced(self, watch: _Watch) -> None:
+        self._unsynced[watch.id] = watch
         self._has_work.set()
 
-    async def _approve_again(self) -> None:
-        """After a change of rights, spare most watches a read of their own. The others go first, so
-        that a refused one hears it soon."""
-        self._access = self.feed.position.access
-        current = UNKNOWN_ACCESS, self._access
-        old = [each for each in self._behind.values() if each.position.access not in current]
-        if len(old) > _APPROVED_ALONE_MAX:
-            approved = await approve_together(self.call, [each.keys for each in old])
-            for each in old:
-                if each.keys in approved and self._behind.get(each.id) is each:
-                    each.position = each.position._replace(access=approved[each.keys])
-                    self._behind.move_to_end(each.id)
+    async def _reauthorize(self) -> None:
+        """Reauthorize watches in bulk after permissions have changed.
+
+        Watches that still need their own check go first, so that a denial is reported promptly.
+        """
+        self._access_version = self.feed.position.access_version
+        current = UNKNOWN_ACCESS, self._access_version
+        stale_watches = [
+            watch
+            for watch in self._unsynced.values()
+            if watch.position.access_version not in current
+        ]
+        if len(stale_watches) > _MAX_INDIVIDUAL_AUTH_CHECKS:
+            access_versions = await authorize_ranges(
+                self.call, [watch.keys for watch in stale_watches]
+            )
+            for watch in stale_watches:
+                if watch.keys in access_versions and self._unsynced.get(watch.id) is watch:
+                    watch.position = watch.position._replace(
+                        access_version=access_versions[watch.keys]
+                    )
+                    self._unsynced.move_to_end(watch.id)
 
     async def _catch_up(self) -> None:
-        """Let the next watch join the feed, or else read its events. The node checks each read."""
-        watch = next(iter(self._behind.values()))
-        self._behind.move_to_end(watch.id)
-        if self.feed.join(watch):
-            del self._behind[watch.id]
+        """Sync the next unsynced watch, or read one batch of history for it as its user."""
+        watch = next(iter(self._unsynced.values()))
+        self._unsynced.move_to_end(watch.id)
+        if self.feed.try_sync(watch):
+            del self._unsynced[watch.id]
             return
-        why: Message = {}
+        batch = None
         try:
-            async with self.call.window(Work.CATCH_UP):
-                if not self.has_room():  # the streams before it have taken it
-                    return
-                batch = await self._read(watch)
+            async with self.call.window(RequestKind.CATCH_UP):
+                if self.has_capacity():  # Other streams may have used it up during the wait.
+                    batch = await self._read(watch)
         except Denied:
-            why = {"cancel_reason": _DENIED}
+            self._cancel(watch, reason=_DENIED)
         except Compacted as error:
-            why = {"compact_revision": max(error.first, 1)}
-        except RevisionTooLarge:  # the client reads the keys anew, as after a compaction
-            why = {"compact_revision": watch.position.revision + 2}
+            self._cancel(watch, compact_revision=max(error.first, 1))
+        except RevisionTooLargeError:
+            # Report the oversized revision as compacted, so that the client lists the keys again.
+            self._cancel(watch, compact_revision=watch.position.revision + 2)
         finally:
-            self.call.account.resize_response(0)  # the queue charges what is kept
-        if self._watches.get(watch.id) is not watch:
-            return  # it was cancelled meanwhile
-        if why:
-            self._cancel(watch, 0, **why)
+            self.call.account.resize_response(0)  # The queue charges the events that are kept.
+        if batch is None or not self._is_active(watch):
             return
-        if changes := watch.wanted(batch.changes):
-            watch.tell(changes, batch.position.revision)
+        if changes := watch.filter_changes(batch.changes):
+            watch.enqueue_events(changes, batch.position.revision)
         watch.position = batch.position
-        if self.feed.join(watch):
-            del self._behind[watch.id]
+        if self.feed.try_sync(watch):
+            del self._unsynced[watch.id]
 
-    async def _ask_and_charge(self, op: str, **arguments: Any) -> Response:
-        answer = await self.call.ask(op, **arguments)
-        self.call.collect(size_in_memory(answer.result))
-        return answer
+    async def _request_and_charge(self, op: str, **arguments: Any) -> Response:
+        reply = await self.call.request(op, **arguments)
+        self.call.charge_response(estimate_result_bytes(reply.result))
+        return reply
 
     async def _read(self, watch: _Watch) -> Batch:
-        """Raises `Compacted` with the compacted revision as `first`, and as `read_changes` does."""
-        (start, end), after, most = watch.keys, watch.position, self.feed.limits
-        sizes = most.revision_bytes, 2 * most.fragment_bytes * watch.fragment
-        try:
-            return await read_changes(
-                self._ask_and_charge, after, *sizes, start=start, end=end, previous=watch.previous
-            )
-        except Compacted as error:
-            compacted = error.first = error.first - watch.previous
-            if not watch.previous or compacted != after.revision + 1:
-                raise
-        # The compacted revision has its events, but not the values before them.
-        batch = await read_changes(
-            self._ask_and_charge, after, most.revision_bytes, start=start, end=end
+        """Read a watch's next batch from history.
+
+        Raises:
+            Compacted: The events are gone. The error's `first` is the compact revision.
+            RevisionTooLargeError: The next revision exceeds the size limit.
+        """
+        after = watch.position
+        limits = self.feed.limits
+        read = partial(
+            read_changes,
+            self._request_and_charge,
+            after,
+            limits.revision_bytes,
+            start=watch.keys.start,
+            end=watch.keys.end,
         )
-        changes = [change for change in batch.changes if change.revision == compacted]
-        revision = min(compacted, batch.position.revision)
+        min_bytes = 2 * limits.fragment_bytes if watch.fragment else 0
+        try:
+            return await read(min_bytes=min_bytes, previous=watch.prev_kv)
+        except Compacted as error:
+            if not watch.prev_kv:
+                raise
+            # With previous values, the first readable revision is one after the compact revision.
+            error.first -= 1
+            compact_revision = error.first
+            if compact_revision != after.revision + 1:
+                raise
+        # The compact revision itself still has its events, but not their previous values.
+        batch = await read()
+        changes = [change for change in batch.changes if change.revision == compact_revision]
+        revision = min(compact_revision, batch.position.revision)
         return Batch(changes, batch.position._replace(revision=revision))
 
-    # -- progress --------------------------------------------------------------------------------
-    def _answer_progress(self) -> None:
-        """Answer a request, if the feed is far enough. No watch is behind."""
-        goal = max(self._newest, self._next_goal)
-        revision = self.feed.position.revision if self._watches else goal
-        has_begun = (each.position.revision <= revision for each in self._watches.values())
-        if revision >= goal and (not self._watches or any(has_begun)):
-            self._progress_owed, self._next_goal = self._progress_owed - 1, self._last_goal
-            self.queue(revision, watch_id=_NO_WATCH)
+    # -- Progress notifications ------------------------------------------------------------------
+    def _respond_to_progress_request(self) -> None:
+        """Respond to a progress request once the feed is far enough. All watches must be synced."""
+        target = max(self._highest_revision, self._next_progress_target)
+        revision = self.feed.position.revision if self._watches else target
+        has_started = (watch.position.revision <= revision for watch in self._watches.values())
+        if revision >= target and (not self._watches or any(has_started)):
+            self._pending_progress_requests -= 1
+            self._next_progress_target = self._last_progress_target
+            self.enqueue(revision, pb.WatchResponse(watch_id=_NO_WATCH))
         else:
-            self.feed.waiting.add(self._has_work)
+            self.feed.progress_waiters.add(self._has_work)
 
-    async def tell_progress(self) -> None:
-        """Tell the idle watches that want it how far the feed is, for ever."""
+    async def notify_progress_forever(self) -> None:
+        """Periodically send the feed's revision to idle watches that set `progress_notify`."""
         while True:
             await asyncio.sleep(self.feed.limits.progress_s)
             revision = self.feed.position.revision
-            for each in self._watches.values():
-                is_current = each.id not in self._behind and each.position.revision <= revision
-                if each.wants_progress and each.is_idle and is_current and self.has_room():
-                    self.queue(revision, watch_id=each.id)
-                each.is_idle = True
+            for watch in self._watches.values():
+                is_current = watch.id not in self._unsynced and watch.position.revision <= revision
+                if watch.wants_progress and watch.is_idle and is_current and self.has_capacity():
+                    self.enqueue(revision, pb.WatchResponse(watch_id=watch.id))
+                watch.is_idle = True
+
+
+def _start_position(start_revision: int, current: WatchPosition) -> WatchPosition:
+    """Return the position just before a new watch's first revision."""
+    if not start_revision:
+        return current
+    # UNKNOWN_ACCESS forces a read from history. Only such a read reveals whether the revision was
+    # compacted, or was lost when the cluster was restored from a backup.
+    is_upcoming = 0 < start_revision - current.revision <= MAX_WATCH_AHEAD_REVISIONS
+    access_version = current.access_version if is_upcoming else UNKNOWN_ACCESS
+    return WatchPosition(current.cluster, min(start_revision, MAX_REVISION - 1) - 1, access_version)

@@ -1,11 +1,12 @@
-"""The feed: one poll of all keys, whose events go to all watches of the port that are up to date.
+"""The feed: a single long poll of all keys, whose events are fanned out to the port's watches.
 
-A watch has *joined* the feed, or is *behind*: then its stream reads for it from history, as its
-user, until it can join. A watch falls behind when its stream has no room, when the feed skips
-revisions, and when rights change. So a watch never misses an event, and nothing waits for it.
+As in etcd, a watch is either *synced* and gets its events from the feed, or *unsynced*: its stream
+then reads from history, as the watch's user, until the watch has caught up. A watch becomes
+unsynced when its stream's queue is full, when the feed skips revisions, and when permissions
+change. So a watch never misses an event, and a slow watch never blocks the feed.
 
-The feed reads as an admin. Each answer names the version of the rights, and the watch of a user is
-in the feed only while that is the version under which the node has allowed its range.
+The feed reads as an admin. Each poll returns the version of the cluster's permissions, and a user's
+watch stays synced only while that is the version under which the node authorized its key range.
 """
 
 import asyncio
@@ -17,32 +18,44 @@ from dkv import limits
 from dkv.client import Compacted
 from dkv.etcd.budgets import Budget
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.results import UNKNOWN_ACCESS
 from dkv.etcd.scheduler import create_shared_task
-from dkv.etcd.services.range_tree import KeyRange, RangeTree, ranges_with, with_range, without_range
+from dkv.etcd.services.range_tree import (
+    KeyRange,
+    RangeTree,
+    find_ranges,
+    insert_range,
+    remove_range,
+)
 from dkv.etcd.services.watch_history import (
-    UNKNOWN_ACCESS,
     Batch,
-    Change,
-    Position,
-    RevisionTooLarge,
+    KeyChange,
+    RevisionTooLargeError,
+    WatchPosition,
     read_changes,
-    read_present,
+    read_current_position,
 )
 
-_WAIT_MS = 10_000
-# The feed works for all users, so one of them may cost it only so much for each batch. Beyond that,
-# its watches fall behind, and catch up in the user's own time.
-_MATCHES_MAX = 200_000  # pairs of a change and a range that contains it
-_DELIVERY_S = 0.1
-_NOWHERE = Position(b"", 0, UNKNOWN_ACCESS)  # no watch can join there
+_LONG_POLL_MS = 10_000
+# The feed serves all users, so these limits bound what one user may cost it per batch. Beyond
+# them, the user's watches become unsynced, and catch up using the user's own share of CPU time.
+_MAX_MATCHES = 200_000  # Pairs of a change and a watched range that contains it.
+_MAX_DELIVERY_S = 0.1
+_NO_POSITION = WatchPosition(b"", 0, UNKNOWN_ACCESS)  # No watch can sync at this position.
+
+
+class _RecentBatch(NamedTuple):
+    previous_revision: int
+    changes: list[KeyChange]
+    size: int
 
 
 class WatchLimits(NamedTuple):
-    """dkv/limits.py explains them. A watch counts once more for each KiB of its range."""
+    """Limits of the Watch service (see `dkv.limits`). Watches are counted by `watch_weight`."""
 
     watches: int = limits.MAX_WATCHES
-    watches_of_a_user: int = limits.MAX_WATCHES_PER_PRINCIPAL
-    watches_of_a_stream: int = limits.MAX_WATCHES_PER_CONNECTION
+    watches_per_user: int = limits.MAX_WATCHES_PER_PRINCIPAL
+    watches_per_stream: int = limits.MAX_WATCHES_PER_CONNECTION
     stream_bytes: int = limits.ETCD_STREAM_QUEUE_BYTES
     shared_bytes: int = limits.ETCD_QUEUES_SHARED_BYTES
     total_bytes: int = limits.ETCD_MAX_QUEUES_BYTES
@@ -53,178 +66,203 @@ class WatchLimits(NamedTuple):
 
 
 class Watcher(Protocol):
-    """A watch, as the feed sees it. It has had all events up to `position`; while it is in the
-    feed, also those up to the feed's."""
+    """The feed's interface to a watch.
+
+    A watch has received all events up to its `position`. While it is synced, it has also received
+    all events up to the feed's position.
+    """
 
     keys: KeyRange
     user: str
     budget: Budget
-    position: Position
+    position: WatchPosition
 
-    def has_room(self) -> bool: ...
+    def has_capacity(self) -> bool:
+        """Return whether the watch can queue another batch."""
 
-    def take(self, changes: list[Change]) -> None:
-        """Queue those of these changes in its range that are after its position."""
+    def deliver(self, changes: list[KeyChange]) -> None:
+        """Queue the changes that are after the watch's position. All must be in its key range."""
 
-    def fall_behind(self) -> None: ...
+    def mark_unsynced(self) -> None:
+        """Make the watch catch up from history."""
 
-    def fail(self, error: Exception) -> None: ...
+    def fail(self, error: Exception) -> None:
+        """Abort the watch's stream."""
 
 
 class Feed:
-    """It polls only while there are watches.
-    Whenever `position` moves, it sets the events in `waiting` and forgets them."""
+    """The port's feed, which polls only while there are watches.
+
+    Attributes:
+        position: How far the feed has read.
+        progress_waiters: Events that are set, and removed, after the next poll.
+    """
 
     def __init__(self, node: NodeView) -> None:
         self.limits = WatchLimits()
-        self.position = _NOWHERE
-        self.waiting: set[asyncio.Event] = set()
+        self.position = _NO_POSITION
+        self.progress_waiters: set[asyncio.Event] = set()
         self._node = node
         self._task: asyncio.Task[None] | None = None
         self._watches: set[Watcher] = set()
-        self._weight = 0  # of all watches
-        self._joined: dict[KeyRange, dict[Watcher, None]] = {}
-        self._ranges: RangeTree | None = None  # the keys of `_joined`
-        # The last batches, each with the revision before it and its bytes. They close the gap
-        # between the last read of a watch and the feed, which has moved on meanwhile.
-        self._recent: deque[tuple[int, list[Change], int]] = deque()
+        self._weight = 0  # The total of `watch_weight` over all watches.
+        self._synced: dict[KeyRange, dict[Watcher, None]] = {}
+        self._ranges: RangeTree | None = None  # An index of the key ranges in `_synced`.
+        # The feed moves on while a watch reads from history. Recent batches close that gap.
+        self._recent: deque[_RecentBatch] = deque()
         self._recent_bytes = 0
 
-    def add(self, watch: Watcher, present: Position) -> bool:
-        """Count a new watch, which is behind. Returns False if there are too many."""
-        weight = weight_of(watch.keys)
-        most = self.limits
-        if self._weight + weight > most.watches:
+    def add(self, watch: Watcher, current: WatchPosition) -> bool:
+        """Register a new, unsynced watch. Return False if there are too many watches."""
+        weight = watch_weight(watch.keys)
+        if self._weight + weight > self.limits.watches:
             return False
-        if watch.user and watch.budget.watches + weight > most.watches_of_a_user:
+        if watch.user and watch.budget.watches + weight > self.limits.watches_per_user:
             return False
         self._weight += weight
         watch.budget.watches += weight
         self._watches.add(watch)
         if self._task is None:
-            self.position = present
-            self._task = create_shared_task(self._follow())
+            self.position = current
+            self._task = create_shared_task(self._poll_forever())
         return True
 
     def remove(self, watch: Watcher) -> None:
-        self._leave(watch)
+        """Unregister a watch, and stop polling if it was the last."""
+        self._unsubscribe(watch)
         self._watches.remove(watch)
-        self._weight -= weight_of(watch.keys)
-        watch.budget.watches -= weight_of(watch.keys)
+        self._weight -= watch_weight(watch.keys)
+        watch.budget.watches -= watch_weight(watch.keys)
         if not self._watches and self._task is not None:
             self._task.cancel()
             self._task = None
-            self._forget_position()
+            self._reset()
 
-    def join(self, watch: Watcher) -> bool:
-        """Give a watch the events that it lacks, and all later ones. Returns False if it must read
-        from history first."""
-        own = watch.position
-        position = self.position
-        first = self._recent[0][0] if self._recent else position.revision
-        if own.access == UNKNOWN_ACCESS or (watch.user and own.access != position.access):
+    def try_sync(self, watch: Watcher) -> bool:
+        """Deliver the recent events that a watch has missed, and subscribe it to later events.
+
+        Returns:
+            False if the watch must read from history first.
+        """
+        position = watch.position
+        if position.access_version == UNKNOWN_ACCESS or position.cluster != self.position.cluster:
             return False
-        if own.cluster != position.cluster or own.revision < first:
+        if watch.user and position.access_version != self.position.access_version:
             return False
-        lacking = []
-        for before, changes, _size in reversed(self._recent):
-            lacking.append(changes)
-            if before <= own.revision:
-                break
-        start, end = watch.keys
-        for changes in reversed(lacking) if own.revision < position.revision else ():
-            watch.take([x for x in changes if start <= x.key and (x.key < end or not end)])
-        if watch.keys not in self._joined:
-            self._ranges = with_range(self._ranges, watch.keys)
-        self._joined.setdefault(watch.keys, {})[watch] = None
+        min_revision = self._recent[0].previous_revision if self._recent else self.position.revision
+        if position.revision < min_revision:
+            return False
+        if position.revision < self.position.revision:
+            self._deliver_recent(watch)
+        if watch.keys not in self._synced:
+            self._ranges = insert_range(self._ranges, watch.keys)
+        self._synced.setdefault(watch.keys, {})[watch] = None
         return True
 
-    def _leave(self, watch: Watcher) -> None:
-        watches = self._joined.get(watch.keys, {})
+    def _deliver_recent(self, watch: Watcher) -> None:
+        missed_batches = []
+        for batch in reversed(self._recent):
+            missed_batches.append(batch)
+            if batch.previous_revision <= watch.position.revision:
+                break
+        for batch in reversed(missed_batches):
+            watch.deliver([change for change in batch.changes if watch.keys.contains(change.key)])
+
+    def _unsubscribe(self, watch: Watcher) -> None:
+        watches = self._synced.get(watch.keys, {})
         if watch in watches:
             revision = max(watch.position.revision, self.position.revision)
             watch.position = watch.position._replace(revision=revision)
             del watches[watch]
             if not watches:
-                del self._joined[watch.keys]
-                self._ranges = without_range(self._ranges, watch.keys)
+                del self._synced[watch.keys]
+                self._ranges = remove_range(self._ranges, watch.keys)
 
-    def _drop(self, watches: list[Watcher]) -> None:
+    def _unsync(self, watches: list[Watcher]) -> None:
         for watch in watches:
-            self._leave(watch)
-            watch.fall_behind()
+            self._unsubscribe(watch)
+            watch.mark_unsynced()
 
-    def _forget_position(self) -> None:
-        self._drop([watch for watches in self._joined.values() for watch in watches])
-        self.position = _NOWHERE
+    def _reset(self) -> None:
+        self._unsync([watch for watches in self._synced.values() for watch in watches])
+        self.position = _NO_POSITION
         self._recent_bytes = 0
         self._recent.clear()
 
-    async def _follow(self) -> None:
+    async def _poll_forever(self) -> None:
         try:
             while True:
                 await self._poll()
-                for event in self.waiting:
+                for event in self.progress_waiters:
                     event.set()
-                self.waiting.clear()
-        except Exception as error:  # the client has retried until its deadline
+                self.progress_waiters.clear()
+        except Exception as error:  # The dkv client has already retried until its timeout.
             for watch in [*self._watches]:
                 watch.fail(error)
 
     async def _poll(self) -> None:
-        ask = self._node.kv.request
+        send = self._node.kv.request
         try:
             batch = await read_changes(
-                ask, self.position, self.limits.revision_bytes, previous=True, wait_ms=_WAIT_MS
+                send,
+                self.position,
+                self.limits.revision_bytes,
+                previous=True,
+                wait_ms=_LONG_POLL_MS,
             )
-        except (Compacted, RevisionTooLarge):  # each watch finds out whether that concerns it
-            self._forget_position()
-            self.position = await read_present(ask)
+        except (Compacted, RevisionTooLargeError):
+            # Skip ahead. Each watch finds out from history whether its own range is affected.
+            self._reset()
+            self.position = await read_current_position(send)
         else:
-            self._hand_out(batch)
+            self._fan_out(batch)
 
-    def _hand_out(self, batch: Batch) -> None:
-        if batch.position.access != self.position.access:
-            self._drop([x for watches in self._joined.values() for x in watches if x.user])
+    def _fan_out(self, batch: Batch) -> None:
+        if batch.position.access_version != self.position.access_version:
+            self._unsync(
+                [watch for watches in self._synced.values() for watch in watches if watch.user]
+            )
         spent_s: dict[Budget, float] = defaultdict(float)
         for keys, changes in self._match(batch.changes).items():
-            for watch in [*self._joined[keys]]:
-                if spent_s[watch.budget] < _DELIVERY_S and watch.has_room():
+            for watch in [*self._synced[keys]]:
+                if spent_s[watch.budget] < _MAX_DELIVERY_S and watch.has_capacity():
                     start_s = perf_counter()
-                    watch.take(changes)
+                    watch.deliver(changes)
                     spent_s[watch.budget] += perf_counter() - start_s
                 else:
-                    self._drop([watch])
+                    self._unsync([watch])
         if batch.changes:
-            size = sum([change.events[1].size for change in batch.changes])
-            self._recent.append((self.position.revision, batch.changes, size))
+            size = sum(change.size() for change in batch.changes)
+            self._recent.append(_RecentBatch(self.position.revision, batch.changes, size))
             self._recent_bytes += size
             while self._recent_bytes > self.limits.recent_bytes:
-                self._recent_bytes -= self._recent.popleft()[2]
+                self._recent_bytes -= self._recent.popleft().size
         self.position = batch.position
 
-    def _match(self, changes: list[Change]) -> dict[KeyRange, list[Change]]:
+    def _match(self, changes: list[KeyChange]) -> dict[KeyRange, list[KeyChange]]:
         """Return the changes of each watched range."""
-        by_range: dict[KeyRange, list[Change]] = {}
+        by_range: dict[KeyRange, list[KeyChange]] = {}
         matches = 0
         for change in changes:
-            for keys in ranges_with(self._ranges, change.key):
+            for keys in find_ranges(self._ranges, change.key):
                 by_range.setdefault(keys, []).append(change)
                 matches += 1
-            if matches > _MATCHES_MAX:
-                self._drop_costliest_user(by_range)
+            if matches > _MAX_MATCHES:
+                self._unsync_costliest_user(by_range)
                 matches = 0
-        return {keys: found for keys, found in by_range.items() if keys in self._joined}
+        return {
+            keys: range_changes for keys, range_changes in by_range.items() if keys in self._synced
+        }
 
-    def _drop_costliest_user(self, by_range: dict[KeyRange, list[Change]]) -> None:
-        matched = [watch for keys in by_range for watch in self._joined.get(keys, ())]
+    def _unsync_costliest_user(self, by_range: dict[KeyRange, list[KeyChange]]) -> None:
+        watches = [watch for keys in by_range for watch in self._synced.get(keys, ())]
         costs = Counter[Budget]()
-        for watch in matched:
+        for watch in watches:
             costs[watch.budget] += len(by_range[watch.keys])
         ((costliest, _cost),) = costs.most_common(1)
-        self._drop([watch for watch in matched if watch.budget is costliest])
+        self._unsync([watch for watch in watches if watch.budget is costliest])
 
 
-def weight_of(keys: KeyRange) -> int:
-    """Return how often a watch of this range counts."""
-    return 1 + (len(keys[0]) + len(keys[1])) // limits.KIB
+def watch_weight(keys: KeyRange) -> int:
+    """Return how much a watch counts against the limits: 1, plus 1 for each KiB of its bounds."""
+    return 1 + (len(keys.start) + len(keys.end)) // limits.KIB

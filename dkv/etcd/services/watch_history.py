@@ -1,106 +1,139 @@
-"""Reads whole revisions from the node's history, and makes etcd's events of their changes."""
+"""Reads complete revisions from the node's history, and converts their changes to etcd events."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
-from dkv.client import Response
-from dkv.etcd.call import Message
-from dkv.etcd.services.ranges import pair_of
+from dkv.client import Item, Response
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.results import UNKNOWN_ACCESS, WatchResult, parse_item, to_key_value
+from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 
-Ask = Callable[..., Awaitable[Response]]  # `Call.ask`, or `AsyncClient.request`
-UNKNOWN_ACCESS = 1  # no version of the rights has this number
-OBJECT_BYTES = 400  # what an event, a pair or a message counts beside keys and values
-_DELETE = 1  # of etcd's `EventType`
+SendRequest = Callable[..., Awaitable[Response]]  # `Call.request` or `AsyncClient.request`.
+OVERHEAD_BYTES = 400  # Approximate memory of an event or response, excluding keys and values.
+_ALL_KEYS = KeyRange(b"", b"")
 
 
-class Position(NamedTuple):
-    """The end of a revision in a cluster's history. `access` is the version of the rights when the
-    node last allowed the reader its range."""
+class WatchPosition(NamedTuple):
+    """How far a reader has come in a cluster's history.
+
+    Attributes:
+        cluster: The cluster's ID.
+        revision: The reader has seen all changes up to and including this revision.
+        access_version: The version of the permissions when the node last authorized the reader,
+            or UNKNOWN_ACCESS before the first read.
+    """
 
     cluster: bytes
     revision: int
-    access: int
+    access_version: int
 
 
-class Event(NamedTuple):
-    """etcd's `Event`, which all watches share that get it. `size` is in bytes."""
+class KeyChange:
+    """A put or deletion of one key. All watches that receive a change share this object.
 
-    message: Message
-    size: int
+    Args:
+        event: An event from the node's `watch` operation (see docs/protocol.md).
+    """
 
+    __slots__ = ("_item", "_previous", "is_deletion", "key", "revision")
 
-class Change(NamedTuple):
-    key: bytes
-    revision: int
-    is_deletion: bool
-    events: tuple[Event, Event]  # without `prev_kv`, and with it
+    def __init__(self, event: Sequence[Any]) -> None:
+        _sub_revision, previous, *_rest = event[len(Item._fields) :]
+        self._item = parse_item(event)
+        self._previous = parse_item(previous) if previous else None
+        self.key = self._item.key
+        self.revision = self._item.key_revision
+        self.is_deletion = self._item.value is None
+
+    def size(self, prev_kv: bool = True) -> int:
+        """Estimate the event's memory in bytes, with or without the previous value."""
+        size = OVERHEAD_BYTES + len(self.key) + len(self._item.value or b"")
+        if prev_kv and self._previous is not None:
+            size += OVERHEAD_BYTES + len(self.key) + len(self._previous.value or b"")
+        return size
+
+    def to_event(self, prev_kv: bool) -> pb.Event:
+        """Return the etcd event, with or without the previous value."""
+        previous = to_key_value(self._previous) if prev_kv and self._previous else None
+        if self.is_deletion:
+            tombstone = pb.KeyValue(key=self.key, mod_revision=self.revision)
+            return pb.Event(type=pb.Event.DELETE, kv=tombstone, prev_kv=previous)
+        return pb.Event(kv=to_key_value(self._item), prev_kv=previous)
 
 
 class Batch(NamedTuple):
-    """All changes of a range up to `position`."""
+    """The changes in a key range, from the reader's previous position up to `position`."""
 
-    changes: list[Change]
-    position: Position
-
-
-class RevisionTooLarge(Exception):
-    """The changes of the next revision have more bytes than the reader allows."""
+    changes: list[KeyChange]
+    position: WatchPosition
 
 
-async def read_present(ask: Ask, start: bytes = b"", end: bytes = b"") -> Position:
-    """Return the store's position, linearizably. Raises `Denied` unless the range is allowed."""
-    answer = await ask("watch", start=start, end=end, access=UNKNOWN_ACCESS)
-    _events, cursor, through, _whole, access = answer.result
-    return Position(read_cursor(cursor).cluster, through, access)
+class RevisionTooLargeError(Exception):
+    """The changes of the next revision exceed the reader's size limit."""
+
+
+async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -> WatchPosition:
+    """Return the store's position, using a linearizable read.
+
+    Raises:
+        Denied: The caller may not watch `keys`.
+    """
+    reply = await send("watch", start=keys.start, end=keys.end, access=UNKNOWN_ACCESS)
+    result = WatchResult(*reply.result)
+    cluster = read_cursor(result.cursor).cluster
+    return WatchPosition(cluster, result.through_revision, result.access_version)
 
 
 async def read_changes(
-    ask: Ask, after: Position, bytes_max: int, bytes_wanted: int = 0, **arguments: Any
+    send: SendRequest,
+    after: WatchPosition,
+    max_revision_bytes: int,
+    min_bytes: int = 0,
+    **arguments: Any,
 ) -> Batch:
-    """Return the next whole revisions: those of one answer, or of more until they have
-    `bytes_wanted`. `arguments` are those of `watch`. Raises `RevisionTooLarge` and `RequestError`.
+    """Read the next complete revisions.
 
-    A first read, whose access is unknown, names a revision. So it is refused if that is compacted,
-    even if the node still remembers the changes."""
-    where: dict[str, Any] = {"revision": after.revision + 1}
-    if after.access != UNKNOWN_ACCESS:
-        where = {
+    Args:
+        send: Sends a request to the node.
+        after: Where to continue.
+        max_revision_bytes: The size limit for a single revision.
+        min_bytes: Keep reading until the batch has this size or reaches the current revision.
+        **arguments: Further arguments of the `watch` operation.
+
+    Raises:
+        RevisionTooLargeError: The next revision exceeds `max_revision_bytes`.
+        RequestError: A request to the node failed.
+    """
+    origin: dict[str, int | bytes]
+    if after.access_version == UNKNOWN_ACCESS:
+        # A first read uses a revision rather than a cursor, so that the node rejects a compacted
+        # revision even if it still has the changes in memory.
+        origin = {"revision": after.revision + 1}
+    else:
+        origin = {
             "cursor": Cursor(after.cluster, (after.revision + 1) * MAX_SUB_REVISIONS - 1).pack()
         }
-    changes: list[Change] = []
+    changes: list[KeyChange] = []
     size = 0
     while True:
-        answer = await ask("watch", access=after.access, **where, **arguments)
-        events, cursor, through, is_whole, access = answer.result
-        more = [_change(event) for event in events]
-        changes += more
-        size += sum([change.events[1].size for change in more])
-        if through >= answer.revision or (is_whole and not more):
+        reply = await send("watch", access=after.access_version, **origin, **arguments)
+        result = WatchResult(*reply.result)
+        new_changes = [KeyChange(event) for event in result.events]
+        changes += new_changes
+        size += sum(change.size() for change in new_changes)
+        if result.through_revision >= reply.revision or (result.is_complete and not new_changes):
             break
-        if through > after.revision and size >= bytes_wanted:
+        has_complete_revision = result.through_revision > after.revision
+        if has_complete_revision and size >= min_bytes:
             break
-        if through <= after.revision and size > bytes_max:
-            raise RevisionTooLarge
-        where = {"cursor": cursor}
-    while changes and changes[-1].revision > through:  # the next read begins with them again
+        if not has_complete_revision and size > max_revision_bytes:
+            raise RevisionTooLargeError
+        origin = {"cursor": result.cursor}
+    # Drop a trailing partial revision. The next read returns it again.
+    while changes and changes[-1].revision > result.through_revision:
         changes.pop()
-    return Batch(changes, Position(after.cluster, through, access))
-
-
-def _change(event: tuple[Any, ...]) -> Change:
-    key = event[0]
-    value = event[1]
-    revision = event[2]
-    previous = event[9]
-    size = OBJECT_BYTES + len(key) + len(value or b"")
-    if value is None:
-        plain = Event({"type": _DELETE, "kv": {"key": key, "mod_revision": revision}}, size)
-    else:
-        plain = Event({"kv": pair_of(event)}, size)
-    full = plain
-    if previous:
-        size += OBJECT_BYTES + len(key) + len(previous[1])
-        full = Event({**plain.message, "prev_kv": pair_of(previous)}, size)
-    return Change(key, revision, value is None, (plain, full))
+    return Batch(
+        changes, WatchPosition(after.cluster, result.through_revision, result.access_version)
+    )

@@ -1,6 +1,7 @@
-"""Asks the node about many watched ranges of a user with few reads, after rights have changed.
+"""Reauthorizes many watches of a user with few requests, after permissions have changed.
 
-The user's grants only suggest what to ask. The node decides, by allowing a watch of a whole prefix.
+The watched ranges are grouped by the granted prefix that covers them. The grants are only a hint
+for this grouping: the node makes the decision, by accepting a watch of the whole prefix.
 """
 
 from bisect import bisect_right
@@ -10,24 +11,32 @@ from contextlib import suppress
 from dkv.client import Denied
 from dkv.etcd.call import Call
 from dkv.etcd.services.range_tree import KeyRange
-from dkv.etcd.services.watch_history import read_present
+from dkv.etcd.services.watch_history import read_current_position
 from dkv.protocol.ranges import end_of_prefix
 
 
-async def approve_together(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:
-    """Return ranges that the node allows, each with the version of the rights. The others may be
-    allowed too: the caller must ask for each. Raises `RequestError`."""
-    approved: dict[KeyRange, int] = {}
+async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:
+    """Check in bulk which ranges the calling user may watch.
+
+    Returns:
+        The authorized ranges, each with the version of the permissions that allowed it. A missing
+        range is not necessarily denied, and must be checked on its own.
+
+    Raises:
+        RequestError: A request to the node failed.
+    """
+    access_versions: dict[KeyRange, int] = {}
     with suppress(Denied):
-        grants = dict((await call.ask("access")).result["names"]).get(call.user)
-        prefixes = [b""] if grants is None else sorted(grant[0] for grant in grants)
+        grants = dict((await call.request("access")).result["names"]).get(call.user)
+        prefixes = [b""] if grants is None else sorted(prefix for prefix, *_details in grants)
         groups: dict[KeyRange, list[KeyRange]] = {}
-        for start, end in ranges:
-            if place := bisect_right(prefixes, start):
-                prefix = prefixes[place - 1]
-                beyond = end_of_prefix(prefixes[place - 1])
-                if not beyond or b"" < end <= beyond:
-                    groups.setdefault((prefix, beyond), []).append((start, end))
-        for whole, parts in groups.items():
-            approved |= dict.fromkeys(parts, (await read_present(call.ask, *whole)).access)
-    return approved
+        for keys in ranges:
+            if index := bisect_right(prefixes, keys.start):
+                prefix = prefixes[index - 1]
+                prefix_range = KeyRange(prefix, end_of_prefix(prefix))
+                if not prefix_range.end or (keys.end and keys.end <= prefix_range.end):
+                    groups.setdefault(prefix_range, []).append(keys)
+        for prefix_range, covered_ranges in groups.items():
+            position = await read_current_position(call.request, prefix_range)
+            access_versions |= dict.fromkeys(covered_ranges, position.access_version)
+    return access_versions

@@ -1,10 +1,11 @@
-"""The connections of the etcd port: how many each user has, and when their input is parsed.
+"""Connection limits, buffer accounting and input scheduling for the etcd port.
 
-A `Connection` stands between its socket and the library that speaks its protocol. It decrypts and
-parses input only in its user's turn, and charges its buffers to that user. So the limits are the
-same for gRPC and JSON, and do not depend on what a library does.
+A `Connection` sits between a socket and an HTTP protocol object from grpclib or aiohttp. It
+decrypts and parses input only when its user is scheduled (see `scheduler`), and charges its buffers
+to that user (see `budgets`). The limits are therefore the same for gRPC and JSON, and do not depend
+on the behavior of either library.
 
-A connection is unauthenticated until one of its calls has shown a user.
+A connection counts as unauthenticated until one of its calls has been authenticated.
 """
 
 import asyncio
@@ -17,61 +18,67 @@ from typing import Any, cast
 
 from dkv.etcd.budgets import Account, Budget, Budgets
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
-from dkv.etcd.log import warn_rarely
+from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.scheduler import OWNER, SLICE_S, RunQueue
 from dkv.etcd.transport.tls import TlsSession
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
-PIECE_BYTES = 32 * KIB  # read from a socket at once
-CALL_BYTES = 20 * KIB  # what a call counts beside its messages: its task, stream and headers
+IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read or write.
+CALL_BYTES = 20 * KIB  # Memory overhead of a call: its task, stream and headers.
 # Parsing cannot be interrupted, and every nine bytes can be a frame that starts a call.
 _PARSE_BYTES = 4 * KIB
 _UNAUTHENTICATED_PARSE_BYTES = 512
 _UNAUTHENTICATED_READ_BYTES = 4 * KIB
-_RECORD_BYTES = 16 * KIB  # the largest of TLS; OpenSSL's buffers never shrink
-_TLS_BYTES = 32 * KIB  # what OpenSSL keeps for a connection
-_HANDSHAKE_S = 10.0
-_UNPARSED_BYTES_MAX = 8 * PIECE_BYTES
-_STALLED_BYTES = 2 * PIECE_BYTES  # in asyncio, while a client does not read
+_RECORD_BYTES = 16 * KIB  # Encrypt one TLS record at a time, as OpenSSL's buffers never shrink.
+_TLS_BYTES = 32 * KIB  # OpenSSL's memory per connection.
+_HANDSHAKE_TIMEOUT_S = 10.0
+_MAX_UNPARSED_BYTES = 8 * IO_CHUNK_BYTES
+_STALLED_BYTES = 2 * IO_CHUNK_BYTES  # Size of asyncio's write buffer while a client does not read.
 
 
 class Connections:
     """The connections of one port.
 
-    Users cannot take all places. The rest is for unauthenticated connections, which displace only
-    each other. So a new client can always show who it is, and a flood of connections closes none
-    of a user.
+    Part of the capacity is reserved for unauthenticated connections, which only displace each
+    other. A new client can therefore always authenticate, and a connection flood never closes an
+    authenticated connection.
 
     Args:
-        places: How many connections may be open.
+        capacity: The maximum number of open connections.
         budgets: Where connections are charged.
-        speak: Returns the protocol for a connection, given whether it speaks HTTP/2.
+        protocol_factory: Creates the protocol for a connection, given whether it uses HTTP/2.
     """
 
     def __init__(
-        self, places: int, budgets: Budgets, speak: Callable[["Connection", bool], asyncio.Protocol]
+        self,
+        capacity: int,
+        budgets: Budgets,
+        protocol_factory: Callable[["Connection", bool], asyncio.Protocol],
     ) -> None:
         self.budgets = budgets
-        self.speak = speak
+        self.protocol_factory = protocol_factory
         self.all: set[Connection] = set()
-        self.read_buffer = memoryview(bytearray(PIECE_BYTES))
-        self.unauthenticated: dict[Connection, None] = {}  # the oldest first
+        self.read_buffer = memoryview(bytearray(IO_CHUNK_BYTES))
+        self.unauthenticated: dict[Connection, None] = {}  # An ordered set, oldest first.
         # Each user's connections, the least recently used first.
         self._by_user: dict[Budget, OrderedDict[Connection, None]] = defaultdict(OrderedDict)
-        self._places = places
-        self._user_places = (
-            places * ETCD_MAX_CONNECTIONS // (ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS)
+        self._capacity = capacity
+        self._authenticated_capacity = (
+            capacity * ETCD_MAX_CONNECTIONS // (ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS)
         )
 
     def is_full(self) -> bool:
-        return len(self.all) >= self._places
+        """Return whether the connection limit has been reached."""
+        return len(self.all) >= self._capacity
 
     def open(self, host: str = "", tls: SSLContext | None = None) -> "Connection":
-        """Return a new connection, for which an unauthenticated one may have been closed."""
+        """Create a connection. At the limit, this closes an unauthenticated connection."""
         if self.is_full():
-            self._warn_of_shortage()
-            ((busiest, _count),) = Counter(x.host for x in self.unauthenticated).most_common(1)
-            next(each for each in self.unauthenticated if each.host == busiest).abort()
+            self._warn_limit_reached()
+            counts = Counter(other.host for other in self.unauthenticated)
+            ((busiest_host, _count),) = counts.most_common(1)
+            oldest = next(other for other in self.unauthenticated if other.host == busiest_host)
+            oldest.abort()
         connection = Connection(self, host, tls)
         self.all.add(connection)
         self.unauthenticated[connection] = None
@@ -80,134 +87,150 @@ class Connections:
     def assign(self, connection: "Connection", budget: Budget) -> None:
         """See `Connection.assign`."""
         is_new = connection in self.unauthenticated
-        if is_new and len(self.all) - len(self.unauthenticated) >= self._user_places:
-            self._make_room_for(budget)
+        if is_new and len(self.all) - len(self.unauthenticated) >= self._authenticated_capacity:
+            self._free_slot_for(budget)
         self.remove(connection)
         self.all.add(connection)
         self._by_user[budget][connection] = None
         connection.account.move_to(budget)
 
     def remove(self, connection: "Connection") -> None:
+        """Stop tracking a connection."""
         self.all.remove(connection)
         if connection in self.unauthenticated:
             del self.unauthenticated[connection]
         else:
             del self._by_user[connection.account.budget][connection]
 
-    def _make_room_for(self, budget: Budget) -> None:
-        """Close a connection of the user who has most, if possible one without a call."""
-        self._warn_of_shortage()
-        own = self._by_user[budget]
-        most = max(self._by_user.values(), key=len)
-        # Users with equal parts would otherwise take one place from each other for ever.
-        candidates = own if own and len(most) <= len(own) + 1 else most
-        leaving = next((each for each in candidates if not each.account.calls), None)
-        if leaving is None and candidates is own:
+    def _free_slot_for(self, budget: Budget) -> None:
+        """Close a connection of the user who has the most, preferably an idle connection."""
+        self._warn_limit_reached()
+        user_connections = self._by_user[budget]
+        largest_share = max(self._by_user.values(), key=len)
+        # Users with equal shares would otherwise take the last slot from each other forever.
+        candidates = (
+            user_connections
+            if user_connections and len(largest_share) <= len(user_connections) + 1
+            else largest_share
+        )
+        idle_connection = next((other for other in candidates if not other.account.calls), None)
+        if idle_connection is None and candidates is user_connections:
             text = "this user has too many connections; let its clients share them"
             raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
-        (leaving or next(reversed(candidates))).abort()
+        (idle_connection or next(reversed(candidates))).abort()
 
-    def _warn_of_shortage(self) -> None:
-        warn_rarely(
-            f"all {self._user_places:,} connections are taken, so some are closed; "
-            "let clients share connections, or allow more open files (ulimit -n)"
+    def _warn_limit_reached(self) -> None:
+        throttled_logger.warning(
+            "all %s connections are taken, so some are closed; "
+            "let clients share connections, or allow more open files (ulimit -n)",
+            f"{self._authenticated_capacity:,}",
         )
 
 
 class Connection(asyncio.BufferedProtocol, asyncio.Transport):
-    """The protocol of a socket, and the transport of the library that its first bytes choose.
+    """Acts as the protocol of a socket, and as the transport of an HTTP protocol object.
+
+    The first bytes from the client select HTTP/2 or HTTP/1.1.
 
     Attributes:
-        account: For the memory that it and its library keep.
-        certificate: The client's, if TLS has verified one.
-        login_attempts: How many of its logins have failed or are waiting.
+        account: Tracks the memory of the connection and of its HTTP protocol.
+        certificate: The client's certificate, if TLS has verified one.
+        login_attempts: The number of failed or pending logins on this connection.
     """
 
     def __init__(self, connections: Connections, host: str, tls: SSLContext | None) -> None:
         self.host = host
         self.account = Account(connections.budgets.unauthenticated, self.drop)
-        self.account.waiting_since_s = monotonic()  # for its first whole request
+        self.account.waiting_since_s = monotonic()  # Waiting for the first complete request.
         self.certificate: dict[str, Any] | None = None
         self.login_attempts = 0
         self.turns = 0
         self.virtual_time_s = 0.0
         self._connections = connections
         self._loop = asyncio.get_running_loop()
-        self._context = Context()  # which the library's tasks inherit
+        self._context = Context()  # The HTTP protocol's tasks inherit this context.
         self._context.run(OWNER.set, self.account)
         self._socket: asyncio.Transport | None = None
-        self._library: asyncio.Protocol | None = None
+        self._protocol: asyncio.Protocol | None = None
         self._tls_context = tls
         self._tls: TlsSession | None = None
-        self._handshake_timer = self._loop.call_later(_HANDSHAKE_S, self.abort) if tls else None
-        self._first = b""
-        self._received = bytearray()
-        self._unsent = bytearray()
-        self._unparsed = 0  # bytes that the library has, and has not handed over
+        self._handshake_timer = (
+            self._loop.call_later(_HANDSHAKE_TIMEOUT_S, self.abort) if tls else None
+        )
+        self._preface = b""
+        self._input = bytearray()
+        self._output = bytearray()
+        self._unparsed_bytes = 0  # Input that is buffered inside the HTTP protocol.
         self._suspensions = 0
         self._has_input = False
         self._queued_in: RunQueue | None = None
         self._is_closing = False
-        self._is_gone = False
+        self._is_closed = False
         self._is_stalled = False
-        self._is_library_waiting = False
-        self._is_library_full = False
+        self._is_writing_paused = False
+        self._is_reading_paused = False
 
-    # -- for those who serve its calls -----------------------------------------------------------
+    # -- Interface for the dispatcher and the servers --------------------------------------------
     def assign(self, budget: Budget) -> None:
-        """Charge the connection to the user whom its latest call has shown.
+        """Charge the connection to the user who made its latest authenticated call.
 
         Raises:
-            EtcdError: All places are taken, and this user has at least its part of them.
+            EtcdError: The connection limit is reached, and this user already has a fair share.
             ConnectionResetError: The connection is closed.
         """
-        if self._is_gone:
+        if self._is_closed:
             raise ConnectionResetError
         self._connections.assign(self, budget)
         if self._queued_in not in (None, budget.run_queue):
             self._leave_queue()
-            self._request_turn()
+            self._schedule_parsing()
 
-    def parsed(self, count: int = _UNPARSED_BYTES_MAX) -> None:
-        """Note that the library has handed over so many of the received bytes; by default, all."""
-        count = min(count, self._unparsed)
-        self._unparsed -= count
+    def mark_parsed(self, count: int = _MAX_UNPARSED_BYTES) -> None:
+        """Release the charge for `count` bytes that the HTTP protocol has parsed (default: all)."""
+        count = min(count, self._unparsed_bytes)
+        self._unparsed_bytes -= count
         self.account.charge(-count)
 
     def begin_call(self) -> None:
+        """Record that a call has started."""
         self.account.calls += 1
         if not self._is_stalled:
             self.account.waiting_since_s = 0
 
     def end_call(self) -> None:
+        """Record that a call has finished."""
         self.account.calls -= 1
 
     def suspend_input(self) -> None:
-        """Parse nothing until `resume_input` has been called as often."""
+        """Stop parsing until the matching `resume_input`. Suspensions can be nested."""
         self._suspensions += 1
 
     def resume_input(self) -> None:
+        """Undo one `suspend_input`."""
         self._suspensions -= 1
-        self._request_turn()
+        self._schedule_parsing()
 
-    def drop(self, why: str) -> None:
-        """Close it at once, and log why."""
-        warn_rarely(f"closed a connection from {self.host or 'a client'}: {why}")
+    def drop(self, reason: str) -> None:
+        """Abort the connection, and log the reason."""
+        throttled_logger.warning("closed a connection from %s: %s", self.host or "a client", reason)
         self.abort()
 
-    # -- as the socket's protocol ----------------------------------------------------------------
+    # -- asyncio.BufferedProtocol, called by the socket's transport ------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Attach the socket."""
         self._socket = cast(asyncio.Transport, transport)
-        self._socket.set_write_buffer_limits(PIECE_BYTES)
-        if self._is_gone:
+        self._socket.set_write_buffer_limits(IO_CHUNK_BYTES)
+        if self._is_closed:
             self._socket.abort()
 
     def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the shared read buffer, or a small part of it before authentication."""
         if self.account.budget.is_authenticated:
             return self._connections.read_buffer
         return self._connections.read_buffer[:_UNAUTHENTICATED_READ_BYTES]
 
     def buffer_updated(self, nbytes: int) -> None:
+        """Store received bytes, and queue the connection for parsing."""
         if not self._is_closing:
             self.account.charge(nbytes)
         if self._socket is None:
@@ -215,30 +238,33 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._is_closing:
             self._socket.pause_reading()
             return
-        self._received += self._connections.read_buffer[:nbytes]
-        # Below this, reading goes on, to notice a client that has left.
-        if self._has_input and len(self._received) >= _UNAUTHENTICATED_READ_BYTES:
+        self._input += self._connections.read_buffer[:nbytes]
+        # Keep reading while the backlog is small, in order to notice a disconnect.
+        if self._has_input and len(self._input) >= _UNAUTHENTICATED_READ_BYTES:
             self._socket.pause_reading()
         self._has_input = True
-        self._request_turn()
+        self._schedule_parsing()
 
     def pause_writing(self) -> None:
+        """Start the stall timeout, because the client is not reading."""
         self._is_stalled = True
         self.account.begin_stall()
         self.account.charge(_STALLED_BYTES)
 
     def resume_writing(self) -> None:
+        """Cancel the stall timeout, and resume input and output."""
         self._is_stalled = False
         self.account.end_stall()
         self.account.charge(-_STALLED_BYTES)
-        self._request_turn()
+        self._schedule_parsing()
         self._loop.call_soon(self._flush)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Clean up after the socket has closed."""
         self._socket = None
         self.abort()
 
-    # -- input -----------------------------------------------------------------------------------
+    # -- Input -----------------------------------------------------------------------------------
     def parse_input(self) -> None:
         """See `scheduler.Source`."""
         self._queued_in = None
@@ -246,7 +272,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             self._context.run(self._parse)
         except SSLError as error:
             if self._handshake_timer is not None and error.reason:
-                warn_rarely(f"a client's TLS handshake failed: {error.reason}")
+                throttled_logger.warning("a client's TLS handshake failed: %s", error.reason)
             self.close()
         except EOFError:
             self.close()
@@ -255,17 +281,17 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             raise
         self._send_tls_records()
         if self._has_input:
-            # Not at once: the calls that it has started run first, and may suspend the input.
-            self._loop.call_soon(self._request_turn)
+            # Let the newly started calls run first, because they may suspend the input.
+            self._loop.call_soon(self._schedule_parsing)
         elif self._socket is not None:
             self._socket.resume_reading()
 
     def _can_parse(self) -> bool:
-        """A client that does not read is not heard, so it cannot pile up answers, as to pings."""
-        is_blocked = self._is_stalled or self._is_library_full or self._suspensions
+        # Parsing stops while a client does not read, or responses such as ping acks would pile up.
+        is_blocked = self._is_stalled or self._is_reading_paused or self._suspensions
         return self._has_input and not is_blocked and not self._is_closing
 
-    def _request_turn(self) -> None:
+    def _schedule_parsing(self) -> None:
         if self._queued_in is None and self._can_parse():
             self._queued_in = self.account.run_queue
             self.account.run_queue.add_source(self._loop, self)
@@ -280,17 +306,17 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         size = _PARSE_BYTES if is_authenticated else _UNAUTHENTICATED_PARSE_BYTES
         end_s = perf_counter() + SLICE_S
         while self._can_parse():
-            data = self._decrypt(size) if self._tls_context else self._take_received(size)
+            data = self._decrypt(size) if self._tls_context else self._take_input(size)
             is_decrypting = bool(data) and self._tls is not None and self._tls.has_input()
-            self._has_input = is_decrypting or bool(self._received)
+            self._has_input = is_decrypting or bool(self._input)
             if data:
                 self._deliver(data)
             if not is_authenticated or perf_counter() > end_s:
                 break
 
-    def _take_received(self, size: int) -> bytes:
-        data = bytes(self._received[:size])
-        del self._received[:size]
+    def _take_input(self, size: int) -> bytes:
+        data = bytes(self._input[:size])
+        del self._input[:size]
         self.account.charge(-len(data))
         return data
 
@@ -299,121 +325,128 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             assert self._tls_context is not None
             self.account.charge(_TLS_BYTES)
             self._tls = TlsSession(self._tls_context)
-        records = b"" if self._tls.has_input() else self._take_received(_PARSE_BYTES)
+        records = b"" if self._tls.has_input() else self._take_input(_PARSE_BYTES)
         self._tls.receive(records)
         if self._handshake_timer is not None:
-            self._count_unparsed(len(records))  # OpenSSL collects long handshake messages
-            if not self._tls.shake_hands():
+            self._count_unparsed(len(records))  # OpenSSL buffers long handshake messages.
+            if not self._tls.do_handshake():
                 return b""
-            self.parsed()
+            self.mark_parsed()
             self._handshake_timer.cancel()
             self._handshake_timer = None
             self.certificate = self._tls.peer_certificate()
         return self._tls.read(size)
 
     def _count_unparsed(self, size: int) -> None:
-        self._unparsed += size
+        self._unparsed_bytes += size
         self.account.charge(size)
-        if self._unparsed > _UNPARSED_BYTES_MAX:
+        if self._unparsed_bytes > _MAX_UNPARSED_BYTES:
             self.drop("its headers are too long, or it sends requests far ahead of the replies")
 
     def _deliver(self, data: bytes) -> None:
         self._count_unparsed(len(data))
         if self._is_closing:
             return
-        library = self._library
-        if library is None:
-            data = self._first + data
+        protocol = self._protocol
+        if protocol is None:
+            data = self._preface + data
             if len(data) < 3:
-                self._first = data
+                self._preface = data
                 return
-            library = self._library = self._connections.speak(self, data.startswith(b"PRI"))
-            library.connection_made(self)
-        library.data_received(data)
+            is_http2 = data.startswith(b"PRI")
+            protocol = self._connections.protocol_factory(self, is_http2)
+            self._protocol = protocol
+            protocol.connection_made(self)
+        protocol.data_received(data)
 
-    # -- as the library's transport --------------------------------------------------------------
+    # -- asyncio.Transport, called by the HTTP protocol ------------------------------------------
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """What is written in one round of the event loop leaves together."""
+        """Buffer output. All writes of one event loop iteration are sent together."""
         if self._is_closing or not data:
             return
         self.account.charge(len(data))
-        if self._is_gone:
+        if self._is_closed:
             return
-        if not self._unsent:
+        if not self._output:
             self._loop.call_soon(self._flush)
-        self._unsent += data
-        if len(self._unsent) > 2 * PIECE_BYTES and not self._is_library_waiting:
-            assert self._library is not None
-            self._is_library_waiting = True
-            self._library.pause_writing()
+        self._output += data
+        if len(self._output) > 2 * IO_CHUNK_BYTES and not self._is_writing_paused:
+            assert self._protocol is not None
+            self._is_writing_paused = True
+            self._protocol.pause_writing()
 
     def _flush(self) -> None:
-        if self._socket is None or self._is_gone:
+        if self._socket is None or self._is_closed:
             return
-        while self._unsent and not self._is_stalled and not self._socket.is_closing():
-            piece = self._unsent[: _RECORD_BYTES if self._tls else PIECE_BYTES]
-            del self._unsent[: len(piece)]
-            self.account.charge(-len(piece))
+        while self._output and not self._is_stalled and not self._socket.is_closing():
+            chunk = self._output[: _RECORD_BYTES if self._tls else IO_CHUNK_BYTES]
+            del self._output[: len(chunk)]
+            self.account.charge(-len(chunk))
             try:
-                self._socket.write(self._tls.encrypt(piece) if self._tls else piece)
-            except SSLError:  # the session has failed while reading
+                self._socket.write(self._tls.encrypt(chunk) if self._tls else chunk)
+            except SSLError:  # The TLS session failed during an earlier read.
                 self.abort()
-        if self._unsent or self._socket.is_closing():
+        if self._output or self._socket.is_closing():
             return
         if self._is_closing:
             if self._tls is not None:
                 self._tls.close()
                 self._send_tls_records()
-            self.account.begin_stall()  # the socket stays open until its buffer is empty
+            self.account.begin_stall()  # The socket stays open until its buffer is empty.
             self._socket.close()
-        elif self._is_library_waiting:
-            assert self._library is not None
-            self._is_library_waiting = False
-            self._library.resume_writing()
+        elif self._is_writing_paused:
+            assert self._protocol is not None
+            self._is_writing_paused = False
+            self._protocol.resume_writing()
 
     def _send_tls_records(self) -> None:
         if self._tls is not None and self._socket is not None and not self._socket.is_closing():
             self._socket.write(self._tls.take_output())
 
     def close(self) -> None:
-        """Close it when all that was written has left."""
+        """Close the connection after flushing its output."""
         self._is_closing = True
         self._loop.call_soon(self._flush)
 
     def abort(self) -> None:
-        if self._is_gone:
+        """Close the connection immediately, discarding its buffers."""
+        if self._is_closed:
             return
         self._is_closing = True
-        self._is_gone = True
+        self._is_closed = True
         self.account.close()
-        self._received.clear()
-        self._unsent.clear()
+        self._input.clear()
+        self._output.clear()
         self._connections.remove(self)
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
         if self._socket is not None:
             self._socket.abort()
-        self._loop.call_soon(self._release)  # later, because the library may be the caller
+        self._loop.call_soon(self._release)  # Deferred, as the HTTP protocol may be the caller.
 
     def _release(self) -> None:
         self._tls = None
         self._leave_queue()
-        if self._library is not None:
-            self._library.connection_lost(None)
-            self._library = None
+        if self._protocol is not None:
+            self._protocol.connection_lost(None)
+            self._protocol = None
 
     def is_closing(self) -> bool:
+        """Return whether the connection is closing or closed."""
         return self._is_closing
 
     def pause_reading(self) -> None:
-        self._is_library_full = True
+        """Stop delivering input to the HTTP protocol."""
+        self._is_reading_paused = True
 
     def resume_reading(self) -> None:
-        if self._is_library_full:
-            self._is_library_full = False
-            self._request_turn()
+        """Resume delivering input to the HTTP protocol."""
+        if self._is_reading_paused:
+            self._is_reading_paused = False
+            self._schedule_parsing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        if self._socket is None or self._is_gone:
+        """Return information about the underlying socket."""
+        if self._socket is None or self._is_closed:
             return default
         return self._socket.get_extra_info(name) or default

@@ -1,7 +1,7 @@
 """Serves gRPC on the HTTP/2 streams of grpclib and h2.
 
-grpclib's own `Server` is not used. It reads a message of any size, it keeps a stream that is reset
-before its task has begun, and Go's clients cannot read its answer to an unknown method.
+grpclib's own `Server` is not used: it accepts messages of any size, it leaks a stream that is reset
+before its task has started, and Go clients cannot parse its response to an unknown method.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import cast
 
+from google.protobuf.message import Message
 from grpclib.config import Configuration
 from grpclib.metadata import encode_grpc_message
 from grpclib.protocol import AbstractHandler, Buffer, H2Protocol, Stream
@@ -23,8 +24,7 @@ from hpack import NeverIndexedHeaderTuple
 from hyperframe.frame import FRAMES
 
 from dkv.etcd.budgets import Account
-from dkv.etcd.call import Message
-from dkv.etcd.dispatcher import Dispatcher, caller_of
+from dkv.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv.etcd.errors import (
     INVALID_ARGUMENT,
     RESOURCE_EXHAUSTED,
@@ -33,27 +33,26 @@ from dkv.etcd.errors import (
     too_many_requests,
 )
 from dkv.etcd.proto.methods import METHODS, Method
-from dkv.etcd.services.registry import not_served
+from dkv.etcd.services.registry import unsupported_method_error
 from dkv.etcd.transport.connection import CALL_BYTES, Connection
-from dkv.etcd.transport.protobuf_codec import decode, write_protobuf
+from dkv.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import (
     ETCD_MAX_HEADER_BYTES,
     ETCD_MAX_REQUEST_BYTES,
-    ETCD_MAX_REQUEST_PARTS,
     ETCD_MAX_STREAMS,
     ETCD_STALL_S,
 )
 
-_BY_PATH = {method.grpc_path: method for method in METHODS.values()}
+_METHODS_BY_PATH = {method.grpc_path: method for method in METHODS.values()}
 _CONTENT_TYPES = ("application/grpc", "application/grpc+proto")
-_HEAD = [(":status", "200"), ("content-type", "application/grpc")]
-_OK = [("grpc-status", "0")]
-_PREFIX_BYTES = 5  # before each message: whether it is compressed, and its length
-_UNREAD_BYTES_MAX = 2 * ETCD_MAX_REQUEST_BYTES
+_RESPONSE_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
+_OK_TRAILERS = [("grpc-status", "0")]
+_PREFIX_BYTES = 5  # Each gRPC message starts with a compression flag and a 4-byte length.
+_MAX_UNREAD_BYTES = 2 * ETCD_MAX_REQUEST_BYTES
 
-# Frames that ask for no work have an allowance. Time and replies refill it, because clients ping
-# when data arrives, and may reset each stream.
+# Control frames are rate-limited by a token bucket. Responses refill the bucket as well as time,
+# because clients ping when data arrives, and may reset every stream.
 _FRAME_COSTS: dict[type, int] = {
     events.StreamReset: 1,
     events.PingReceived: 1,
@@ -61,15 +60,15 @@ _FRAME_COSTS: dict[type, int] = {
     events.UnknownFrameReceived: 1,
     events.RemoteSettingsChanged: 100,
 }
-# grpclib does not know the first, and would keep trailers, which gRPC's clients never send.
-_IGNORED = events.UnknownFrameReceived, events.TrailersReceived
-_ALLOWANCE_MAX = 4 * ETCD_MAX_STREAMS
-_ALLOWANCE_PER_S = 100
-_ALLOWANCE_PER_REPLY = 4
-_SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
+# grpclib cannot handle unknown frames, and would store trailers, which gRPC clients never send.
+_IGNORED_EVENTS = events.UnknownFrameReceived, events.TrailersReceived
+_MAX_TOKENS = 4 * ETCD_MAX_STREAMS
+_TOKENS_PER_S = 100
+_TOKENS_PER_RESPONSE = 4
+_MAX_SETTINGS = 32  # h2 also stores unknown settings, so their number must be limited.
 
 H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_MAX_HEADER_BYTES
-H2Connection.MAX_CLOSED_STREAMS = 256  # that it remembers; its default takes megabytes
+H2Connection.MAX_CLOSED_STREAMS = 256  # By default, remembering closed streams takes megabytes.
 # Extensions must be ignored (RFC 9113 §5.5). h2 raises KeyError for some that hyperframe can read.
 for _extension in FRAMES.keys() - range(10):
     del FRAMES[_extension]
@@ -93,52 +92,58 @@ class GrpcConnection(H2Protocol, AbstractHandler):
         self._client = client
         self._loop = asyncio.get_running_loop()
         self._tasks: dict[Stream, asyncio.Task[None]] = {}
-        self._allowance, self._refilled_s = float(_ALLOWANCE_MAX), self._loop.time()
+        self._tokens = float(_MAX_TOKENS)
+        self._refilled_s = self._loop.time()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the HTTP/2 session, and announce the stream limit."""
         super().connection_made(transport)
         self._h2 = self.connection._connection
         self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: ETCD_MAX_STREAMS})
 
     def data_received(self, data: bytes) -> None:
+        """Process incoming frames. Close the connection on a protocol error or a frame flood."""
         try:
-            happened = self.connection.feed(data)
-            for event in happened:
-                if type(event) in _FRAME_COSTS and not self._allows(_FRAME_COSTS[type(event)]):
+            h2_events = self.connection.feed(data)
+            for event in h2_events:
+                if type(event) in _FRAME_COSTS and not self._spend_tokens(
+                    _FRAME_COSTS[type(event)]
+                ):
                     self._h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
                     raise ProtocolError
-                if not isinstance(event, _IGNORED):
+                if not isinstance(event, _IGNORED_EVENTS):
                     self.processor.process(event)
-        except ProtocolError:  # h2 has prepared the GOAWAY that says why
+        except ProtocolError:  # h2 has queued a GOAWAY frame with the reason.
             self._client.write(self._h2.data_to_send())
             self.processor.close()
             return
-        answers = self._h2.data_to_send()
-        if happened or answers:  # data for a stream that was reset gets only an answer
-            self._client.parsed()
-        self._client.write(answers)
+        output = self._h2.data_to_send()
+        if h2_events or output:  # Data for a reset stream produces output but no event.
+            self._client.mark_parsed()
+        self._client.write(output)
 
-    def _allows(self, cost: int) -> bool:
+    def _spend_tokens(self, cost: int) -> bool:
         now_s = self._loop.time()
-        refilled = self._allowance + (now_s - self._refilled_s) * _ALLOWANCE_PER_S
-        self._allowance = min(refilled, _ALLOWANCE_MAX) - cost
+        tokens = self._tokens + (now_s - self._refilled_s) * _TOKENS_PER_S
+        self._tokens = min(tokens, _MAX_TOKENS) - cost
         self._refilled_s = now_s
-        return self._allowance >= 0 and len(self._h2.remote_settings) <= _SETTINGS_MAX
+        return self._tokens >= 0 and len(self._h2.remote_settings) <= _MAX_SETTINGS
 
-    def note_response(self, size: int) -> None:
-        """Allow the frames with which a client reacts to a response of `size` bytes."""
-        self._allowance += _ALLOWANCE_PER_REPLY * (1 + size // CALL_BYTES)
+    def record_response(self, size: int) -> None:
+        """Add tokens for the control frames that a response of `size` bytes may trigger."""
+        self._tokens += _TOKENS_PER_RESPONSE * (1 + size // CALL_BYTES)
 
     def is_sending_other_streams(self, stream: Stream) -> bool:
-        """Whether a stream waits only because it shares a slow connection, which is being read."""
+        """Return whether a stream waits only because other streams are using a slow connection."""
         state = self._h2.streams.get(stream.id or 0)
         is_open = state is not None and state.outbound_flow_control_window > 0
         return is_open and monotonic() - (self.connection.last_data_sent or 0) < ETCD_STALL_S
 
-    # -- what grpclib tells its handler ----------------------------------------------------------
+    # -- grpclib's AbstractHandler ---------------------------------------------------------------
     def accept(
         self, stream: Stream, headers: list[tuple[str, str]], release_stream: Callable[[], None]
     ) -> None:
+        """Start the task for a new stream."""
         inbox = _Inbox(stream, self._client)
         stream.buffer = cast(Buffer, inbox)
 
@@ -147,51 +152,53 @@ class GrpcConnection(H2Protocol, AbstractHandler):
             release_stream()
             inbox.release()
 
-        task = self._tasks[stream] = self._loop.create_task(self._run(stream, dict(headers), inbox))
+        task = self._loop.create_task(self._run(stream, dict(headers), inbox))
+        self._tasks[stream] = task
         task.add_done_callback(release)
 
     def cancel(self, stream: Stream) -> None:
-        if not self._tasks[stream].cancelling():  # a second time would end the handler's clean-up
+        """Cancel a stream's task, but only once, so as not to interrupt the handler's cleanup."""
+        if not self._tasks[stream].cancelling():
             self._tasks[stream].cancel()
 
     def close(self) -> None:
+        """Cancel the tasks of all streams."""
         for stream in self._tasks:
             self.cancel(stream)
 
-    # -- one call --------------------------------------------------------------------------------
     async def _run(self, stream: Stream, headers: dict[str, str], inbox: "_Inbox") -> None:
-        head = _HEAD
-        trailers = _OK
+        response_headers = _RESPONSE_HEADERS
+        trailers = _OK_TRAILERS
         exchange = None
-        with suppress(ConnectionError, ProtocolError):  # the client has left
+        with suppress(ConnectionError, ProtocolError):  # The client has disconnected.
             try:
                 if headers.get("content-type") not in _CONTENT_TYPES:
-                    head = [(":status", "415")]
+                    response_headers = [(":status", "415")]
                     raise EtcdError(UNIMPLEMENTED, "dkv: HTTP/2 is for gRPC; send JSON by HTTP/1.1")
-                method = _method(headers)
-                caller = caller_of(self._client, method, headers)
-                headers.clear()  # hundreds of short ones take more than CALL_BYTES
+                method = _find_method(headers)
+                metadata = parse_metadata(self._client, method, headers)
+                headers.clear()  # Hundreds of short headers would exceed the CALL_BYTES charged.
                 exchange = _Exchange(self, stream, method, inbox)
-                await self._dispatcher.serve(method, caller, exchange)
+                await self._dispatcher.serve(method, metadata, exchange)
             except EtcdError as error:
                 text = NeverIndexedHeaderTuple("grpc-message", encode_grpc_message(error.message))
                 trailers = [("grpc-status", str(error.code)), cast(tuple[str, str], text)]
             if exchange is not None and exchange.has_sent_headers:
-                head = []
-            await stream.send_headers(head + trailers, end_stream=True)
-            if not inbox.has_ended and stream.closable:
+                response_headers = []
+            await stream.send_headers(response_headers + trailers, end_stream=True)
+            if not inbox.at_eof and stream.closable:
                 await stream.reset()
 
 
-def _method(headers: dict[str, str]) -> Method:
+def _find_method(headers: dict[str, str]) -> Method:
     path = headers.get(":path", "")
-    if path not in _BY_PATH:
-        raise not_served(path.rpartition(".")[2].replace("/", "."))
-    return _BY_PATH[path]
+    if path not in _METHODS_BY_PATH:
+        raise unsupported_method_error(path.rpartition(".")[2].replace("/", "."))
+    return _METHODS_BY_PATH[path]
 
 
 class _Exchange:
-    """See `dispatcher.Exchange`."""
+    """Implements `dispatcher.Exchange` for one HTTP/2 stream."""
 
     def __init__(
         self, server: GrpcConnection, stream: Stream, method: Method, inbox: "_Inbox"
@@ -202,24 +209,27 @@ class _Exchange:
         self._method = method
         self._inbox = inbox
 
-    async def receive(self, bytes_max: int) -> Message | None:
-        encoded = await self._inbox.next_message(bytes_max)
+    async def receive(self, max_bytes: int) -> Message | None:
+        encoded = await self._inbox.next_message(max_bytes)
         if encoded is None:
             return None
-        return decode(self._method.request, encoded, ETCD_MAX_REQUEST_PARTS)
+        return decode_request(self._method.request, encoded)
 
-    async def send(self, response: Message, account: Account) -> None:
+    async def encode(self, response: Message, account: Account) -> ResponseBody:
         body = ResponseBody(account)
-        prefix = body.leave_gap()
-        await write_protobuf(self._method.response, response, body)
-        body.fill_gap(prefix, body.size.to_bytes(_PREFIX_BYTES))
-        response.clear()  # it takes twenty times as much, and the client may never read
-        self._server.note_response(body.size)
+        prefix = body.add_placeholder()
+        await write_protobuf(response, body)
+        body.fill_placeholder(prefix, body.size.to_bytes(_PREFIX_BYTES))
+        return body
+
+    async def send(self, body: ResponseBody) -> None:
+        account = body.account
+        self._server.record_response(body.size)
         try:
             for chunk in body.chunks():
                 account.begin_stall(self._is_waiting_for_others)
                 if not self.has_sent_headers:
-                    await self._stream.send_headers(_HEAD)
+                    await self._stream.send_headers(_RESPONSE_HEADERS)
                     self.has_sent_headers = True
                 await self._stream.send_data(chunk)
         except ProtocolError:
@@ -232,31 +242,30 @@ class _Exchange:
 
 
 class _Inbox:
-    """The messages that a stream receives. It takes the place of grpclib's `Buffer`, which cannot
-    tell how much it holds."""
+    """A stream's receive buffer. Replaces grpclib's `Buffer`, which does not report its size."""
 
     def __init__(self, stream: Stream, client: Connection) -> None:
-        self.has_ended = False
+        self.at_eof = False
         self._acknowledge = stream.connection.ack
         self._id = stream.id or 0
         self._client = client
         self._unread = bytearray()
         self._is_overrun = False
-        self._arrival: asyncio.Future[None] | None = None
+        self._data_waiter: asyncio.Future[None] | None = None
         client.account.charge(CALL_BYTES)
 
     def add(self, data: bytes, ack_size: int) -> None:
-        """The window opens at once, or a stream that waits would stop the connection's others."""
+        # Reopen the flow-control window immediately, or a waiting stream would block the others.
         if not self._client.is_closing():
             self._acknowledge(self._id, ack_size)
-        self._is_overrun |= len(self._unread) > _UNREAD_BYTES_MAX
+        self._is_overrun |= len(self._unread) > _MAX_UNREAD_BYTES
         if not self._is_overrun:
             self._client.account.charge(len(data))
             self._unread += data
         self._wake()
 
     def eof(self) -> None:
-        self.has_ended = True
+        self.at_eof = True
         self._wake()
 
     def unacked_size(self) -> int:
@@ -266,8 +275,12 @@ class _Inbox:
         self._client.account.charge(-CALL_BYTES - len(self._unread))
         self._unread.clear()
 
-    async def next_message(self, bytes_max: int) -> bytes | None:
-        """Return None if the client has sent its last one. Raises `EtcdError`."""
+    async def next_message(self, max_bytes: int) -> bytes | None:
+        """Return the next encoded message, or None at the end of the stream.
+
+        Raises:
+            EtcdError: The message is too large, compressed or truncated, or the buffer overflowed.
+        """
         while True:
             unread = self._unread
             if self._is_overrun:
@@ -276,8 +289,8 @@ class _Inbox:
                 size = int.from_bytes(unread[1:_PREFIX_BYTES])
                 if unread[0]:
                     raise EtcdError(UNIMPLEMENTED, "etcdserver: not supported by dkv: compression")
-                if size > bytes_max:
-                    sizes = f"{size} vs. {bytes_max}"
+                if size > max_bytes:
+                    sizes = f"{size} vs. {max_bytes}"
                     text = f"grpc: received message larger than max ({sizes})"
                     raise EtcdError(RESOURCE_EXHAUSTED, text)
                 if len(unread) >= (end := _PREFIX_BYTES + size):
@@ -285,13 +298,13 @@ class _Inbox:
                     del unread[:end]
                     self._client.account.charge(-end)
                     return body
-            if self.has_ended:
+            if self.at_eof:
                 if unread:
                     raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is cut off")
                 return None
-            self._arrival = asyncio.get_running_loop().create_future()
-            await self._arrival
+            self._data_waiter = asyncio.get_running_loop().create_future()
+            await self._data_waiter
 
     def _wake(self) -> None:
-        if self._arrival is not None and not self._arrival.done():
-            self._arrival.set_result(None)
+        if self._data_waiter is not None and not self._data_waiter.done():
+            self._data_waiter.set_result(None)

@@ -1,178 +1,209 @@
-"""Turns etcd's messages from dicts into the JSON of its gateway, and back.
+"""Converts between protobuf messages and the JSON format of etcd's gateway.
 
-protobuf's `json_format` is not used, because it skips what is wrong in base64 and in the word of an
-enum. A mistyped request would then change another key, or compare something else.
+protobuf's `json_format` is not used, because it skips invalid base64 characters and unknown enum
+names. A mistyped request would then silently change a different key, or compare a different field.
 """
 
 import json
 import re
 from base64 import b64decode, b64encode
-from typing import Any
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any, NamedTuple, TypeVar, cast
 
-from dkv.etcd.call import Message
-from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
-from dkv.etcd.messages import CONTAINERS, ENUMS, MESSAGES, Field
-from dkv.etcd.transport.response_body import ResponseBody, drain_in_batches
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from dkv.etcd.errors import invalid_argument
+from dkv.etcd.proto.reflection import LARGE_NESTED_TYPES, is_repeated
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_REQUEST_PARTS
 
-_DEPTH_MAX = 100  # as in protobuf
-_RANGES = {"int64": range(-(2**63), 2**63), "uint64": range(2**64), "uint32": range(2**32)}
-_ENUM_RANGE = range(-(2**31), 2**31)
-_NUMBER = re.compile(r"-?[0-9]{1,20}")
-_BLANKS = re.compile(r"[ \t\r\n]*")
+MessageT = TypeVar("MessageT", bound=Message)
+
+
+class _IntegerType(NamedTuple):
+    name: str
+    values: range
+
+
+_INTEGER_TYPES = {
+    FieldDescriptor.TYPE_INT64: _IntegerType("int64", range(-(2**63), 2**63)),
+    FieldDescriptor.TYPE_UINT64: _IntegerType("uint64", range(2**64)),
+    FieldDescriptor.TYPE_UINT32: _IntegerType("uint32", range(2**32)),
+}
+_QUOTED_INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
+_ENUM_VALUES = range(-(2**31), 2**31)
+_MAX_DEPTH = 100  # The same as in protobuf's binary decoder.
+_INTEGER = re.compile(r"-?[0-9]{1,20}")
+_WHITESPACE = re.compile(r"[ \t\r\n]*")
 _ENCODER = json.JSONEncoder(separators=(",", ":"))
 _DECODER = json.JSONDecoder()
-_BY_NAME = {  # range_end may also be called rangeEnd
-    kind: {
-        name: field
-        for field in fields
-        for name in (field.name, re.sub("_(.)", lambda found: found[1].upper(), field.name))
-    }
-    for kind, fields in MESSAGES.items()
-}
 
 
-def to_json(kind: str, message: Message) -> dict[str, Any]:
-    """Return what `json.dumps` takes. Fields that are 0, false or empty are left out."""
-    written = {}
-    for name, _number, of, is_repeated, is_in_oneof in MESSAGES[kind]:
-        value = message.get(name)
-        if is_repeated:
-            if value:
-                written[name] = [_written(of, part) for part in value]
-        elif value or (value is not None and (is_in_oneof or of in MESSAGES)):
-            written[name] = _written(of, value)
-    return written
+def to_json(message: Message) -> dict[str, Any]:
+    """Convert a message to a JSON-serializable dict, omitting fields that have their default."""
+    document = {}
+    for field, value in message.ListFields():
+        if is_repeated(field):
+            document[field.name] = [_value_to_json(field, element) for element in value]
+        else:
+            document[field.name] = _value_to_json(field, value)
+    return document
 
 
 def dump(document: object) -> bytes:
+    """Serialize a JSON document without whitespace."""
     return _ENCODER.encode(document).encode()
 
 
-async def write_json(kind: str, message: Message, body: ResponseBody) -> None:
-    """Append the JSON of a message to `body`. This may empty the message's lists.
+async def write_json(response: Message, body: ResponseBody) -> None:
+    """Append a response to `body`. The response must not change until the body has been sent.
 
     Raises:
         EtcdError: The response is too large.
     """
     if not body.is_large:
-        body.append(dump(to_json(kind, message)))
+        body.append(dump(to_json(response)))
         return
     body.append(b"{")
-    comma = b""
-    for field in MESSAGES[kind]:
-        value = message.get(field.name)
-        if value and (field.is_repeated or field.kind in CONTAINERS):
-            body.append(comma + dump(field.name) + b":")
-            await (_write_list if field.is_repeated else write_json)(field.kind, value, body)
-        elif written := to_json(kind, {field.name: value}):
-            body.append(comma + dump(written)[1:-1])
+    for index, (field, value) in enumerate(response.ListFields()):
+        body.append(_separator(index) + dump(field.name) + b":")
+        if is_repeated(field):
+            body.append(b"[")
+            await _write_values(field, value, body)
+            body.append(b"]")
         else:
-            continue
-        comma = b","
+            await _write_values(field, [value], body)
     body.append(b"}")
 
 
-async def _write_list(kind: str, elements: list[Any], body: ResponseBody) -> None:
-    before = b"["
-    if kind in CONTAINERS:
-        for element in elements:
-            body.append(before)
-            await write_json(kind, element, body)
-            before = b","
-            await body.pause()
+async def _write_values(field: FieldDescriptor, values: Sequence[Any], body: ResponseBody) -> None:
+    """Append a field's values, separated by commas."""
+
+    def encode_element(index: int) -> bytes:
+        return _separator(index) + dump(_value_to_json(field, values[index]))
+
+    if field.message_type in LARGE_NESTED_TYPES:
+        for index, nested in enumerate(values):
+            body.append(_separator(index))
+            await write_json(nested, body)
     else:
-        for batch in drain_in_batches(elements):
-            body.append(before + dump([_written(kind, element) for element in batch])[1:-1])
-            del batch  # only its encoded form is charged
-            before = b","
-            await body.pause()
-    body.append(b"]")
+        await body.append_list(len(values), encode_element)
 
 
-def _written(kind: str, value: Any) -> Any:
-    if kind == "bytes":
+def _separator(index: int) -> bytes:
+    return b"," if index else b""
+
+
+def _value_to_json(field: FieldDescriptor, value: Any) -> Any:
+    if isinstance(value, bytes):
         return b64encode(value).decode()
-    if kind in ("int64", "uint64"):
+    if field.type in _QUOTED_INTEGER_TYPES:
         return str(value)
-    if kind in MESSAGES:
-        return to_json(kind, value)
-    if kind == "bool":
-        return bool(value)
-    return ENUMS[kind][value] if kind in ENUMS else value
+    if field.message_type is not None:
+        return to_json(value)
+    if field.enum_type is not None:
+        return field.enum_type.values_by_number[value].name
+    return value
 
 
-def from_json(kind: str, body: bytes | bytearray) -> list[Message]:
-    """Return the messages that follow each other in `body`, with the fields that are set.
-    Unknown fields are ignored. Raises `EtcdError`."""
+def from_json(message_type: type[MessageT], body: bytes | bytearray) -> list[MessageT]:
+    """Parse a sequence of concatenated JSON objects, ignoring unknown fields.
+
+    Raises:
+        EtcdError: The body is malformed, or contains too many values.
+    """
     if sum(map(body.count, (b",", b"{", b"["))) > ETCD_MAX_REQUEST_PARTS:
-        raise EtcdError(INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
+        raise invalid_argument("too many operations in txn request")
+    descriptor = cast(Descriptor, message_type.DESCRIPTOR)
     try:
         text = body.decode()
         messages = []
         end = 0
-        while (start := _after_blanks(text, end)) < len(text):
+        while (start := _skip_whitespace(text, end)) < len(text):
             document, end = _DECODER.raw_decode(text, start)
-            messages.append(_message(kind, document, 0))
+            messages.append(message_type(**_parse_fields(descriptor, document, depth=0)))
     except (ValueError, RecursionError) as error:
-        raise EtcdError(INVALID_ARGUMENT, f"etcdserver: dkv: this is no {kind}: {error}") from None
+        raise invalid_argument(f"dkv: this is no {descriptor.name}: {error}") from None
     return messages
 
 
-def _after_blanks(text: str, start: int) -> int:
-    blanks = _BLANKS.match(text, start)
-    assert blanks
-    return blanks.end()
+def _skip_whitespace(text: str, start: int) -> int:
+    match = _WHITESPACE.match(text, start)
+    assert match
+    return match.end()
 
 
-def _message(kind: str, document: Any, depth: int) -> Message:
+@cache
+def _index_fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
+    """Map both spellings of each field, such as range_end and rangeEnd, to the field."""
+    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
+
+
+def _parse_fields(descriptor: Descriptor, document: object, depth: int) -> dict[str, Any]:
+    """Validate a JSON object, and return keyword arguments for the message's constructor."""
     if not isinstance(document, dict):
-        raise ValueError(f"a {kind} must be an object")
-    if depth > _DEPTH_MAX:
+        raise ValueError(f"a {descriptor.name} must be an object")
+    if depth > _MAX_DEPTH:
         raise ValueError("it is nested too deeply")
-    message = {}
-    fields = _BY_NAME[kind]
-    chosen = ""
-    for name, given in document.items():
+    arguments = {}
+    fields = _index_fields(descriptor)
+    oneof_member = ""  # No message has more than one oneof.
+    for name, json_value in document.items():
         field = fields.get(name)
-        if field is None or given is None:
+        if field is None or json_value is None:
             continue
-        if not field.is_repeated:
-            value = _value(field, given, depth)
-        elif isinstance(given, list):
-            value = [_value(field, part, depth) for part in given]
+        if not is_repeated(field):
+            value = _parse_value(field, json_value, depth)
+        elif isinstance(json_value, list):
+            value = [_parse_value(field, element, depth) for element in json_value]
         else:
             raise ValueError(f"{name} must be a list")
-        if field.is_in_oneof:
-            if chosen:
-                raise ValueError(f"{chosen} and {name} exclude each other")
-            chosen = name
-        if value or field.is_in_oneof or value == {}:
-            message[field.name] = value
-    return message
+        if field.containing_oneof is not None:
+            if oneof_member:
+                raise ValueError(f"{oneof_member} and {name} exclude each other")
+            oneof_member = name
+        if value or field.has_presence:
+            arguments[field.name] = value
+    return arguments
 
 
-def _value(field: Field, given: Any, depth: int) -> Any:
-    kind = field.kind
-    if kind in MESSAGES:
-        return _message(kind, given, depth + 1)
-    if kind == "bytes":
-        try:
-            text = given.replace("\n", "").replace("\r", "")
+def _parse_value(field: FieldDescriptor, value: Any, depth: int) -> Any:
+    if field.message_type is not None:
+        return _parse_fields(field.message_type, value, depth + 1)
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        with suppress(AttributeError, ValueError):
+            text = value.replace("\n", "").replace("\r", "")
             return b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
-        except (AttributeError, ValueError):
-            raise ValueError(f"{field.name} must be text in base64") from None
-    if kind == "string" and isinstance(given, str):
-        return given.encode().decode()  # refuses half of a surrogate pair
-    if kind == "bool" and isinstance(given, bool):
-        return given
-    if kind in ENUMS and given in ENUMS[kind]:
-        return ENUMS[kind].index(given)
-    if kind in ENUMS or kind in _RANGES:
-        is_whole = isinstance(given, float) and given.is_integer() and abs(given) <= 2**53
-        if is_whole or (isinstance(given, str) and _NUMBER.fullmatch(given)):
-            given = int(given)
-        if type(given) is int and given in _RANGES.get(kind, _ENUM_RANGE):
-            return given
-    wanted = "one of " + ", ".join(ENUMS[kind]) if kind in ENUMS else f"of the type {kind}"
-    raise ValueError(f"{field.name} must be {wanted}")
+        expected = "text in base64"
+    elif field.type == FieldDescriptor.TYPE_STRING:
+        if isinstance(value, str):
+            return value.encode().decode()  # Raises ValueError for a lone surrogate.
+        expected = "of the type string"
+    elif field.type == FieldDescriptor.TYPE_BOOL:
+        if isinstance(value, bool):
+            return value
+        expected = "of the type bool"
+    elif field.enum_type is not None:
+        names = [member.name for member in field.enum_type.values]
+        if value in names:
+            return field.enum_type.values_by_name[value].number
+        if (number := _parse_integer(value, _ENUM_VALUES)) is not None:
+            return number
+        expected = "one of " + ", ".join(names)
+    else:
+        integer_type = _INTEGER_TYPES[field.type]
+        if (number := _parse_integer(value, integer_type.values)) is not None:
+            return number
+        expected = f"of the type {integer_type.name}"
+    raise ValueError(f"{field.name} must be {expected}")
+
+
+def _parse_integer(value: Any, valid_values: range) -> int | None:
+    """Accept an int, a decimal string or an exact float. Return None if the value is invalid."""
+    is_exact_float = isinstance(value, float) and value.is_integer() and abs(value) <= 2**53
+    if is_exact_float or (isinstance(value, str) and _INTEGER.fullmatch(value)):
+        value = int(value)
+    return value if type(value) is int and value in valid_values else None

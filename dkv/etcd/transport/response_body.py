@@ -1,79 +1,137 @@
-"""An encoded response, in pieces.
+"""The buffer for an encoded response.
 
-A large response is encoded a few list elements at a time. So other users run in between, the size
-limit applies before the memory is taken, and the objects are freed while the bytes grow.
+A large response is encoded incrementally, so that other users' tasks run in between.
+
+protobuf allocates a message and all its children in one arena, which is only freed as a whole.
+Buffering the encoding of a large message would therefore double its memory. Instead, bulky list
+elements are *deferred*: they are encoded once to find the response's length, which precedes the
+data on the wire, and encoded again when they are about to be sent.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from dkv.etcd.budgets import Account
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
-from dkv.etcd.node_view import Message
 from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
 _LARGE_BYTES = 256 * KIB
-_CHUNK_BYTES = 32 * KIB  # encoded or sent at once
-_BATCH_LENGTH = 8  # each element may have megabytes
+_CHUNK_BYTES = 32 * KIB  # How much is encoded or sent at once.
+# Smaller elements are not deferred: the overhead that handlers charge per element covers them.
+_MIN_DEFERRED_ELEMENT_BYTES = 256
+
+
+class _DeferredElements(NamedTuple):
+    indexes: range
+    encode_element: Callable[[int], bytes]
+
+    def encode(self) -> bytes:
+        return b"".join(map(self.encode_element, self.indexes))
 
 
 class ResponseBody:
     """The bytes of one response, which are charged to the call's account until they are sent.
 
+    Args:
+        account: The call's memory account (see `budgets`).
+        may_defer: False if the body will be sent in one piece, so deferring would save nothing.
+
     Attributes:
-        size: The bytes that have not been sent.
-        is_large: Whether it should be encoded in steps. A handler charges what it collects, so
-            the account tells that in advance.
+        size: The number of bytes that have not been sent.
+        is_large: Whether to encode incrementally. This is known in advance, because the handler
+            has already charged the response's data to the account.
     """
 
-    def __init__(self, account: Account) -> None:
+    def __init__(self, account: Account, may_defer: bool = True) -> None:
+        self.account = account
         self.size = 0
-        self.is_large = account.held_bytes > _LARGE_BYTES
-        self._account = account
-        self._pieces: deque[bytes | bytearray] = deque()
-        self._paused_at = 0
+        self.is_large = account.used_bytes > _LARGE_BYTES
+        self._may_defer = may_defer
+        self._pieces: deque[bytes | bytearray | _DeferredElements] = deque()
+        self._deferred_count = 0
+        self._size_at_last_yield = 0
 
     def append(self, piece: bytes) -> None:
-        """Raises `EtcdError` if the response becomes too large."""
-        self.size += len(piece)
-        if self.size > ETCD_MAX_REPLY_BYTES:
-            text = f"a reply may have {ETCD_MAX_REPLY_BYTES // MIB} MiB; ask for fewer keys at once"
-            raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
-        if self.size > self._account.response_bytes:
-            self._account.resize_response(self.size)
+        """Append encoded bytes.
+
+        Raises:
+            EtcdError: The response is too large.
+        """
+        self._grow(len(piece))
         self._pieces.append(piece)
 
-    def leave_gap(self) -> bytearray:
-        """Append room for a length that is not known yet; see `fill_gap`."""
-        gap = bytearray()
-        self._pieces.append(gap)
-        return gap
+    async def append_list(self, length: int, encode_element: Callable[[int], bytes]) -> None:
+        """Append the elements of a repeated field, periodically yielding to other tasks.
 
-    def fill_gap(self, gap: bytearray, content: bytes) -> None:
-        gap += content
+        Args:
+            length: The number of elements.
+            encode_element: Encodes the element at an index. May be called again while sending.
+
+        Raises:
+            EtcdError: The response is too large.
+        """
+        batch = bytearray()
+        batch_start = 0
+        for index in range(length):
+            batch += encode_element(index)
+            if len(batch) < _CHUNK_BYTES and index + 1 < length:
+                continue
+            indexes = range(batch_start, index + 1)
+            if self._may_defer and len(batch) >= len(indexes) * _MIN_DEFERRED_ELEMENT_BYTES:
+                self._grow(len(batch))
+                self._pieces.append(_DeferredElements(indexes, encode_element))
+                self._deferred_count += 1
+            else:
+                self.append(bytes(batch))
+            batch.clear()
+            batch_start = indexes.stop
+            await self.yield_if_due()
+
+    def add_placeholder(self) -> bytearray:
+        """Append a placeholder for a length prefix that is not known yet."""
+        placeholder = bytearray()
+        self._pieces.append(placeholder)
+        return placeholder
+
+    def fill_placeholder(self, placeholder: bytearray, content: bytes) -> None:
+        """Set the content of a placeholder from `add_placeholder`."""
+        placeholder += content
         self.size += len(content)
 
-    async def pause(self) -> None:
-        """Let other tasks run, if enough was encoded since the last time."""
-        if self.size - self._paused_at >= _CHUNK_BYTES:
-            self._paused_at = self.size
+    async def yield_if_due(self) -> None:
+        """Let other tasks run, if a full chunk has been encoded since they last did."""
+        if self.size - self._size_at_last_yield >= _CHUNK_BYTES:
+            self._size_at_last_yield = self.size
             await asyncio.sleep(0)
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the bytes for sending, and release what the caller has sent."""
+        """Yield the bytes to send, reducing the account's charge as memory is freed."""
+        message_bytes = self.account.response_bytes
         while self._pieces:
-            self._account.resize_response(self.size)
-            joined = bytearray()
-            while self._pieces and len(joined) < _CHUNK_BYTES:
-                joined += self._pieces.popleft()
-            for start in range(0, len(joined), _CHUNK_BYTES):
-                yield bytes(joined[start : start + _CHUNK_BYTES])
-            self.size -= len(joined)
+            buffer = bytearray()
+            while self._pieces and len(buffer) < _CHUNK_BYTES:
+                buffer += self._pop_piece()
+            if self._deferred_count:  # Deferred elements keep the whole message alive.
+                self.account.resize_response(message_bytes + len(buffer))
+            else:
+                self.account.resize_response(self.size)
+            for start in range(0, len(buffer), _CHUNK_BYTES):
+                yield bytes(buffer[start : start + _CHUNK_BYTES])
+            self.size -= len(buffer)
 
+    def _pop_piece(self) -> bytes | bytearray:
+        piece = self._pieces.popleft()
+        if isinstance(piece, _DeferredElements):
+            self._deferred_count -= 1
+            return piece.encode()
+        return piece
 
-def drain_in_batches(elements: list[Message]) -> Iterator[list[Message]]:
-    """Yield a list's elements a few at a time, and remove them from it."""
-    elements.reverse()
-    while elements:
-        yield [elements.pop() for _ in range(min(_BATCH_LENGTH, len(elements)))]
+    def _grow(self, size: int) -> None:
+        self.size += size
+        if self.size > ETCD_MAX_REPLY_BYTES:
+            text = f"a reply may have {ETCD_MAX_REPLY_BYTES // MIB} MiB; ask for fewer keys at once"
+            raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
+        if self.size > self.account.response_bytes:
+            self.account.resize_response(self.size)

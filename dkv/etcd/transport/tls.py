@@ -1,6 +1,7 @@
-"""TLS for the etcd port, from files that are read again when they change."""
+"""TLS for the etcd port, with certificates that are reloaded when their files change."""
 
 import asyncio
+import logging
 import ssl
 import time
 from contextlib import suppress
@@ -9,94 +10,112 @@ from typing import Any
 
 from cryptography import x509
 
-from dkv.etcd.log import say
 from dkv.limits import MIB
 from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 
-_LOOK_S = 1.0
+logger = logging.getLogger(__name__)
+
+_RELOAD_INTERVAL_S = 1.0
 
 
-class _Newest(ssl.SSLContext):
-    """Gives each new connection to the context `newest`. A context cannot forget an authority, or
-    the sessions that it has accepted, so new files need a new one."""
+class _ReloadableContext(ssl.SSLContext):
+    """Delegates each new connection to the context `current`.
 
-    newest: ssl.SSLContext
+    An `SSLContext` cannot drop a trusted CA or its cached sessions, so a reload replaces it.
+    """
+
+    current: ssl.SSLContext
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        return self.newest.wrap_bio(*arguments, **options)
+        return self.current.wrap_bio(*arguments, **options)
 
 
 class ServerTls:
-    """`context` is for `TlsSession`. `cert` may have a chain. With `client_ca`, a client may
-    show a certificate of one of the authorities in that file. Raises `CertificateError`."""
+    """The port's TLS configuration.
+
+    Args:
+        cert: The server certificate, optionally followed by its chain.
+        key: The certificate's private key.
+        client_ca: The CA bundle for optional client certificates, or None to request none.
+
+    Attributes:
+        context: The context to pass to `TlsSession`.
+
+    Raises:
+        CertificateError: A file is unreadable or invalid.
+    """
 
     def __init__(self, cert: Path, key: Path, client_ca: Path | None) -> None:
         self._cert = cert
         self._key = key
         self._client_ca = client_ca
-        self.context = _Newest(ssl.PROTOCOL_TLS_SERVER)
-        self._loaded = self._read()
-        self.context.newest = self._load()
-        self._problem = ""
-        self._ends = _ends_in(self._loaded[0])
-        self._warning = ""
+        self.context = _ReloadableContext(ssl.PROTOCOL_TLS_SERVER)
+        self._file_contents = self._read()
+        self.context.current = self._load()
+        self._last_error = ""
+        self._expiry_times = _parse_expiry_times(self._file_contents[cert])
+        self._last_warning = ""
 
-    async def follow(self) -> None:
+    async def reload_forever(self) -> None:
+        """Reload changed files and warn about expiry, until cancelled."""
         while True:
-            self.warn_of_end(int(time.time()))
-            await asyncio.sleep(_LOOK_S)
+            self.warn_if_expiring(int(time.time()))
+            await asyncio.sleep(_RELOAD_INTERVAL_S)
             self.refresh()
 
     def refresh(self) -> None:
-        """Use the files for new connections, if they have changed and are good."""
+        """Use the files for new connections, if they have changed and are valid."""
         try:
             content = self._read()
-            if content != self._loaded:
-                self.context.newest = self._load()
-                self._loaded = content
-                self._ends = _ends_in(content[0])
-                say("info", f"uses the new TLS files ({self._cert})")
-            self._problem = ""
+            if content != self._file_contents:
+                self.context.current = self._load()
+                self._file_contents = content
+                self._expiry_times = _parse_expiry_times(content[self._cert])
+                logger.info("uses the new TLS files (%s)", self._cert)
+            self._last_error = ""
         except CertificateError as error:
-            if str(error) != self._problem:
-                self._problem = str(error)
-                say("warning", f"keeps the TLS files that it had: {error}")
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                logger.warning("keeps the TLS files that it had: %s", error)
 
-    def warn_of_end(self, now_s: int) -> None:
-        """Warn if a certificate of the chain ends soon: daily, because the words count days."""
-        soon = end_in_words(min(self._ends), now_s) if self._ends else None
-        warning = f"the X.509 certificate {self._cert} {soon}" if soon else ""
-        if warning and warning != self._warning:
-            say("warning", f"{warning}: renew it, with `dkvctl certs etcd` if dkv has made it")
-        self._warning = warning
+    def warn_if_expiring(self, now_s: int) -> None:
+        """Warn if the chain expires soon. The text counts days, so the warning repeats daily."""
+        expiry = end_in_words(min(self._expiry_times), now_s) if self._expiry_times else None
+        warning = f"the X.509 certificate {self._cert} {expiry}" if expiry else ""
+        if warning and warning != self._last_warning:
+            logger.warning("%s: renew it, with `dkvctl certs etcd` if dkv has made it", warning)
+        self._last_warning = warning
 
-    def _read(self) -> list[bytes]:
+    def _read(self) -> dict[Path, bytes]:
         paths = (self._cert, self._key, self._client_ca)
-        return [read_file(path, bytes_max=MIB) for path in paths if path]
+        return {path: read_file(path, bytes_max=MIB) for path in paths if path}
 
     def _load(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
-        context.set_alpn_protocols(["http/1.1", "h2"])  # gRPC clients offer only h2
+        context.set_alpn_protocols(["http/1.1", "h2"])  # gRPC clients offer only h2.
         try:
-            context.load_cert_chain(self._cert, self._key, password=b"")  # never ask for one
+            # The empty password keeps OpenSSL from prompting for one.
+            context.load_cert_chain(self._cert, self._key, password=b"")
         except OSError as error:
             raise CertificateError(
                 f"{self._cert} and {self._key} are not an X.509 certificate and its key, in PEM "
-                f"and without a passphrase ({_reason(error)}): `dkvctl certs etcd` makes such files"
+                f"and without a passphrase ({_describe_error(error)}): "
+                "`dkvctl certs etcd` makes such files"
             ) from error
         if self._client_ca:
-            context.verify_mode = ssl.CERT_OPTIONAL  # a client may have a password instead
-            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate may be named
+            context.verify_mode = ssl.CERT_OPTIONAL  # A client may use a password instead.
+            # Allow an intermediate CA as the trust anchor.
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             try:
                 context.load_verify_locations(self._client_ca)
             except OSError as error:
                 raise CertificateError(
                     f"{self._client_ca} is not the X.509 certificate of an authority, in PEM "
-                    f"({_reason(error)}): `dkvctl certs etcd` makes etcd-ca.crt"
+                    f"({_describe_error(error)}): `dkvctl certs etcd` makes etcd-ca.crt"
                 ) from error
         return context
 
@@ -104,8 +123,8 @@ class ServerTls:
 class TlsSession:
     """The server's side of one TLS connection, without I/O. Its methods raise `ssl.SSLError`.
 
-    asyncio's own TLS shakes hands and decrypts as soon as bytes arrive, and buffers 256 KiB for a
-    paused connection. Neither could be charged to a budget.
+    asyncio's own TLS runs the handshake and decrypts as soon as bytes arrive, and buffers 256 KiB
+    for a paused connection. Neither that time nor that memory could be charged to a user.
     """
 
     def __init__(self, context: ssl.SSLContext) -> None:
@@ -114,13 +133,14 @@ class TlsSession:
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     def receive(self, records: bytes) -> None:
+        """Buffer encrypted bytes from the client."""
         self._incoming.write(records)
 
     def has_input(self) -> bool:
         """Whether `read` can make progress without a further `receive`."""
         return bool(self._incoming.pending or self._ssl.pending())
 
-    def shake_hands(self) -> bool:
+    def do_handshake(self) -> bool:
         """Continue the handshake, and return whether it is complete."""
         try:
             self._ssl.do_handshake()
@@ -129,6 +149,7 @@ class TlsSession:
         return True
 
     def peer_certificate(self) -> dict[str, Any] | None:
+        """Return the client's verified certificate, if it sent one."""
         return self._ssl.getpeercert() or None
 
     def read(self, size: int) -> bytes:
@@ -146,6 +167,7 @@ class TlsSession:
         return data
 
     def encrypt(self, data: bytes | bytearray) -> bytes:
+        """Return the TLS records for `data`."""
         self._ssl.write(data)
         return self.take_output()
 
@@ -159,15 +181,15 @@ class TlsSession:
             self._ssl.unwrap()
 
 
-def _ends_in(chain: bytes) -> list[int]:
-    """When the certificates in a PEM file end, in Unix seconds."""
-    with suppress(ValueError, x509.InvalidVersion):  # OpenSSL accepts more than this parser
+def _parse_expiry_times(chain: bytes) -> list[int]:
+    """Return the expiry times of the certificates in a PEM file, in Unix seconds."""
+    with suppress(ValueError, x509.InvalidVersion):  # OpenSSL is more lenient than this parser.
         certificates = x509.load_pem_x509_certificates(chain)
-        return [int(each.not_valid_after_utc.timestamp()) for each in certificates]
+        return [int(certificate.not_valid_after_utc.timestamp()) for certificate in certificates]
     return []
 
 
-def _reason(error: OSError) -> str:
+def _describe_error(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return (error.reason or "cannot be parsed").lower().replace("_", " ")
     return error.strerror or "cannot be read"

@@ -1,0 +1,1 @@
+"""Clients, clusters and fixtures for tests of the etcd port."""

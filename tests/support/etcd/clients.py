@@ -10,16 +10,18 @@ from typing import Any
 
 import grpc
 
-from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.transport.protobuf_codec import decode, encode
+from tests.support.etcd.messages import MessageDict, decode, encode
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 
-class Grpc:
-    """`etcd("KV.Put", key=b"k", value=b"v")` returns the reply with the fields that are set, or
-    raises `EtcdError`. `metadata` is sent with each call. With `ca`, it uses TLS."""
+class GrpcClient:
+    """A blocking gRPC client.
+
+    `client("KV.Put", key=b"k", value=b"v")` returns the response as a dict, or raises `EtcdError`.
+    `metadata` is sent with each call. Passing `ca` enables TLS.
+    """
 
     def __init__(
         self,
@@ -41,39 +43,43 @@ class Grpc:
                 address, grpc.ssl_channel_credentials(*files), options
             )
 
-    def __enter__(self) -> "Grpc":
+    def __enter__(self) -> "GrpcClient":
         return self
 
     def __exit__(self, *_: object) -> None:
         self.channel.close()
 
-    def __call__(self, method: str, /, timeout: float = WAIT_TIMEOUT_S, **request: Any) -> Message:
-        known = METHODS[method]
-        ask = self.channel.unary_unary(known.grpc_path)
+    def __call__(
+        self, method: str, /, timeout: float = WAIT_TIMEOUT_S, **request: Any
+    ) -> MessageDict:
+        rpc = METHODS[method]
+        stub = self.channel.unary_unary(rpc.grpc_path)
         try:
-            reply = ask(encode(known.request, request), timeout, tuple(self.metadata.items()))
+            reply = stub(encode(rpc.request, request), timeout, tuple(self.metadata.items()))
         except grpc.RpcError as error:
             raise EtcdError(error.code().value[0], error.details()) from None
-        return decode(known.response, reply)
+        return decode(rpc.response, reply)
 
-    def stream(self, method: str, /, timeout: float = 3 * WAIT_TIMEOUT_S, **first: Any) -> "Stream":
-        """Begin a call of any kind without waiting, and send `first` if it is given."""
+    def stream(
+        self, method: str, /, timeout: float = 3 * WAIT_TIMEOUT_S, **first_request: Any
+    ) -> "Stream":
+        """Start a call without waiting for a response, and send `first_request` if given."""
         stream = Stream(self, method, timeout)
-        if first:
-            stream.send(**first)
+        if first_request:
+            stream.send(**first_request)
             if not METHODS[method].streams_requests:
                 stream.half_close()
         return stream
 
 
-class Stream(Iterator[Message]):
-    """`next(stream)` returns a reply, or raises `EtcdError`. Leaving `with` cancels the call."""
+class Stream(Iterator[MessageDict]):
+    """A running call that iterates over its responses. Leaving the `with` block cancels it."""
 
-    def __init__(self, client: Grpc, method: str, timeout: float) -> None:
+    def __init__(self, client: GrpcClient, method: str, timeout: float) -> None:
         self._method = METHODS[method]
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        ask = client.channel.stream_stream(self._method.grpc_path)
-        self._call = ask(iter(self._requests.get, None), timeout, tuple(client.metadata.items()))
+        stub = client.channel.stream_stream(self._method.grpc_path)
+        self._call = stub(iter(self._requests.get, None), timeout, tuple(client.metadata.items()))
         self._call.add_done_callback(lambda _: self.half_close())
 
     def __enter__(self) -> "Stream":
@@ -82,7 +88,7 @@ class Stream(Iterator[Message]):
     def __exit__(self, *_: object) -> None:
         self.cancel()
 
-    def __next__(self) -> Message:
+    def __next__(self) -> MessageDict:
         try:
             return decode(self._method.response, next(self._call))
         except grpc.RpcError as error:
@@ -98,8 +104,8 @@ class Stream(Iterator[Message]):
         self._call.cancel()
 
 
-class Json:
-    """One connection to the JSON gateway. Bodies are JSON as it is on the wire, or bytes."""
+class JsonClient:
+    """A connection to the JSON gateway. A request body is raw bytes or a JSON document."""
 
     def __init__(self, address: str, tls: ssl.SSLContext | None = None, **headers: str) -> None:
         self.headers = headers
@@ -109,7 +115,7 @@ class Json:
             else http.client.HTTPConnection(address, timeout=WAIT_TIMEOUT_S)
         )
 
-    def __enter__(self) -> "Json":
+    def __enter__(self) -> "JsonClient":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -117,8 +123,8 @@ class Json:
 
     def open(self, path: str, body: Any = b"", method: str = "POST") -> http.client.HTTPResponse:
         """Return the response unread. Each line of a stream is one document."""
-        sent = body if isinstance(body, bytes) else json.dumps(body)
-        self.connection.request(method, path, sent, self.headers)
+        payload = body if isinstance(body, bytes) else json.dumps(body)
+        self.connection.request(method, path, payload, self.headers)
         return self.connection.getresponse()
 
     def __call__(self, path: str, body: Any = b"", method: str = "POST") -> tuple[int, Any]:

@@ -1,17 +1,17 @@
-"""Real nodes, each with its etcd port."""
+"""A cluster of real node processes, each with an etcd port."""
 
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 
 
 class EtcdCluster(Cluster):
-    """Insecure by default, so the ports need neither TLS nor a user."""
+    """A cluster that is insecure by default, so its etcd ports need neither TLS nor a login."""
 
     def __init__(
         self, directory: Path, size: int = 3, *, secure: bool = False, options: Iterable[str] = ()
@@ -26,17 +26,17 @@ class EtcdCluster(Cluster):
     def address(self, name: str = "n1") -> str:
         return f"{self.hosts[name]}:{self.etcd_ports[name]}"
 
-    def grpc(self, name: str = "n1", **options: Any) -> Grpc:
-        return Grpc(self.address(name), **options)
+    def grpc(self, name: str = "n1", **options: Any) -> GrpcClient:
+        return GrpcClient(self.address(name), **options)
 
-    def json(self, name: str = "n1", **options: Any) -> Json:
-        return Json(self.address(name), **options)
+    def json(self, name: str = "n1", **options: Any) -> JsonClient:
+        return JsonClient(self.address(name), **options)
 
-    def child(self, name: str = "n1") -> int:
+    def etcd_pid(self, name: str = "n1") -> int:
         """Return the process id of a node's etcd port."""
         node = self.processes[name].pid
-        lists = Path(f"/proc/{node}/task").glob("*/children")
-        (child,) = " ".join(path.read_text() for path in lists).split()
+        children_files = Path(f"/proc/{node}/task").glob("*/children")
+        (child,) = " ".join(path.read_text() for path in children_files).split()
         return int(child)
 
     def flags(self, name: str, **changes: str) -> list[str]:
@@ -53,19 +53,19 @@ class EtcdCluster(Cluster):
         return self
 
     def wait_ports(self, *names: str, **options: Any) -> None:
-        """Wait until these ports say that they are healthy. `options` are those of `Json`.
+        """Wait until these nodes' etcd ports are healthy. `options` go to `JsonClient`.
 
         `wait_serving` is not enough: a port polls its node, so it learns of a leader later.
         """
-        give_up = time.monotonic() + self.wait_timeout_s
+        deadline = time.monotonic() + self.wait_timeout_s
         for name in names or self.names:
             while not self._is_healthy(name, options):
-                assert time.monotonic() < give_up, self.lines(name)[-2_000:]
+                assert time.monotonic() < deadline, self.lines(name)[-2_000:]
                 time.sleep(0.05)
 
     def _is_healthy(self, name: str, options: dict[str, Any]) -> bool:
         try:
-            with self.json(name, **options) as ask:
-                return ask("/health", method="GET")[0] == 200
+            with self.json(name, **options) as client:
+                return client("/health", method="GET")[0] == 200
         except OSError:
             return False

@@ -1,78 +1,98 @@
-"""Calls of the etcd port's handlers on a `MemoryCluster`, for tests that are coroutines."""
+"""Runs the etcd port's handlers against a `MemoryCluster`, without a network server."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
+from google.protobuf.message import Message
 
 from dkv.client import AsyncClient, RequestError
 from dkv.etcd.budgets import Account, Budgets
-from dkv.etcd.call import Call, Message
-from dkv.etcd.errors import EtcdError, etcd_error
+from dkv.etcd.call import Call
+from dkv.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.settings import PortSettings
 from dkv.etcd.transport.connection import Connections
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
 
-DENIED = 7, "etcdserver: permission denied"
-NO_LEASE = 5, "etcdserver: requested lease not found"
-_PATIENCE_S = 30
+
+class CallError(NamedTuple):
+    """The gRPC status of a failed call."""
+
+    code: int
+    message: str
 
 
-class Calling:
-    """`call` is made by the port itself. `kv` is another client, an admin."""
+DENIED = CallError(PERMISSION_DENIED, "etcdserver: permission denied")
+NO_LEASE = CallError(NOT_FOUND, "etcdserver: requested lease not found")
+_TIMEOUT_S = 30
+
+
+class PortFixture:
+    """The state of an etcd port.
+
+    Attributes:
+        call: An anonymous call with admin permissions, to pass to handlers.
+        kv: A separate admin client that bypasses the port.
+    """
 
     def __init__(self, cluster: MemoryCluster) -> None:
         self.cluster = cluster
         self.clients = list[AsyncClient]()
         self.node = NodeView(self.client(), PortSettings("memory", "", Address("", 2379)))
-        self.call, self.kv = Call(self.node, self.node.kv, timeout=_PATIENCE_S), self.client()
+        self.call = Call(self.node, self.node.kv, timeout=_TIMEOUT_S)
+        self.kv = self.client()
 
     def client(self, **options: Any) -> AsyncClient:
-        self.clients.append(self.cluster.async_client(**{"timeout": _PATIENCE_S, **options}))
+        self.clients.append(self.cluster.async_client(**{"timeout": _TIMEOUT_S, **options}))
         return self.clients[-1]
 
-    def call_of(self, **options: Any) -> Call:
-        """Return the call of a user. The options are those of `MemoryCluster.client`."""
-        return Call(self.node, self.client(**options), timeout=_PATIENCE_S)
+    def new_call(self, **options: Any) -> Call:
+        """Return a call with its own client. `options` go to `MemoryCluster.async_client`."""
+        return Call(self.node, self.client(**options), timeout=_TIMEOUT_S)
 
-    async def until_polls(self, count: int) -> None:
-        """Wait until so many polls wait at the node."""
+    async def wait_for_watches(self, count: int) -> None:
+        """Wait until exactly `count` watches are waiting at the node."""
         while (await self.kv.status())["machine"]["watches"] != count:
             pass
 
 
-class OneRequest:
-    """The `Exchange` of a call with one request."""
+class FakeExchange:
+    """An `Exchange` that always returns the same request, and records the responses."""
 
-    def __init__(self, **request: Any) -> None:
+    def __init__(self, request: Message) -> None:
         self.request = request
         self.is_read = False
         self.responses = asyncio.Queue[Message]()
 
-    async def receive(self, bytes_max: int) -> Message:
+    async def receive(self, max_bytes: int) -> Message:
         self.is_read = True
         return self.request
 
-    async def send(self, response: Message, account: Account) -> None:
+    async def encode(self, response: Message, account: Account) -> ResponseBody:
         self.responses.put_nowait(response)
+        return ResponseBody(account)
+
+    async def send(self, body: ResponseBody) -> None:
+        pass
 
 
-def connections_of(budgets: Budgets, places: int = 9) -> Connections:
-    """Return connections without sockets. Users may take eight ninths of the places."""
-    return Connections(places, budgets, lambda _connection, _is_http2: asyncio.Protocol())
+def make_connections(budgets: Budgets, capacity: int = 9) -> Connections:
+    """Return a connection table without sockets. A ninth of `capacity` is reserved for logins."""
+    return Connections(capacity, budgets, lambda _connection, _is_http2: asyncio.Protocol())
 
 
-def with_port(test: Callable[[Calling], Awaitable[None]]) -> Callable[[], None]:
-    """Make a test of a coroutine. It fails if it hangs, or leaves a task behind."""
+def with_port(test: Callable[[PortFixture], Awaitable[None]]) -> Callable[[], None]:
+    """Run an async test with a `PortFixture`. The test fails if it hangs or leaks a task."""
 
     async def main(cluster: MemoryCluster) -> None:
-        port = Calling(cluster)
+        port = PortFixture(cluster)
         try:
-            async with asyncio.timeout(_PATIENCE_S):
-                await port.node.begin()
+            async with asyncio.timeout(_TIMEOUT_S):
+                await port.node.initialize()
                 await test(port)
         finally:
             for client in port.clients:
@@ -83,13 +103,13 @@ def with_port(test: Callable[[Calling], Awaitable[None]]) -> Callable[[], None]:
         with MemoryCluster() as cluster:
             asyncio.run(main(cluster))
 
-    run.__dict__.update(test.__dict__)  # its marks
+    run.__dict__.update(test.__dict__)  # Keep the pytest marks.
     return run
 
 
-async def error_of(work: Awaitable[object]) -> tuple[int, str]:
-    """Return the code and the message that the client gets."""
+async def expect_error(work: Awaitable[object]) -> CallError:
+    """Await a call that must fail, and return the status that an etcd client would receive."""
     with pytest.raises((EtcdError, RequestError)) as caught:
         await work
-    error = caught.value if isinstance(caught.value, EtcdError) else etcd_error(caught.value)
-    return error.code, error.message
+    error = caught.value if isinstance(caught.value, EtcdError) else to_etcd_error(caught.value)
+    return CallError(error.code, error.message)

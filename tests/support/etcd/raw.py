@@ -1,14 +1,14 @@
-"""What hostile clients need: sockets that send any frame of HTTP/2, and a process's memory."""
+"""Tools for tests with hostile clients: raw HTTP/2 frames, and a monitor of process memory."""
 
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
-from dkv.etcd.call import Message
 from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.transport.protobuf_codec import encode
+from tests.support.etcd.messages import MessageDict, encode
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
@@ -18,6 +18,15 @@ END_HEADERS = 4
 FRAME_BYTES = 16_384
 
 
+class Frame(NamedTuple):
+    """A received HTTP/2 frame."""
+
+    kind: int
+    flags: int
+    stream: int
+    payload: bytes
+
+
 def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> bytes:
     return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
 
@@ -25,48 +34,55 @@ def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> b
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS) + 2 * frame(SETTINGS, ACK)
 
 
-def header_block(method: str, **more: str) -> bytes:
-    """Return headers that do not depend on those that a connection has had before."""
+def header_block(method: str, **extra_headers: str) -> bytes:
+    """Encode a call's headers without HPACK indexing, so they are valid on any connection."""
     headers = {":method": "POST", ":scheme": "http", ":path": METHODS[method].grpc_path}
-    headers |= {"content-type": "application/grpc", "te": "trailers", **more}
-    return Encoder().encode([NeverIndexedHeaderTuple(*x) for x in headers.items()], huffman=False)
+    headers |= {"content-type": "application/grpc", "te": "trailers", **extra_headers}
+    return Encoder().encode(
+        [NeverIndexedHeaderTuple(*header) for header in headers.items()], huffman=False
+    )
 
 
-def prefixed(method: str, request: Message) -> bytes:
+def encode_request(method: str, request: MessageDict) -> bytes:
     body = encode(METHODS[method].request, request)
     return len(body).to_bytes(5) + body
 
 
 def call(stream: int, block: bytes, body: bytes, flags: int = END_STREAM) -> bytes:
-    """Return the frames of a call. `flags` are those of the last one."""
+    """Return the HEADERS and DATA frames of a call. `flags` apply to the last frame."""
     pieces = [body[i : i + FRAME_BYTES] for i in range(0, len(body), FRAME_BYTES)] or [b""]
     frames = [frame(DATA, 0, stream, piece) for piece in pieces[:-1]]
     last = frame(DATA, flags, stream, pieces[-1])
     return b"".join([frame(HEADERS, END_HEADERS, stream, block), *frames, last])
 
 
-def connect(address: str, first: bytes = b"") -> socket.socket:
+def connect(address: str, initial_data: bytes = b"") -> socket.socket:
     host, port = address.rsplit(":", 1)
     connection = socket.create_connection((host, int(port)), WAIT_TIMEOUT_S)
-    connection.sendall(first)
+    connection.sendall(initial_data)
     return connection
 
 
-def frames_of(connection: socket.socket) -> Iterator[tuple[int, int, int, bytes]]:
-    """Yield kind, flags, stream and payload of each frame, until the connection ends."""
+def read_frames(connection: socket.socket) -> Iterator[Frame]:
+    """Yield the received frames until the connection closes."""
     with connection.makefile("rb") as file:
         try:
             while len(head := file.read(9)) == 9:
                 size = int.from_bytes(head[:3])
-                yield head[3], head[4], int.from_bytes(head[5:]), file.read(size)
+                yield Frame(
+                    kind=head[3],
+                    flags=head[4],
+                    stream=int.from_bytes(head[5:]),
+                    payload=file.read(size),
+                )
         except ConnectionError:
             return
 
 
-def endings_of(connection: socket.socket) -> Iterator[dict[str, str]]:
-    """Yield the last headers of each call, until the connection ends."""
+def read_trailers(connection: socket.socket) -> Iterator[dict[str, str]]:
+    """Yield the trailers of each call until the connection closes."""
     decoder = Decoder()
-    for kind, flags, _, payload in frames_of(connection):
+    for kind, flags, _, payload in read_frames(connection):
         if kind == HEADERS:
             headers = dict(decoder.decode(payload))
             if flags & END_STREAM:
@@ -74,7 +90,7 @@ def endings_of(connection: socket.socket) -> Iterator[dict[str, str]]:
 
 
 def is_closed(connection: socket.socket) -> bool:
-    """Whether the other side has closed it by now. What it has sent is thrown away."""
+    """Return whether the server has closed the connection, discarding any unread data."""
     connection.setblocking(False)
     try:
         while connection.recv(65_536):
@@ -88,18 +104,18 @@ def is_closed(connection: socket.socket) -> bool:
     return True
 
 
-class Memory:
-    """How much the memory of a process has grown since now, at its peak."""
+class MemoryMonitor:
+    """Measures a process's peak memory growth since this object was created."""
 
     def __init__(self, process: int) -> None:
         self._directory = Path(f"/proc/{process}")
-        (self._directory / "clear_refs").write_text("5")
-        self._normal = self._kib("VmRSS")
+        (self._directory / "clear_refs").write_text("5")  # Resets the peak RSS.
+        self._baseline_kib = self._read_kib("VmRSS")
 
     @property
     def growth_mib(self) -> int:
-        return (self._kib("VmHWM") - self._normal) // 1_024
+        return (self._read_kib("VmHWM") - self._baseline_kib) // 1_024
 
-    def _kib(self, field: str) -> int:
+    def _read_kib(self, field: str) -> int:
         lines = (self._directory / "status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith(field))

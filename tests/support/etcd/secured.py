@@ -1,21 +1,26 @@
-"""Real nodes whose etcd ports need TLS and a user."""
+"""A cluster of real nodes whose etcd ports require TLS and authentication."""
 
 import ssl
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from click.testing import CliRunner
 
 from dkv_cli.ctl.main import cli
-from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.x509_authority import OtherAuthority
 
-Pair = tuple[Path, Path]
+
+class CertFiles(NamedTuple):
+    """The paths of an X.509 certificate and its private key."""
+
+    cert: Path
+    key: Path
 
 
-class Secured(EtcdCluster):
-    """Its ports have the files of `dkvctl certs`, and trust another authority's clients too."""
+class SecuredEtcdCluster(EtcdCluster):
+    """Uses certificates from `dkvctl certs`, and also trusts clients of an external CA."""
 
     def __init__(self, directory: Path, size: int, *options: str) -> None:
         super().__init__(directory, size, secure=True, options=options)
@@ -29,7 +34,8 @@ class Secured(EtcdCluster):
         cert, key = map(str, self.pair(name))
         files = {"etcd_cert": cert, "etcd_key": key}
         if "--etcd-open" in self.options:
-            files["certs"] = str(self.certs)  # an open port finds its client CA only there
+            # With --etcd-open, the client CA can only come from the certificate directory.
+            files["certs"] = str(self.certs)
         else:
             files["etcd_client_ca"] = f"{self.directory}/both.crt"
         return super().flags(name, **files | changes)
@@ -37,33 +43,38 @@ class Secured(EtcdCluster):
     def wait_ports(self, *names: str, **options: Any) -> None:
         super().wait_ports(*names, tls=self.tls())
 
-    def pair(self, name: str) -> Pair:
-        return self.certs / f"{name}.etcd.crt", self.certs / f"{name}.etcd.key"
+    def pair(self, name: str) -> CertFiles:
+        return CertFiles(self.certs / f"{name}.etcd.crt", self.certs / f"{name}.etcd.key")
 
-    def tls(self, pair: Pair | None = None) -> ssl.SSLContext:
+    def tls(self, pair: CertFiles | None = None) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=self.ca)
         if pair:
             context.load_cert_chain(*pair)
         return context
 
-    def by_grpc(self, pair: Pair | None = None, node: str = "n1", **metadata: str) -> Grpc:
+    def tls_grpc(
+        self, pair: CertFiles | None = None, node: str = "n1", **metadata: str
+    ) -> GrpcClient:
         cert, key = pair or (None, None)
         return self.grpc(node, ca=self.ca, cert=cert, key=key, **metadata)
 
-    def by_json(self, pair: Pair | None = None, node: str = "n1", **headers: str) -> Json:
+    def tls_json(
+        self, pair: CertFiles | None = None, node: str = "n1", **headers: str
+    ) -> JsonClient:
         return self.json(node, tls=self.tls(pair), **headers)
 
-    def ctl(self, line: str, typed: str = "", code: int = 0, who: str = "admin") -> str:
-        files = [f"--{k}={path}" for k, path in self.client_options(who).items()]
-        shared = [f"--endpoint={self.endpoints()[0]}", "--timeout=20"]
-        result = CliRunner().invoke(cli, [*files, *shared, *line.split()], input=typed)
+    def ctl(self, line: str, stdin: str = "", code: int = 0, principal: str = "admin") -> str:
+        """Run dkvctl as `principal`, check its exit code, and return its output."""
+        files = [f"--{option}={path}" for option, path in self.client_options(principal).items()]
+        options = [f"--endpoint={self.endpoints()[0]}", "--timeout=20"]
+        result = CliRunner().invoke(cli, [*files, *options, *line.split()], input=stdin)
         assert result.exit_code == code, result.output
         return result.output
 
-    def certify(self, name: str) -> Pair:
+    def certify(self, name: str) -> CertFiles:
         self.ctl(f"certs etcd {name} --dir {self.certs}")
         return self.pair(name)
 
     def log_in(self, name: str, password: str = "sesame") -> str:
-        with self.by_grpc() as etcd:
+        with self.tls_grpc() as etcd:
             return str(etcd("Auth.Authenticate", name=name, password=password)["token"])

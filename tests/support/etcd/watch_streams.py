@@ -1,72 +1,79 @@
-"""Streams of the Watch service on a `MemoryCluster`, without a server between."""
+"""Runs Watch streams against a `MemoryCluster`, without a network server."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import wraps
-from typing import Any, cast
+from typing import Any
 
 from dkv.client import Response
 from dkv.etcd.budgets import Budgets
-from dkv.etcd.call import Call, Message
+from dkv.etcd.call import Call
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.watch import watch
 from dkv.etcd.services.watch_feed import Feed
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
+from tests.support.etcd.messages import MessageDict, to_dict
 
-WAIT_TIMEOUT_S = 20  # only a test that fails waits so long
+WAIT_TIMEOUT_S = 20  # Only a failing test waits this long.
 
 
 class CountingCall(Call):
-    asked = 0
+    request_count = 0
 
-    async def ask(self, op: str, **arguments: Any) -> Response:
-        self.asked += 1
-        return await super().ask(op, **arguments)
+    async def request(self, op: str, **arguments: Any) -> Response:
+        self.request_count += 1
+        return await super().request(op, **arguments)
 
 
-class Stream:
-    """The client's end. The service sends only while the test reads."""
+class WatchStream:
+    """The client side of a watch stream. The service only sends while the test reads."""
 
     def __init__(self, call: CountingCall) -> None:
         self.call = call
-        self._requests: asyncio.Queue[Message | None] = asyncio.Queue()
-        self._messages = cast(AsyncGenerator[Message], watch(call, self._sent()))
-        self._reading: asyncio.Future[Message] | None = None
+        self._requests: asyncio.Queue[MessageDict | None] = asyncio.Queue()
+        self._responses = watch(call, self._iterate_requests())
+        self._pending_read: asyncio.Future[pb.WatchResponse] | None = None
 
-    async def _sent(self) -> AsyncIterator[Message]:
+    async def _iterate_requests(self) -> AsyncIterator[pb.WatchRequest]:
         while (request := await self._requests.get()) is not None:
-            yield request
+            yield pb.WatchRequest(**request)
 
-    def send(self, **request: Message) -> None:
-        """Send a request; without one, close the client's half."""
+    def send(self, **request: MessageDict) -> None:
+        """Send a request. Without arguments, half-close the stream."""
         self._requests.put_nowait(request or None)
 
     def unread_requests(self) -> int:
         return self._requests.qsize()
 
-    async def read_within(self, seconds: float) -> Message | None:
-        reading = self._reading = self._reading or asyncio.ensure_future(anext(self._messages))
-        if not (await asyncio.wait([reading], timeout=seconds))[0]:
+    async def read_within(self, seconds: float) -> MessageDict | None:
+        """Like `read`, but return None after a timeout."""
+        if self._pending_read is None:
+            self._pending_read = asyncio.ensure_future(anext(self._responses))
+        done, _pending = await asyncio.wait([self._pending_read], timeout=seconds)
+        if not done:
             return None
-        self._reading = None
-        message = reading.result()
-        return {**message, "header": message["header"]["revision"]}
+        self._pending_read = None
+        response = done.pop().result()
+        fields = to_dict(response)
+        del fields["header"]
+        return {**fields, "revision": response.header.revision, "watch_id": response.watch_id}
 
-    async def read(self) -> Message:
-        """Return the next message, with the revision in place of its header."""
+    async def read(self) -> MessageDict:
+        """Return the next response as a dict, with a "revision" instead of its header."""
         message = await self.read_within(WAIT_TIMEOUT_S)
         assert message is not None, "no message has come"
         return message
 
-    async def create(self, key: bytes, **fields: Any) -> Message:
+    async def create(self, key: bytes, **fields: Any) -> MessageDict:
         self.send(create_request={"key": key, **fields})
         return await self.read()
 
-    async def until_progress(self) -> list[Message]:
-        """Ask for progress, and return all messages up to the answer."""
+    async def read_until_progress(self) -> list[MessageDict]:
+        """Request a progress notification, and return all responses up to and including it."""
         self.send(progress_request={})
         messages = [await self.read()]
         while messages[-1]["watch_id"] != -1:
@@ -74,69 +81,69 @@ class Stream:
         return messages
 
     async def close(self) -> None:
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.gather(self._reading, return_exceptions=True)
-        await self._messages.aclose()
+        if self._pending_read is not None:
+            self._pending_read.cancel()
+            await asyncio.gather(self._pending_read, return_exceptions=True)
+        await self._responses.aclose()
 
 
-class Port:
-    """`kv` is an admin beside the port. The store begins at revision 1."""
+class WatchFixture:
+    """An etcd port on a store at revision 1. `kv` is an admin client that bypasses the port."""
 
     def __init__(self, cluster: MemoryCluster, stack: AsyncExitStack) -> None:
         self.cluster = cluster
         self._stack = stack
         self.kv = cluster.async_client()
-        own = cluster.async_client()
+        port_client = cluster.async_client()
         stack.push_async_callback(self.kv.close)
-        stack.push_async_callback(own.close)
-        self.node = NodeView(own, PortSettings("memory", cluster.endpoint, Address("", 0)))
-        self.feed = self.node.part(Feed)
-        self.budgets = self.node.part(Budgets)
+        stack.push_async_callback(port_client.close)
+        self.node = NodeView(port_client, PortSettings("memory", cluster.endpoint, Address("", 0)))
+        self.feed = self.node.singleton(Feed)
+        self.budgets = self.node.singleton(Budgets)
 
-    def limit(self, **limits: Any) -> None:
+    def set_limits(self, **limits: Any) -> None:
         self.feed.limits = self.feed.limits._replace(**limits)
 
-    def stream(self, user: str = "", **grants: Any) -> Stream:
+    def stream(self, user: str = "", **grants: Any) -> WatchStream:
         kv = self.node.kv
         if user:
             kv = self.cluster.async_client(name=user, **grants)
             self._stack.push_async_callback(kv.close)
-        stream = Stream(CountingCall(self.node, kv, user))
+        stream = WatchStream(CountingCall(self.node, kv, user))
         self._stack.push_async_callback(stream.close)
         return stream
 
-    async def polls(self) -> int:
-        """Return how many polls wait at the node."""
+    async def count_polls(self) -> int:
+        """Return the number of long polls that are waiting at the node."""
         return int((await self.kv.status())["machine"]["watches"])
 
 
-def with_port(test: Callable[[Port], Awaitable[None]]) -> Callable[[], None]:
-    """Make a test of a coroutine. It also checks that ended streams leave nothing in the feed."""
+def with_watch_port(test: Callable[[WatchFixture], Awaitable[None]]) -> Callable[[], None]:
+    """Run an async test with a `WatchFixture`, and check that closed streams leak nothing."""
 
     async def run() -> None:
         with MemoryCluster() as cluster:
             async with AsyncExitStack() as stack:
-                port = Port(cluster, stack)
-                await port.node.begin()
+                port = WatchFixture(cluster, stack)
+                await port.node.initialize()
                 await test(port)
-            assert (port.budgets.held_bytes, port.feed.position.revision) == (0, 0)
+            assert (port.budgets.used_bytes, port.feed.position.revision) == (0, 0)
 
     @wraps(test, assigned=("__module__", "__name__", "__qualname__", "__doc__"))
     def wrapped() -> None:
         asyncio.run(run())
 
-    del wrapped.__wrapped__  # or pytest would look for a fixture `port`
+    del wrapped.__wrapped__  # Otherwise pytest would look for a fixture named `port`.
     return wrapped
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def poll_until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.001)
 
 
-def told(messages: list[Message]) -> list[tuple[bytes, int]]:
-    """Return key and revision of all events."""
+def event_revisions(messages: list[MessageDict]) -> list[tuple[bytes, int]]:
+    """Return the key and mod revision of every event in the responses."""
     events = [event for message in messages for event in message.get("events", ())]
     return [(event["kv"]["key"], event["kv"]["mod_revision"]) for event in events]

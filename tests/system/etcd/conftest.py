@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 
 
@@ -32,13 +32,13 @@ def own(tmp_path: Path) -> Iterator[EtcdCluster]:
 
 
 @pytest.fixture
-def etcd(one: EtcdCluster) -> Iterator[Grpc]:
+def etcd(one: EtcdCluster) -> Iterator[GrpcClient]:
     with one.grpc() as client:
         yield client
 
 
 @pytest.fixture
-def gateway(one: EtcdCluster) -> Iterator[Json]:
+def gateway(one: EtcdCluster) -> Iterator[JsonClient]:
     with one.json() as client:
         yield client
 

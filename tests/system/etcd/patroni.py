@@ -8,7 +8,7 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-from tests.support.etcd.clients import Json
+from tests.support.etcd.clients import JsonClient
 from tests.support.privileges import privileges
 from tests.support.processes.ports import free_ports
 from tests.system.compose.project import run
@@ -67,7 +67,7 @@ class Etcd:
             self.kill(name)
 
     def _status(self, name: str) -> Any:
-        with suppress(OSError), Json(self.address(name)) as ask:
+        with suppress(OSError), JsonClient(self.address(name)) as ask:
             return ask("/v3/maintenance/status", {})[1]
         return {}
 
@@ -111,13 +111,13 @@ class Patroni:
 
     def lease_left_s(self) -> int:
         """Return the whole seconds for which the primary's lease still lasts."""
-        with Json(self._addresses[0]) as ask:
+        with JsonClient(self._addresses[0]) as ask:
             key = b64encode(b"/service/demo/leader").decode()
             [leader] = ask("/v3/kv/range", {"key": key})[1]["kvs"]
             return int(ask("/v3/lease/timetolive", {"ID": leader["lease"]})[1]["TTL"])
 
     def _is_primary(self, name: str) -> bool:
-        with suppress(OSError), Json(self._apis[name]) as ask:
+        with suppress(OSError), JsonClient(self._apis[name]) as ask:
             return ask("/primary", method="GET")[0] == 200
         return False
 

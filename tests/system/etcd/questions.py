@@ -10,9 +10,9 @@ import json
 import sys
 from typing import Any, NamedTuple
 
-from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
-from tests.support.etcd.clients import Grpc, Json, Stream
+from tests.support.etcd.clients import GrpcClient, JsonClient, Stream
+from tests.support.etcd.messages import MessageDict
 
 _OF_THE_SERVER = "cluster_id", "member_id", "raft_term"
 _TARGETS = "VERSION", "CREATE", "MOD", "VALUE"
@@ -27,7 +27,7 @@ _OPS = {
 
 class Request(NamedTuple):
     method: str
-    fields: Message
+    fields: MessageDict
 
 
 def get(key: bytes, end: bytes = b"", **options: Any) -> Request:
@@ -52,7 +52,7 @@ def txn(*then: Request, compare: Any = (), otherwise: Any = ()) -> Request:
 
 def when(
     key: bytes, target: str, result: str = "EQUAL", end: bytes = b"", **operand: Any
-) -> Message:
+) -> MessageDict:
     enums = {"target": _TARGETS.index(target), "result": _RESULTS.index(result)}
     return {"key": key, "range_end": end, **enums, **operand}
 
@@ -75,7 +75,7 @@ def text(value: Any) -> str:
 
 
 def _document(line: str) -> str:
-    def tidy(pairs: list[tuple[str, Any]]) -> Message:
+    def tidy(pairs: list[tuple[str, Any]]) -> MessageDict:
         versions = {"etcdserver": "x.y.z", "etcdcluster": "x.y.z"}
         return {k: versions.get(k, v) for k, v in sorted(pairs) if k not in _OF_THE_SERVER}
 
@@ -85,7 +85,7 @@ def _document(line: str) -> str:
 class Questions:
     """Asks one server. `lines` has each question, and its answers below it."""
 
-    def __init__(self, address: str, etcd: Grpc) -> None:
+    def __init__(self, address: str, etcd: GrpcClient) -> None:
         self._address = address
         self._etcd = etcd
         self.lines: list[str] = []
@@ -93,7 +93,7 @@ class Questions:
     def note(self, title: str, *answers: str) -> None:
         self.lines += [title, *[f"    {answer}" for answer in answers]]
 
-    def ask(self, request: Request) -> Message:
+    def ask(self, request: Request) -> MessageDict:
         return self._etcd(request.method, **request.fields)
 
     def show(self, title: str, request: Request) -> None:
@@ -286,7 +286,7 @@ class Questions:
 
     def post(self, title: str, path: str, body: Any, method: str = "POST", lines: int = 0) -> None:
         """Note the whole response, or so many lines of a stream."""
-        with Json(self._address) as gateway:
+        with JsonClient(self._address) as gateway:
             response = gateway.open(path, body, method)
             raw = (
                 b"".join([response.readline() for _ in range(lines)]) if lines else response.read()
@@ -325,7 +325,7 @@ def watch(stream: Stream, key: bytes, end: bytes = b"", **options: Any) -> None:
 
 def answers_of(address: str) -> str:
     """Ask a server all questions, and return them with its answers."""
-    with Grpc(address) as etcd:
+    with GrpcClient(address) as etcd:
         asker = Questions(address, etcd)
         for part in "key_values", "ranges", "leases", "watches", "compaction", "locks", "gateway":
             asker.note(f"== {part}")

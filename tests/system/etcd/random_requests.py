@@ -12,7 +12,7 @@ They avoid four accidents of etcd 3.4, where the port does what the API describe
 from random import Random
 from typing import Any
 
-Message = dict[str, Any]
+MessageDict = dict[str, Any]
 
 # No more than 12: up to there Go's sort is stable, so ties have one order.
 KEYS = b"\0", b"a", b"a\0", b"a/", b"a/1", b"a/2", b"a0", b"b", b"b\xff", b"c", b"\xff", b"\xff\xff"
@@ -31,7 +31,7 @@ class RandomRequests:
         self._fault = ""
         self.revision = 1
 
-    def draw(self) -> tuple[str, Message]:
+    def draw(self) -> tuple[str, MessageDict]:
         """Return a method of the service, and its request."""
         rng = self._rng
         self._fault = rng.choice(_FAULTS)
@@ -51,7 +51,7 @@ class RandomRequests:
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability
 
-    def _flags(self, probability: float, *names: str) -> Message:
+    def _flags(self, probability: float, *names: str) -> MessageDict:
         return {name: True for name in names if self._chance(probability)}
 
     def _revision(self) -> int:
@@ -62,14 +62,14 @@ class RandomRequests:
     def _key(self) -> bytes:
         return b"" if self._chance(0.003) else self._rng.choice(KEYS)
 
-    def _keys(self, of_range: float) -> Message:
+    def _keys(self, of_range: float) -> MessageDict:
         if not self._chance(of_range):
             return {"key": self._key()}
         keys = [self._key(), self._rng.choice(KEYS)]
         start, end = sorted(keys) if self._chance(0.85) else keys
         return {"key": start, "range_end": b"\0" if self._chance(0.3) else end}
 
-    def _range(self) -> Message:
+    def _range(self) -> MessageDict:
         rng = self._rng
         request = self._keys(0.75) | self._flags(0.15, "keys_only", "count_only", "serializable")
         request |= {name: self._revision() for name in _FILTERS if self._chance(0.1)}
@@ -82,7 +82,7 @@ class RandomRequests:
             request["revision"] = self._revision()
         return request
 
-    def _put(self) -> Message:
+    def _put(self) -> MessageDict:
         rng = self._rng
         request = {"key": self._key(), "value": rng.choice(_VALUES)} | self._flags(0.4, "prev_kv")
         if self._chance(0.3):
@@ -95,10 +95,10 @@ class RandomRequests:
                         request.pop(field, None)
         return request
 
-    def _delete(self) -> Message:
+    def _delete(self) -> MessageDict:
         return self._keys(0.4) | self._flags(0.6, "prev_kv")
 
-    def _compare(self) -> Message:
+    def _compare(self) -> MessageDict:
         rng = self._rng
         target = rng.randrange(5)
         field = _OPERANDS[target if self._chance(0.95) else rng.randrange(5)]
@@ -106,7 +106,7 @@ class RandomRequests:
         operand = rng.choice(operands.get(field, (0, self._revision())))  # type: ignore[arg-type]
         return self._keys(0.25) | {"target": target, "result": rng.randrange(4), field: operand}
 
-    def _swap(self) -> Message:
+    def _swap(self) -> MessageDict:
         """The shape in which Kubernetes writes, and near misses."""
         key = self._key()
         other = self._key() if self._chance(0.1) else key
@@ -118,13 +118,13 @@ class RandomRequests:
             "failure": [{"request_range": {"key": key}}] * self._chance(0.7),
         }
 
-    def _whole_txn(self) -> Message:
+    def _whole_txn(self) -> MessageDict:
         while True:
             request = self._txn(1)
             if not _has_unseen_duplicate(request):
                 return request
 
-    def _txn(self, level: int) -> Message:
+    def _txn(self, level: int) -> MessageDict:
         rng = self._rng
         return {
             "compare": [self._compare() for _ in range(rng.choice((0, 1, 1, 1, 2)))],
@@ -132,7 +132,7 @@ class RandomRequests:
             "failure": [self._op(level) for _ in range(rng.randrange(5 if level == 1 else 3))],
         }
 
-    def _op(self, level: int) -> Message:
+    def _op(self, level: int) -> MessageDict:
         draw = self._rng.random()
         if draw < 0.002:
             return {}
@@ -146,7 +146,7 @@ class RandomRequests:
         return {"request_delete_range": self._delete()}
 
 
-def _within(op: Message, kind: str) -> list[Message]:
+def _within(op: MessageDict, kind: str) -> list[MessageDict]:
     """Return the requests of one kind in an operation, in all its branches."""
     nested = op.get("request_txn")
     if nested is None:
@@ -154,7 +154,7 @@ def _within(op: Message, kind: str) -> list[Message]:
     return [x for each in nested["success"] + nested["failure"] for x in _within(each, kind)]
 
 
-def _has_unseen_duplicate(txn: Message) -> bool:
+def _has_unseen_duplicate(txn: MessageDict) -> bool:
     for ops in txn["success"], txn["failure"]:
         for op in ops:
             others = [each for each in ops if each is not op]

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.support.etcd.clients import Grpc
+from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -29,7 +29,7 @@ def real_etcd(directory: Path, *options: str, second_url: str = "") -> Iterator[
     ]  # fmt: skip
     with subprocess.Popen(command) as process:
         try:
-            with Grpc(address) as etcd:
+            with GrpcClient(address) as etcd:
                 grpc.channel_ready_future(etcd.channel).result(WAIT_TIMEOUT_S)
                 etcd("KV.Range", key=b"health")
             yield address

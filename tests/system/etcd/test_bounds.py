@@ -24,13 +24,13 @@ from dkv.limits import (
 )
 from dkv_cli.certs.command import complete_certificates
 from tests.support.etcd import raw
-from tests.support.etcd.clients import Json
+from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.raw import PREFACE, frame
 from tests.support.waiting import wait_until
 
 RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
-ASK = raw.prefixed("KV.Range", {"key": b"k"})
+ASK = raw.encode_request("KV.Range", {"key": b"k"})
 PING = frame(raw.PING, payload=bytes(8))
 CLOSED_WINDOW = frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
 PROTOCOL_ERROR = 1
@@ -55,7 +55,7 @@ def node(_node: EtcdCluster) -> Iterator[EtcdCluster]:
 
 
 def goaway_of(connection: socket.socket) -> int:
-    frames = raw.frames_of(connection)
+    frames = raw.read_frames(connection)
     return next(int.from_bytes(payload[4:8]) for kind, *_, payload in frames if kind == raw.GOAWAY)
 
 
@@ -71,7 +71,7 @@ def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
 
 # -- one request ----------------------------------------------------------------------------------
 def test_a_request_that_is_too_large_is_refused_and_not_kept(node: EtcdCluster) -> None:
-    memory = raw.Memory(node.child())
+    memory = raw.MemoryMonitor(node.etcd_pid())
     with node.grpc() as etcd, node.json() as gateway:
         for size in (ETCD_MAX_REQUEST_BYTES, 64 * MIB):
             with pytest.raises(EtcdError, match="larger than max") as refused:
@@ -85,7 +85,7 @@ def test_a_request_that_is_too_large_is_refused_and_not_kept(node: EtcdCluster) 
 def test_the_rest_of_a_refused_request_does_not_end_the_connection(node: EtcdCluster) -> None:
     first = PREFACE + raw.call(1, PUT, (3 * MIB).to_bytes(5), 0)
     with raw.connect(node.address(), first) as connection:
-        endings = raw.endings_of(connection)
+        endings = raw.read_trailers(connection)
         assert next(endings)["grpc-status"] == "8"
         connection.sendall(100 * frame(raw.DATA, 0, 1, bytes(16_000)) + raw.call(3, RANGE, ASK))
         assert next(endings)["grpc-status"] == "0"
@@ -109,7 +109,7 @@ def test_a_malformed_call_is_told_why(
     node: EtcdCluster, block: bytes, body: bytes, status: str, words: str
 ) -> None:
     with raw.connect(node.address(), PREFACE + raw.call(1, block, body)) as connection:
-        ending = next(raw.endings_of(connection))
+        ending = next(raw.read_trailers(connection))
     assert (ending["grpc-status"], words in ending["grpc-message"]) == (status, True)
 
 
@@ -163,7 +163,7 @@ def test_streams_per_connection_are_bounded(node: EtcdCluster) -> None:
     waiting = b"".join(raw.call(2 * i + 1, RANGE, b"", 0) for i in range(ETCD_MAX_STREAMS - 1))
     last = 2 * ETCD_MAX_STREAMS
     with raw.connect(node.address(), PREFACE + waiting + raw.call(last + 1, RANGE, ASK)) as client:
-        assert next(raw.endings_of(client))["grpc-status"] == "0"
+        assert next(raw.read_trailers(client))["grpc-status"] == "0"
         client.sendall(raw.call(last + 3, RANGE, b"", 0) + raw.call(last + 5, RANGE, b"", 0))
         assert goaway_of(client) == PROTOCOL_ERROR
 
@@ -194,21 +194,21 @@ def test_a_flood_of_pings_closes_the_connection(node: EtcdCluster) -> None:
     """The GOAWAY may not arrive: it waits behind unread responses when TCP resets the socket."""
     with raw.connect(node.address(), PREFACE) as connection:
         flood(connection, 20_000 * PING, 1)
-        answered = sum(kind == raw.PING for kind, *_ in raw.frames_of(connection))
+        answered = sum(kind == raw.PING for kind, *_ in raw.read_frames(connection))
     assert answered < 20_000
 
 
 def test_frames_of_extensions_are_ignored(node: EtcdCluster) -> None:
     frames = b"".join(frame(kind, payload=b"\0\0\0\1") for kind in range(10, 256))
     with raw.connect(node.address(), PREFACE + frames + raw.call(1, RANGE, ASK)) as connection:
-        assert next(raw.endings_of(connection))["grpc-status"] == "0"
+        assert next(raw.read_trailers(connection))["grpc-status"] == "0"
 
 
 def test_a_client_may_ping_after_every_reply(node: EtcdCluster) -> None:
     """Go's client does so to measure the bandwidth."""
     wide = frame(raw.WINDOW, payload=(2**30).to_bytes(4))
     with raw.connect(node.address(), PREFACE + wide) as connection:
-        endings = raw.endings_of(connection)
+        endings = raw.read_trailers(connection)
         for first in range(1, 6_000, 200):
             streams = range(first, first + 200, 2)
             connection.sendall(b"".join(raw.call(i, RANGE, ASK) + 3 * PING for i in streams))
@@ -218,12 +218,14 @@ def test_a_client_may_ping_after_every_reply(node: EtcdCluster) -> None:
 def test_a_stream_whose_requests_pile_up_is_ended(node: EtcdCluster) -> None:
     """The client opens no window, so no reply leaves, and the handler stops reading."""
     opened = frame(raw.SETTINGS, payload=b"\0\4" + (2**30).to_bytes(4))
-    renewal = raw.prefixed("Lease.LeaseKeepAlive", {"ID": 0})
+    renewal = raw.encode_request("Lease.LeaseKeepAlive", {"ID": 0})
     first = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
     with raw.connect(node.address(), PREFACE + CLOSED_WINDOW + first) as connection:
         assert not flood(connection, frame(raw.DATA, 0, 1, 3_200 * renewal), 400)
         connection.sendall(opened + frame(raw.WINDOW, payload=(2**30).to_bytes(4)))
-        assert next(raw.endings_of(connection))["grpc-message"] == "etcdserver: too many requests"
+        assert (
+            next(raw.read_trailers(connection))["grpc-message"] == "etcdserver: too many requests"
+        )
 
 
 def test_a_client_that_does_not_read_is_not_heard(node: EtcdCluster) -> None:
@@ -231,7 +233,7 @@ def test_a_client_that_does_not_read_is_not_heard(node: EtcdCluster) -> None:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
     wide = frame(raw.SETTINGS, payload=b"\0\4" + (2**30).to_bytes(4))
     wide += frame(raw.WINDOW, payload=(2**30).to_bytes(4))
-    ask = raw.prefixed("KV.Range", {"key": b"large"})
+    ask = raw.encode_request("KV.Range", {"key": b"large"})
     calls = b"".join(raw.call(i, RANGE, ask) for i in range(1, 32, 2))
     with raw.connect(node.address(), PREFACE + wide + calls) as connection, node.grpc() as etcd:
         for _ in range(16):  # meanwhile its replies fill the kernel's buffers
@@ -246,9 +248,9 @@ def test_trailers_are_not_kept(own: EtcdCluster) -> None:
     """HPACK repeats a header for one byte, and each copy is an object."""
     trailers = b"\x40\2aa\2bb" + b"\xbe" * 440
     ask = raw.header_block("Cluster.MemberList"), bytes(5), 0
-    memory = raw.Memory(own.child())
+    memory = raw.MemoryMonitor(own.etcd_pid())
     with raw.connect(own.address(), PREFACE + CLOSED_WINDOW) as connection:
-        frames = raw.frames_of(connection)
+        frames = raw.read_frames(connection)
         for stream in range(1, 1_000, 2):
             last = frame(raw.HEADERS, raw.END_HEADERS | raw.END_STREAM, stream, trailers)
             connection.sendall(raw.call(stream, *ask) + last)
@@ -261,10 +263,10 @@ def test_an_unread_reply_is_kept_only_as_bytes(own: EtcdCluster) -> None:
     with own.client() as kv:
         for first in range(0, 2_000, 100):
             kv.txn(then=[Do.put(b"%d" % key, b"") for key in range(first, first + 100)])
-    ask = raw.prefixed("KV.Range", {"key": b"0", "range_end": b"a"})
-    memory = raw.Memory(own.child())
+    ask = raw.encode_request("KV.Range", {"key": b"0", "range_end": b"a"})
+    memory = raw.MemoryMonitor(own.etcd_pid())
     with raw.connect(own.address(), PREFACE + CLOSED_WINDOW) as connection:
-        frames = raw.frames_of(connection)
+        frames = raw.read_frames(connection)
         for stream in range(1, 100, 2):
             connection.sendall(raw.call(stream, RANGE, ask))
             assert any(kind == raw.HEADERS for kind, *_ in frames)
@@ -273,7 +275,7 @@ def test_an_unread_reply_is_kept_only_as_bytes(own: EtcdCluster) -> None:
 
 def test_a_json_stream_does_not_keep_the_requests_that_it_has_served(own: EtcdCluster) -> None:
     body = b"{}" * (ETCD_MAX_REQUEST_PARTS - 2) + b'{"create_request": {"key": "aw=="}}'
-    memory = raw.Memory(own.child())
+    memory = raw.MemoryMonitor(own.etcd_pid())
     with ExitStack() as stack:
         for _ in range(50):
             assert b"created" in stack.enter_context(own.json()).open("/v3/watch", body).readline()
@@ -281,7 +283,7 @@ def test_a_json_stream_does_not_keep_the_requests_that_it_has_served(own: EtcdCl
 
 
 def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCluster) -> None:
-    memory = raw.Memory(node.child())
+    memory = raw.MemoryMonitor(node.etcd_pid())
     grpc_half = PREFACE + raw.call(1, PUT, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
     json_half = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.json() as honest:
@@ -289,7 +291,9 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
         for _ in range(ETCD_MAX_USER_BYTES // MIB):
             stack.enter_context(raw.connect(node.address(), json_half + bytes(MIB)))
             last = stack.enter_context(raw.connect(node.address(), grpc_half + PING))
-            assert any(kind == raw.PING for kind, *_ in raw.frames_of(last))  # the port has read it
+            assert any(
+                kind == raw.PING for kind, *_ in raw.read_frames(last)
+            )  # the port has read it
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert honest("/v3/kv/put", largest)[0] == 200
     assert memory.growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
@@ -301,28 +305,28 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
 def test_unread_responses_end_with_an_error_when_the_budget_is_full(node: EtcdCluster) -> None:
     with node.grpc() as etcd:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
-    ask = raw.prefixed("KV.Range", {"key": b"large"})
+    ask = raw.encode_request("KV.Range", {"key": b"large"})
     with raw.connect(node.address(), PREFACE) as greedy:  # its window stays closed
         streams = range(1, 3 * ETCD_MAX_USER_BYTES // MIB, 2)
         greedy.sendall(b"".join(raw.call(stream, RANGE, ask) for stream in streams))
-        assert next(raw.endings_of(greedy))["grpc-message"] == "etcdserver: too many requests"
+        assert next(raw.read_trailers(greedy))["grpc-message"] == "etcdserver: too many requests"
 
 
 def test_a_stream_that_is_not_read_ends_with_an_error(node: EtcdCluster) -> None:
-    create = raw.prefixed("Watch.Watch", {"create_request": {"key": b"k"}})
+    create = raw.encode_request("Watch.Watch", {"create_request": {"key": b"k"}})
     first = PREFACE + CLOSED_WINDOW + raw.call(1, WATCH, create, 0)
     with raw.connect(node.address(), first) as connection:
-        ending = next(raw.endings_of(connection))
+        ending = next(raw.read_trailers(connection))
     assert (ending["grpc-status"], "read no response" in ending["grpc-message"]) == ("14", True)
 
 
 def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdCluster) -> None:
     block = raw.header_block("KV.Put", **{"grpc-timeout": "10m"})
-    body = raw.prefixed("KV.Put", {"key": b"large", "value": bytes(1_000_000)})
+    body = raw.encode_request("KV.Put", {"key": b"large", "value": bytes(1_000_000)})
     with own.grpc() as etcd, raw.connect(own.address(), PREFACE) as connection:
         etcd("KV.Put", key=b"k")
         own.pause("n1")
-        endings = raw.endings_of(connection)
+        endings = raw.read_trailers(connection)
         streams = iter(range(1, 10**6, 2))
 
         def put(frames: bytes) -> str:
@@ -351,12 +355,12 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
         cluster.start()
         cluster.wait_ports(tls=tls)
 
-        def client() -> Json:
+        def client() -> JsonClient:
             return stack.enter_context(cluster.json(tls=tls))
 
         known = client()
         assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
-        memory = raw.Memory(cluster.child())
+        memory = raw.MemoryMonitor(cluster.etcd_pid())
         beginnings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
         for first in 200 // len(beginnings) * beginnings:
             stack.enter_context(raw.connect(cluster.address(), first))

@@ -32,7 +32,7 @@ def test_a_killed_child_comes_back_and_the_log_and_a_metric_tell_it(tmp_path: Pa
         cluster.serve()
         maps = Path(f"/proc/{cluster.processes['n1'].pid}/maps").read_text()
         assert [name for name in ("aiohttp", "_upb", "cryptography") if name in maps] == []
-        os.kill(cluster.child(), signal.SIGKILL)
+        os.kill(cluster.etcd_pid(), signal.SIGKILL)
         wait_until(lambda: "died of signal 9" in cluster.lines("n1"), "the node notices")
         cluster.wait_ports()
         with cluster.grpc() as etcd:
@@ -51,7 +51,7 @@ def test_a_killed_child_comes_back_and_the_log_and_a_metric_tell_it(tmp_path: Pa
 def test_a_child_that_hangs_outlives_neither_a_kill_nor_a_stop_of_its_node(
     own: EtcdCluster,
 ) -> None:
-    first = own.child()
+    first = own.etcd_pid()
     os.kill(first, signal.SIGSTOP)
     own.kill("n1")
     try:
@@ -59,7 +59,7 @@ def test_a_child_that_hangs_outlives_neither_a_kill_nor_a_stop_of_its_node(
     except AssertionError:
         os.kill(first, signal.SIGKILL)
         raise
-    second = own.serve().child()
+    second = own.serve().etcd_pid()
     os.kill(second, signal.SIGSTOP)
     with own.client() as kv:
         kv.put("k", "v")
@@ -75,7 +75,7 @@ def test_ctrl_c_ends_the_port_while_the_gateway_still_answers(tmp_path: Path) ->
             return ["env", "--default-signal=INT", "setsid", *super().launcher(name)]
 
     with InTerminal(tmp_path, 1) as cluster:
-        child = cluster.serve().child()
+        child = cluster.serve().etcd_pid()
         with cluster.client() as kv:
             os.kill(child, signal.SIGSTOP)  # so the node waits for it
             os.killpg(cluster.processes["n1"].pid, signal.SIGINT)
@@ -97,7 +97,7 @@ def test_a_taken_port_ends_the_start(tmp_path: Path) -> None:
 
 def test_only_a_new_server_key_replaces_the_child(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, secure=True, options=["--etcd-open"]) as cluster:
-        first = cluster.serve().child()
+        first = cluster.serve().etcd_pid()
         reload(cluster)
         file = tmp_path / "certs" / "trust"
         new = make_pair(cluster, "server", "server")
@@ -105,7 +105,7 @@ def test_only_a_new_server_key_replaces_the_child(tmp_path: Path) -> None:
         take_into_use(cluster, "server")
         with cluster.grpc() as etcd:
             etcd("KV.Put", key=b"k")
-        assert cluster.child() == first
+        assert cluster.etcd_pid() == first
         cluster.signal("n1", signal.SIGHUP)
         wait_until(lambda: not runs(first), "the first child ends")
         cluster.wait_ports()

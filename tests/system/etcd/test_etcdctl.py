@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.etcd.cluster import EtcdCluster
-from tests.support.etcd.secured import Secured
+from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.waiting import wait_until
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, running
 
@@ -24,8 +24,8 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    cluster = Secured(tmp_path_factory.mktemp("secured"), 2)
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdCluster]:
+    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("secured"), 2)
     with cluster:
         cluster.serve()
         cluster.ctl("access user anna --role admin --password", "sesame\n")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.storage.crash.recording import compiler
-from tests.support.etcd.secured import Secured
+from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is ins
 PAGES = ("/health", "/readyz", "/livez")
 
 
-class Probed(Secured):
+class Probed(SecuredEtcdCluster):
     """One secured node with metrics, in which calls on chosen files can hang."""
 
     def __init__(self, directory: Path) -> None:
@@ -126,7 +126,7 @@ def test_the_port_reports_a_node_that_does_not_respond(node: Probed) -> None:
 
 
 def test_a_node_whose_port_does_not_respond_is_live_but_not_ready(node: Probed) -> None:
-    with paused(node.child()):
+    with paused(node.etcd_pid()):
         node.wait_stalled("etcd_port")
         assert node.node_page("/readyz")[0] == 503
         assert node.node_page("/livez")[0] == 200
@@ -135,6 +135,6 @@ def test_a_node_whose_port_does_not_respond_is_live_but_not_ready(node: Probed) 
 
 @pytest.mark.long
 def test_a_port_that_does_not_respond_is_restarted(node: Probed) -> None:
-    os.kill(node.child(), signal.SIGSTOP)
+    os.kill(node.etcd_pid(), signal.SIGSTOP)
     wait_until(lambda: "has not responded" in node.lines("n1"), "the node kills the port")
     node.wait_ports()

@@ -9,7 +9,7 @@ from urllib.request import Request, urlopen
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.dashboard.running import Dashboard
-from tests.support.etcd.secured import Secured
+from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.ports import free_ports
 
 NODES = 3
@@ -31,7 +31,7 @@ RATES_MAX = {
 }
 
 
-class Monitored(Secured):
+class Monitored(SecuredEtcdCluster):
     """A secured cluster whose nodes serve metrics."""
 
     def __init__(self, directory: Path) -> None:
@@ -77,7 +77,7 @@ def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
                     headers={"X-Dkv-Secret": secret},
                 )
             ),
-            cluster.by_grpc(cluster.certify("app")) as etcd,
+            cluster.tls_grpc(cluster.certify("app")) as etcd,
             etcd.stream("Watch.Watch", 120, create_request={"key": b"config"}) as etcd_watch,
             kv.watch("config") as watch,
             kv.lock("job"),

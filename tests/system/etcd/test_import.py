@@ -11,9 +11,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dkv.etcd.import_source import PAGE_KEYS, EtcdSource, read_pages
+from dkv.tool_errors import PreconditionError
 from dkv_cli.ctl.main import cli
-from dkv_cli.exit_codes import CommandError, Exit
-from tests.support.etcd.clients import Grpc
+from dkv_cli.exit_codes import Exit
+from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.processes.ports import free_ports
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
@@ -25,13 +26,16 @@ ODD = {b"\0": b"first", b"\xff\xff": b"\xff\n\0", b"empty": b""}
 
 class Source(NamedTuple):
     url: str
-    etcd: Grpc
+    etcd: GrpcClient
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
     options = ["--max-request-bytes=2000000", "--max-txn-ops=2000"]
-    with real_etcd(tmp_path_factory.mktemp("etcd"), *options) as address, Grpc(address) as etcd:
+    with (
+        real_etcd(tmp_path_factory.mktemp("etcd"), *options) as address,
+        GrpcClient(address) as etcd,
+    ):
         puts = [{"key": key, "value": value} for key, value in (MANY | ODD).items()]
         etcd("KV.Txn", success=[{"request_put": put} for put in puts])
         etcd("KV.Put", key=b"z/leased", lease=etcd("Lease.LeaseGrant", ID=0xABC, TTL=3_600)["ID"])
@@ -89,7 +93,7 @@ def _read_many(source: Source, compacts: bool) -> dict[bytes, bytes]:
     async def read() -> dict[bytes, bytes]:
         found = {}
         async for page in read_pages(EtcdSource(source.url, b"many/", *[None] * 4, "", 20)):
-            found |= {item["key"]: item["value"] for item in page.items}
+            found |= {item.key: item.value for item in page.items}
             revision = source.etcd("KV.Put", key=max(MANY), value=b"later")["header"]["revision"]
             if compacts:
                 source.etcd("KV.Compact", revision=revision)
@@ -107,7 +111,7 @@ def test_all_pages_are_of_one_revision(source: Source) -> None:
 
 def test_a_compaction_between_pages_is_explained(source: Source) -> None:
     with pytest.raises(
-        CommandError, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
+        PreconditionError, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
     ):
         _read_many(source, compacts=True)
 

@@ -58,9 +58,9 @@ class Seed:
 
     def __init__(self, name: str, request: dict) -> None:
         self.block = raw.header_block(name)
-        self.protobuf = raw.prefixed(name, request)[5:]
+        self.protobuf = raw.encode_request(name, request)[5:]
         self.path = METHODS[name].json_paths[0].encode()
-        self.json = json.dumps(to_json(METHODS[name].request, request)).encode()
+        self.json = json.dumps(to_json(METHODS[name].request(**request))).encode()
 
     def http2(self, stream: int, random: Random) -> bytes:
         body = mutated(self.protobuf, random)
@@ -172,10 +172,10 @@ def test_junk_and_idle_connections(own: EtcdCluster, count: int) -> None:
     if 0 < most < 4_096:
         pytest.skip("allow 4,096 open files (ulimit -n)")
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    child = own.child()
+    child = own.etcd_pid()
     seen = Counter()
     waits_s = []
-    memory = raw.Memory(child)
+    memory = raw.MemoryMonitor(child)
 
     async def run() -> None:
         async with own.async_client() as kv, asyncio.TaskGroup() as group:
@@ -193,6 +193,6 @@ def test_junk_and_idle_connections(own: EtcdCluster, count: int) -> None:
     print(f"\n{dict(seen)}; the port grew by {memory.growth_mib} MiB")
     print(f"{len(waits_s):,} puts and gets of dkv's client, the slowest in {max(waits_s):.2f} s")
     assert min(seen["gRPC replies"], seen["JSON replies"]) > count // 50  # handlers were reached
-    assert own.child() == child
+    assert own.etcd_pid() == child
     assert memory.growth_mib < 100
     assert not re.findall(".*(?:Traceback|unexpected|a bug).*", own.lines("n1"))

@@ -87,7 +87,7 @@ def _kill_in_turn(cluster: EtcdCluster, seconds: float) -> int:
             cluster.kill(name)
             cluster.serve(name)
         else:
-            os.kill(cluster.child(name), signal.SIGKILL)
+            os.kill(cluster.etcd_pid(name), signal.SIGKILL)
             cluster.wait_ports(name)
     return kills
 

@@ -14,10 +14,10 @@ from random import Random
 
 import pytest
 
-from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
-from tests.support.etcd.clients import Grpc, Stream
+from tests.support.etcd.clients import GrpcClient, Stream
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.messages import MessageDict
 from tests.support.sizes import IS_LONG
 
 PREFIX = b"/registry/pods/"
@@ -29,7 +29,7 @@ WRITES = 3_000 if IS_LONG else 100  # per writer
 Objects = dict[bytes, tuple[int, bytes]]  # key → revision and value
 
 
-def write(etcd: Grpc, seed: int, lease: int) -> Counter[str]:
+def write(etcd: GrpcClient, seed: int, lease: int) -> Counter[str]:
     """Change objects, and return how often each outcome came."""
     rng = Random(seed)
     outcomes = Counter[str]()
@@ -57,7 +57,7 @@ def write(etcd: Grpc, seed: int, lease: int) -> Counter[str]:
     return outcomes
 
 
-def listed(servers: list[Grpc], limit: int = 0, revision: int = 0) -> tuple[Objects, int]:
+def listed(servers: list[GrpcClient], limit: int = 0, revision: int = 0) -> tuple[Objects, int]:
     """Return all objects, read in pages of one revision, and that revision."""
     objects: Objects = {}
     start = PREFIX
@@ -77,7 +77,7 @@ def listed(servers: list[Grpc], limit: int = 0, revision: int = 0) -> tuple[Obje
 class Cache:
     """What the API server answers its own clients from."""
 
-    def __init__(self, servers: list[Grpc], watcher: Grpc) -> None:
+    def __init__(self, servers: list[GrpcClient], watcher: GrpcClient) -> None:
         self.objects, self.revision = listed(servers, limit=7)
         create = {"key": PREFIX, "range_end": END, "start_revision": self.revision + 1}
         create |= {"prev_kv": True, "progress_notify": True}
@@ -100,7 +100,7 @@ class Cache:
             told = events[-1]["kv"]["mod_revision"] if events else reply["header"]["revision"]
             self.revision = max(self.revision, told)
 
-    def _take(self, event: Message) -> None:
+    def _take(self, event: MessageDict) -> None:
         pair = event["kv"]
         before = event.get("prev_kv")
         held = self.objects.pop(pair["key"], None)
@@ -110,7 +110,7 @@ class Cache:
             self.objects[pair["key"]] = pair["mod_revision"], pair["value"]
 
 
-def compact(etcd: Grpc, version: int, revision: int) -> bool:
+def compact(etcd: GrpcClient, version: int, revision: int) -> bool:
     """API servers agree by a key's version on who compacts. Returns whether this one did."""
     key = b"compact_rev_key"
     reply = etcd(
@@ -126,7 +126,7 @@ def compact(etcd: Grpc, version: int, revision: int) -> bool:
 
 def act_as_api_servers(addresses: list[str]) -> None:
     with ExitStack() as stack:
-        servers = [stack.enter_context(Grpc(each, hasleader="true")) for each in addresses]
+        servers = [stack.enter_context(GrpcClient(each, hasleader="true")) for each in addresses]
         etcd = servers[0]
         assert etcd("Maintenance.Status")["dbSize"] > 0
         lease = etcd("Lease.LeaseGrant", TTL=3660)["ID"]

@@ -16,7 +16,7 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import HANDLERS
 from dkv_cli.certs.command import complete_certificates
 from tests.support.etcd import raw
-from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 
 LARGE = bytes(1_000_000)
@@ -33,7 +33,7 @@ def curl(*arguments: str | Path, body: str = "") -> str:
 
 
 @pytest.mark.smoke
-def test_grpc_and_json_share_the_port(etcd: Grpc, gateway: Json, prefix: bytes) -> None:
+def test_grpc_and_json_share_the_port(etcd: GrpcClient, gateway: JsonClient, prefix: bytes) -> None:
     revision = etcd("KV.Put", key=prefix, value=b"\xff")["header"]["revision"]
     revisions = {"create_revision": str(revision), "mod_revision": str(revision)}
     for version in ("v3", "v3beta"):
@@ -42,7 +42,7 @@ def test_grpc_and_json_share_the_port(etcd: Grpc, gateway: Json, prefix: bytes) 
         assert reply["kvs"] == [{"key": b64(prefix), **revisions, "version": "1", "value": "/w=="}]
 
 
-def test_the_pages_and_errors_of_the_gateway_come_on_one_connection(gateway: Json) -> None:
+def test_the_pages_and_errors_of_the_gateway_come_on_one_connection(gateway: JsonClient) -> None:
     version = {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
     assert gateway("/version", {}, "GET") == (200, version)  # Patroni sends this body
     first = gateway.connection.sock
@@ -57,7 +57,9 @@ def test_the_pages_and_errors_of_the_gateway_come_on_one_connection(gateway: Jso
     assert gateway.connection.sock is first
 
 
-def test_each_message_of_a_stream_is_one_chunk(one: EtcdCluster, etcd: Grpc, prefix: bytes) -> None:
+def test_each_message_of_a_stream_is_one_chunk(
+    one: EtcdCluster, etcd: GrpcClient, prefix: bytes
+) -> None:
     body = json.dumps({"create_request": {"key": b64(prefix)}}).encode()
     head = b"POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: %d\r\n\r\n" % len(body)
     with raw.connect(one.address(), head + body) as watching, watching.makefile("rb") as file:
@@ -74,7 +76,9 @@ def test_each_message_of_a_stream_is_one_chunk(one: EtcdCluster, etcd: Grpc, pre
             assert chunk()["events"][0]["kv"]["value"] == b64(value)
 
 
-def test_a_keepalive_answers_the_ids_of_its_body_and_ends(etcd: Grpc, gateway: Json) -> None:
+def test_a_keepalive_answers_the_ids_of_its_body_and_ends(
+    etcd: GrpcClient, gateway: JsonClient
+) -> None:
     lease = etcd("Lease.LeaseGrant", TTL=60)["ID"]
     lines = gateway.open("/v3/lease/keepalive", b'{"ID": "%d"}\n{"ID": 5}' % lease)
     results = [json.loads(line)["result"] for line in lines]
@@ -82,7 +86,9 @@ def test_a_keepalive_answers_the_ids_of_its_body_and_ends(etcd: Grpc, gateway: J
 
 
 @pytest.mark.parametrize("how", ["socket closed", "call cancelled", "deadline"])
-def test_a_call_ends_with_its_client(one: EtcdCluster, etcd: Grpc, prefix: bytes, how: str) -> None:
+def test_a_call_ends_with_its_client(
+    one: EtcdCluster, etcd: GrpcClient, prefix: bytes, how: str
+) -> None:
     """A call that waits for a lock has a key, so its end can be seen."""
     holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
     etcd("Lock.Lock", name=prefix, lease=holder)
@@ -97,25 +103,27 @@ def test_a_call_ends_with_its_client(one: EtcdCluster, etcd: Grpc, prefix: bytes
             client.enter_context(etcd.stream("Lock.Lock", **request))
         else:  # this client does not cancel its call by itself
             block = raw.header_block("Lock.Lock", **{"grpc-timeout": "1500m"})
-            frames = raw.PREFACE + raw.call(1, block, raw.prefixed("Lock.Lock", request))
+            frames = raw.PREFACE + raw.call(1, block, raw.encode_request("Lock.Lock", request))
             waiting = client.enter_context(raw.connect(one.address(), frames))
-            assert next(raw.endings_of(waiting))["grpc-status"] == "4"
+            assert next(raw.read_trailers(waiting))["grpc-status"] == "4"
         assert "type" not in next(events)["events"][0]
         client.close()
         assert next(events)["events"][0]["type"] == 1
 
 
 @pytest.mark.parametrize("name", sorted(set(METHODS) - set(HANDLERS)))
-def test_what_is_not_served_names_dkvs_command(etcd: Grpc, gateway: Json, name: str) -> None:
+def test_what_is_not_served_names_dkvs_command(
+    etcd: GrpcClient, gateway: JsonClient, name: str
+) -> None:
     with pytest.raises(EtcdError, match=f"not supported by dkv: {name}; .*`dkv") as refused:
         etcd(name)
     assert (refused.value.code, "--help" in refused.value.message) == (12, False)
     status, reply = gateway(METHODS[name].json_paths[0])
-    error = reply["error"] if METHODS[name].streams_replies else reply
+    error = reply["error"] if METHODS[name].streams_responses else reply
     assert (status, error["code"], error["message"]) == (501, 12, refused.value.message)
 
 
-def test_an_unknown_method_is_refused_in_words(etcd: Grpc) -> None:
+def test_an_unknown_method_is_refused_in_words(etcd: GrpcClient) -> None:
     with pytest.raises(grpc.RpcError, match=r"KV\.RangeStream; use Range") as refused:
         etcd.channel.unary_unary("/etcdserverpb.KV/RangeStream")(b"")
     assert refused.value.code() == grpc.StatusCode.UNIMPLEMENTED
@@ -131,7 +139,7 @@ def test_an_unknown_method_is_refused_in_words(etcd: Grpc) -> None:
     ],
 )
 def test_a_web_page_cannot_write(
-    one: EtcdCluster, etcd: Grpc, prefix: bytes, headers: dict[str, str]
+    one: EtcdCluster, etcd: GrpcClient, prefix: bytes, headers: dict[str, str]
 ) -> None:
     with one.json(**headers) as page:
         assert page("/v3/kv/put", {"key": b64(prefix)})[0] == 403
@@ -151,7 +159,7 @@ def test_a_web_page_cannot_write(
     ],
 )
 def test_curl_puts_a_large_value(
-    one: EtcdCluster, etcd: Grpc, prefix: bytes, options: list[str]
+    one: EtcdCluster, etcd: GrpcClient, prefix: bytes, options: list[str]
 ) -> None:
     body = json.dumps({"key": b64(prefix), "value": b64(LARGE)})
     assert "revision" in curl(*options, f"http://{one.address()}/v3/kv/put", body=body)
@@ -177,7 +185,7 @@ def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
 def test_pings_and_unknown_frames_are_borne_without_any_call(one: EtcdCluster) -> None:
     frames = raw.PREFACE + raw.frame(0xEE) + 100 * raw.frame(raw.PING, payload=b"12345678")
     with raw.connect(one.address(), frames) as pinging:
-        answers = (x for x in raw.frames_of(pinging) if x[0] == raw.PING)
+        answers = (x for x in raw.read_frames(pinging) if x[0] == raw.PING)
         assert [next(answers) for _ in range(100)] == 100 * [(raw.PING, raw.ACK, 0, b"12345678")]
 
 
@@ -202,7 +210,7 @@ def test_without_a_leader_streams_end(tmp_path: Path) -> None:
         error = {"grpc_code": 14, "code": 14, "message": "etcdserver: no leader", "http_code": 503}
         error["http_status"] = "Service Unavailable"
         assert [json.loads(line) for line in lines] == [{"error": error}]
-        assert next(raw.endings_of(go))["grpc-message"] == "etcdserver: no leader; watch again"
+        assert next(raw.read_trailers(go))["grpc-message"] == "etcdserver: no leader; watch again"
         status, reply = stack.enter_context(cluster.json())("/health", method="GET")
         assert (status, reply["health"]) == (503, "false")
         plain("KV.Range", key=b"k", serializable=True)

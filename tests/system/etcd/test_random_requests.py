@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
-from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
-from tests.support.etcd.clients import Grpc
+from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.messages import MessageDict
 from tests.system.etcd.random_requests import LEASES, RandomRequests
 from tests.system.etcd.real_etcd import real_etcd
 
 
-def answer(server: Grpc, method: str, request: Message) -> Any:
+def answer(server: GrpcClient, method: str, request: MessageDict) -> Any:
     """Return the reply without what names the server, or the error."""
     try:
         reply = server(f"KV.{method}", **request)
@@ -29,7 +29,7 @@ def answer(server: Grpc, method: str, request: Message) -> Any:
 def test_the_port_answers_as_etcd_does(
     seed: int, count: int, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    with real_etcd(tmp_path / "etcd") as address, Grpc(address) as etcd:
+    with real_etcd(tmp_path / "etcd") as address, GrpcClient(address) as etcd:
         own: EtcdCluster = request.getfixturevalue("own")  # only if the test is not skipped
         with own.grpc() as port:
             for lease in LEASES:

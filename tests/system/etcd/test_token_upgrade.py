@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from dkv.etcd.errors import UNAVAILABLE
-from tests.support.etcd.secured import Secured
+from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
 from tests.support.waiting import wait_until
 from tests.system.etcd.test_users import BAD_TOKEN, json_put, refusal, watching
@@ -13,7 +13,7 @@ from tests.system.etcd.test_users import BAD_TOKEN, json_put, refusal, watching
 OK = 0, ""
 
 
-class Upgrading(Secured, Mixed):
+class Upgrading(SecuredEtcdCluster, Mixed):
     def upgrade(self, name: str) -> None:
         self.kill(name)
         self.old -= {name}
@@ -23,7 +23,7 @@ class Upgrading(Secured, Mixed):
     def put_everywhere(self, token: str) -> set[tuple[int, str]]:
         results = set()
         for node in self.names:
-            with self.by_json(node=node, Authorization=token) as gateway:
+            with self.tls_json(node=node, Authorization=token) as gateway:
                 results.add(json_put(gateway))
         return results
 
@@ -36,14 +36,14 @@ def test_old_tokens_work_until_the_level_rises_and_old_passwords_after_it(tmp_pa
     with cluster:
         cluster.serve()
         cluster.ctl("access user web --role writer --password", "sesame\n")
-        with cluster.by_grpc(node="n3") as etcd:
+        with cluster.tls_grpc(node="n3") as etcd:
             old = etcd("Auth.Authenticate", name="web", password="sesame")["token"]
         assert cluster.put_everywhere(old) == {OK}
         assert cluster.put_everywhere(cluster.log_in("web")) == {OK}
 
         cluster.ctl("leader transfer n1")  # an election would end the watch too
         cluster.wait_ports()
-        with cluster.by_grpc(token=old) as etcd, watching(etcd, b"idle", 600) as watch:
+        with cluster.tls_grpc(token=old) as etcd, watching(etcd, b"idle", 600) as watch:
             cluster.upgrade("n3")
             wait_until(lambda: cluster.put_everywhere(old) == {BAD_TOKEN}, "the level rises")
             assert cluster.put_everywhere(cluster.log_in("web")) == {OK}

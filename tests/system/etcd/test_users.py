@@ -25,9 +25,9 @@ from dkv.etcd.services.registry import HANDLERS
 from dkv.kv.access import access_from_dict
 from dkv.limits import ETCD_MAX_USER_CLIENTS
 from dkv_cli.exit_codes import Exit
-from tests.support.etcd.clients import Grpc, Json, Stream
+from tests.support.etcd.clients import GrpcClient, JsonClient, Stream
 from tests.support.etcd.cluster import EtcdCluster
-from tests.support.etcd.secured import Secured
+from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.attackers import pair_of
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.support.x509_authority import OtherAuthority
@@ -42,8 +42,8 @@ _NUMBERS = count(1)
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    cluster = Secured(tmp_path_factory.mktemp("users"), 2)
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdCluster]:
+    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("users"), 2)
     with cluster:
         cluster.serve()
         yield cluster
@@ -51,33 +51,35 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 
 @pytest.fixture
-def name(secured: Secured) -> str:
+def name(secured: SecuredEtcdCluster) -> str:
     """A writer with the password sesame."""
     made = f"user{next(_NUMBERS)}"
     secured.ctl(f"access user {made} --role writer --password", "sesame\n")
     return made
 
 
-def refusal(asked: Grpc | Stream, method: str = "KV.Put", **request: Any) -> tuple[int, str]:
+def refusal(asked: GrpcClient | Stream, method: str = "KV.Put", **request: Any) -> tuple[int, str]:
     with pytest.raises(EtcdError) as raised:
         next(asked) if isinstance(asked, Stream) else asked(method, **request or {"key": b"k"})
     return raised.value.code, raised.value.message
 
 
-def json_put(gateway: Json, key: bytes = b"k") -> tuple[int, str]:
+def json_put(gateway: JsonClient, key: bytes = b"k") -> tuple[int, str]:
     _status, reply = gateway("/v3/kv/put", {"key": b64encode(key).decode()})
     return reply.get("code", 0), reply.get("message", "")
 
 
-def watching(etcd: Grpc, key: bytes, timeout: float = WAIT_TIMEOUT_S) -> Stream:
+def watching(etcd: GrpcClient, key: bytes, timeout: float = WAIT_TIMEOUT_S) -> Stream:
     stream = etcd.stream("Watch.Watch", timeout, create_request={"key": key})
     assert next(stream).keys() == {"header", "created"}
     return stream
 
 
-def test_without_a_user_only_what_comes_before_a_login_is_answered(secured: Secured) -> None:
+def test_without_a_user_only_what_comes_before_a_login_is_answered(
+    secured: SecuredEtcdCluster,
+) -> None:
     answered = set()
-    with secured.by_grpc() as etcd, secured.by_json() as gateway:
+    with secured.tls_grpc() as etcd, secured.tls_json() as gateway:
         for method in HANDLERS:
             with etcd.stream(method) as stream:
                 stream.send()
@@ -96,64 +98,68 @@ def test_without_a_user_only_what_comes_before_a_login_is_answered(secured: Secu
         json_put(plain)
 
 
-def test_every_way_in_writes_as_the_user_at_every_port(secured: Secured, name: str) -> None:
+def test_every_way_in_writes_as_the_user_at_every_port(
+    secured: SecuredEtcdCluster, name: str
+) -> None:
     pair = secured.certify(name)
     other = secured.other.pair(name)
     token = secured.log_in(name)
     ways = [
-        *(secured.by_grpc(each, "n2") for each in (pair, other)),
-        *(secured.by_grpc(node="n2", **{field: token}) for field in ("token", "authorization")),
-        *(secured.by_json(each) for each in (pair, other)),
-        *(secured.by_json(Authorization=each) for each in (token, f"Bearer {token}")),
+        *(secured.tls_grpc(each, "n2") for each in (pair, other)),
+        *(secured.tls_grpc(node="n2", **{field: token}) for field in ("token", "authorization")),
+        *(secured.tls_json(each) for each in (pair, other)),
+        *(secured.tls_json(Authorization=each) for each in (token, f"Bearer {token}")),
     ]
     with secured.client() as kv:
         for number, way in enumerate(ways):
             key = f"{name}/{number}".encode()
             with way:
-                way("KV.Put", key=key) if isinstance(way, Grpc) else json_put(way, key)
+                way("KV.Put", key=key) if isinstance(way, GrpcClient) else json_put(way, key)
             assert [event.author for event in kv.history(key)] == [name]
 
 
-def test_a_failed_login_does_not_tell_why(secured: Secured, name: str) -> None:
+def test_a_failed_login_does_not_tell_why(secured: SecuredEtcdCluster, name: str) -> None:
     secured.ctl(f"access user {name}-b --role writer")
-    with secured.by_grpc() as etcd:
+    with secured.tls_grpc() as etcd:
         for who, password in ((name, "x"), (name, ""), ("nobody", "sesame"), (f"{name}-b", "")):
             assert refusal(etcd, "Auth.Authenticate", name=who, password=password) == BAD_LOGIN
     wait_until(lambda: f"refused a login of {name}" in secured.lines("n1"), "the log's line")
 
 
-def test_the_files_of_a_node_do_not_make_a_token(secured: Secured, name: str) -> None:
+def test_the_files_of_a_node_do_not_make_a_token(secured: SecuredEtcdCluster, name: str) -> None:
     server_key = z85.encode(pair_of(secured, "server").secret)
     forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
     with secured.client() as kv:
         user = access_from_dict(kv.execute("access")).users[name]
-    with secured.by_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
+    with secured.tls_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
         assert json_put(gateway) == BAD_TOKEN
 
 
-def test_a_certificate_is_not_enough(secured: Secured, name: str) -> None:
+def test_a_certificate_is_not_enough(secured: SecuredEtcdCluster, name: str) -> None:
     secured.ctl("access user n2 --role admin")
     for pair in (
         secured.certify("stranger"),
         secured.other.pair("n2"),
         secured.other.pair("etcd port"),
     ):
-        with secured.by_grpc(pair) as etcd, secured.by_json(pair) as gateway:
+        with secured.tls_grpc(pair) as etcd, secured.tls_json(pair) as gateway:
             assert refusal(etcd) == json_put(gateway) == DENIED
-    with secured.by_grpc(secured.certify(name), token="stale") as etcd:
+    with secured.tls_grpc(secured.certify(name), token="stale") as etcd:
         assert refusal(etcd) == BAD_TOKEN
     unknown = OtherAuthority(secured.directory, "unknown").pair(name)
     for pair in (secured.pair("n2"), unknown):
         with (
-            secured.by_json(pair) as gateway,
+            secured.tls_json(pair) as gateway,
             pytest.raises(OSError, match=r"(?i)ssl|reset|closed|pipe"),
         ):
             json_put(gateway)
 
 
-def test_role_and_grants_decide_from_the_next_call_on(secured: Secured, name: str) -> None:
+def test_role_and_grants_decide_from_the_next_call_on(
+    secured: SecuredEtcdCluster, name: str
+) -> None:
     own = f"{name}/k".encode()
-    with secured.by_grpc(token=secured.log_in(name)) as etcd:
+    with secured.tls_grpc(token=secured.log_in(name)) as etcd:
         revision = etcd("KV.Put", key=b"k")["header"]["revision"]
         assert refusal(etcd, "KV.Compact", revision=revision) == DENIED
         secured.ctl(f"access grant {name} --write {name}/")
@@ -166,9 +172,9 @@ def test_role_and_grants_decide_from_the_next_call_on(secured: Secured, name: st
 
 @pytest.mark.parametrize("change", ["--password", "--no-password", "--remove"])
 def test_a_token_and_its_streams_end_with_the_password(
-    secured: Secured, name: str, change: str
+    secured: SecuredEtcdCluster, name: str, change: str
 ) -> None:
-    with secured.by_grpc(node="n2", token=secured.log_in(name)) as etcd:
+    with secured.tls_grpc(node="n2", token=secured.log_in(name)) as etcd:
         with watching(etcd, name.encode()) as watch:
             secured.ctl(f"access user {name} {change}", "another\n")
             with pytest.raises(EtcdError, match=BAD_TOKEN[1]):
@@ -182,14 +188,16 @@ def test_a_token_and_its_streams_end_with_the_password(
             etcd("KV.Put", key=b"k")
 
 
-def test_a_revocation_reaches_both_protocols_and_open_streams(secured: Secured, name: str) -> None:
+def test_a_revocation_reaches_both_protocols_and_open_streams(
+    secured: SecuredEtcdCluster, name: str
+) -> None:
     pair = secured.certify(name)
     lock = f"{name}/lock".encode()
     with (
-        secured.by_grpc(pair) as etcd,
-        secured.by_json(pair) as gateway,
-        secured.by_json(pair) as streaming,
-        secured.by_grpc(token=secured.log_in(name)) as with_token,
+        secured.tls_grpc(pair) as etcd,
+        secured.tls_json(pair) as gateway,
+        secured.tls_json(pair) as streaming,
+        secured.tls_grpc(token=secured.log_in(name)) as with_token,
         watching(etcd, name.encode()) as watch,
     ):
         held, waiting = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
@@ -210,18 +218,20 @@ def test_a_revocation_reaches_both_protocols_and_open_streams(secured: Secured, 
         assert refusal(etcd, "Auth.Authenticate", name=name, password="sesame") == BAD_LOGIN
 
         secured.ctl(f"access user {name} --password", "sesame\n")
-        with secured.by_json(secured.certify(name)) as new:
+        with secured.tls_json(secured.certify(name)) as new:
             assert json_put(new) == (0, "")
-        with secured.by_json(Authorization=secured.log_in(name)) as new:
+        with secured.tls_json(Authorization=secured.log_in(name)) as new:
             assert json_put(new) == (0, "")
         assert refusal(etcd) == DENIED
 
 
-def test_a_watch_ends_with_its_grant_and_its_stream_goes_on(secured: Secured, name: str) -> None:
+def test_a_watch_ends_with_its_grant_and_its_stream_goes_on(
+    secured: SecuredEtcdCluster, name: str
+) -> None:
     lost = f"{name}/a"
     kept = f"{name}/b"
     secured.ctl(f"access grant {name} --read {lost} --write {kept}")
-    with secured.by_grpc(secured.certify(name)) as etcd, watching(etcd, lost.encode()) as watch:
+    with secured.tls_grpc(secured.certify(name)) as etcd, watching(etcd, lost.encode()) as watch:
         for key, is_refused in ((name, True), (kept, False)):
             watch.send(create_request={"key": key.encode()})
             assert ("cancel_reason" in next(watch)) == is_refused
@@ -231,13 +241,13 @@ def test_a_watch_ends_with_its_grant_and_its_stream_goes_on(secured: Secured, na
         assert next(watch)["watch_id"] == 1
 
 
-def test_a_certificate_ends_on_an_open_connection(secured: Secured, name: str) -> None:
+def test_a_certificate_ends_on_an_open_connection(secured: SecuredEtcdCluster, name: str) -> None:
     pair = secured.other.pair(name, valid_s=4)
-    with secured.by_grpc(pair) as etcd, watching(etcd, name.encode()) as watch:
+    with secured.tls_grpc(pair) as etcd, watching(etcd, name.encode()) as watch:
         assert refusal(watch) == refusal(etcd) == DENIED
 
 
-def test_the_auth_service_shows_a_user_only_itself(secured: Secured, name: str) -> None:
+def test_the_auth_service_shows_a_user_only_itself(secured: SecuredEtcdCluster, name: str) -> None:
     boss = f"{name}-boss"
     role = f"writer:{name}"
     secured.ctl(f"access user {boss} --role admin")
@@ -247,8 +257,8 @@ def test_the_auth_service_shows_a_user_only_itself(secured: Secured, name: str) 
         {"permType": 2, "key": b"b/", "range_end": b"b0"},
     ]
     with (
-        secured.by_grpc(secured.certify(name)) as user,
-        secured.by_grpc(secured.certify(boss)) as admin,
+        secured.tls_grpc(secured.certify(name)) as user,
+        secured.tls_grpc(secured.certify(boss)) as admin,
     ):
         for etcd in (user, admin):
             assert etcd("Auth.UserGet", name=name)["roles"] == [role]
@@ -267,7 +277,9 @@ def test_the_auth_service_shows_a_user_only_itself(secured: Secured, name: str) 
         assert refusal(admin, "Auth.RoleGet", role="x") == (9, "etcdserver: role name not found")
 
 
-def test_dkvctl_changes_only_what_it_is_told_and_shows_no_hash(secured: Secured, name: str) -> None:
+def test_dkvctl_changes_only_what_it_is_told_and_shows_no_hash(
+    secured: SecuredEtcdCluster, name: str
+) -> None:
     assert "reader, and shows its password" in secured.ctl(f"access user {name} --role reader")
     assert "(unchanged)" in secured.ctl(f"access user {name} --role reader")
     assert "the role reader" in secured.ctl(f"access test {name} put k", code=Exit.UNMET)
@@ -277,13 +289,13 @@ def test_dkvctl_changes_only_what_it_is_told_and_shows_no_hash(secured: Secured,
     assert "argon2" not in listed
     for typed in ("\n", "x" * 1_025):
         assert "1 to 1024 bytes" in secured.ctl(f"access user {name} --password", typed, Exit.USAGE)
-    secured.ctl(f"access user {name} --role admin", code=Exit.DENIED, who="writer")
+    secured.ctl(f"access user {name} --role admin", code=Exit.DENIED, principal="writer")
     assert "give --role" in secured.ctl("access user nobody --password", "x\n", Exit.NOT_FOUND)
     assert "is removed" in secured.ctl(f"access user {name} --remove")
     secured.ctl(f"access user {name} --remove", code=Exit.NOT_FOUND)
 
 
-def test_a_port_takes_a_renewed_certificate(secured: Secured) -> None:
+def test_a_port_takes_a_renewed_certificate(secured: SecuredEtcdCluster) -> None:
     secured.ctl(f"certs renew n2 --dir {secured.certs}")
     host, port = secured.address("n2").split(":")
     renewed = secured.pair("n2")[0].read_text()
@@ -291,7 +303,7 @@ def test_a_port_takes_a_renewed_certificate(secured: Secured) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not installed")
-def test_etcdctl_logs_in(secured: Secured, name: str) -> None:
+def test_etcdctl_logs_in(secured: SecuredEtcdCluster, name: str) -> None:
     def etcdctl(*words: str) -> str:
         command = ["etcdctl", f"--endpoints=https://{secured.address()}", f"--cacert={secured.ca}"]
         command += [
@@ -311,10 +323,10 @@ def test_etcdctl_logs_in(secured: Secured, name: str) -> None:
 
 @pytest.mark.long
 def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
-    cluster = Secured(tmp_path, 1)
+    cluster = SecuredEtcdCluster(tmp_path, 1)
     with cluster, ExitStack() as calls:
         cluster.serve()
-        etcd = calls.enter_context(cluster.by_grpc())
+        etcd = calls.enter_context(cluster.tls_grpc())
         kv = calls.enter_context(cluster.client())
         hashed = argon2id.str(b"sesame", 1, 8_192).decode()
         watches = []
@@ -322,7 +334,7 @@ def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
             kv.access_user(f"u{number}", "writer", hashed)
         for number in range(ETCD_MAX_USER_CLIENTS):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
-            own = calls.enter_context(cluster.by_grpc(token=token))
+            own = calls.enter_context(cluster.tls_grpc(token=token))
             watches.append(calls.enter_context(watching(own, b"k", 600)))
         etcd.metadata["token"] = cluster.log_in(f"u{ETCD_MAX_USER_CLIENTS}")
         assert refusal(etcd) == (8, "etcdserver: too many requests")
@@ -334,8 +346,8 @@ def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
 
 
 def test_an_open_port_has_no_logins_until_it_has_users(tmp_path: Path) -> None:
-    cluster = Secured(tmp_path, 1, "--etcd-open")
-    with cluster, cluster.by_grpc(cluster.certify("web")) as web, cluster.by_grpc() as anybody:
+    cluster = SecuredEtcdCluster(tmp_path, 1, "--etcd-open")
+    with cluster, cluster.tls_grpc(cluster.certify("web")) as web, cluster.tls_grpc() as anybody:
         cluster.serve()
         assert refusal(web, "Auth.Authenticate", name="web") == NOT_ENABLED
         assert "enabled" not in web("Auth.AuthStatus")

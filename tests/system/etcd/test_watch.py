@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
-from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 
 
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="install etcdctl")
 def test_etcdctl_watches_from_the_past_and_goes_on(
-    one: EtcdCluster, etcd: Grpc, prefix: bytes
+    one: EtcdCluster, etcd: GrpcClient, prefix: bytes
 ) -> None:
     key = prefix + b"k"
     first = etcd("KV.Put", key=key, value=b"old")["header"]["revision"]
@@ -32,7 +32,7 @@ def test_etcdctl_watches_from_the_past_and_goes_on(
 
 
 def test_the_json_gateway_tells_each_message_in_a_line(
-    gateway: Json, etcd: Grpc, prefix: bytes
+    gateway: JsonClient, etcd: GrpcClient, prefix: bytes
 ) -> None:
     key = b64encode(prefix).decode()
     lines = gateway.open("/v3/watch", {"create_request": {"key": key, "filters": ["NOPUT"]}})

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 from dkv.client import Client
 from dkv.errors import Unavailable
-from dkv.etcd.call import Message
 from dkv.etcd.errors import NOT_FOUND, EtcdError
 from dkv.linearizability import Operation
-from tests.support.etcd.clients import Grpc
+from tests.support.etcd.clients import GrpcClient
+from tests.support.etcd.messages import MessageDict
 
 LOCK = b"lock"
 _TTL_S = 20
@@ -35,7 +35,7 @@ _DELETE = 1
 class Roaming:
     """Calls one port until a call fails, and then the next."""
 
-    def __init__(self, ports: list[Grpc], number: int, done: Event) -> None:
+    def __init__(self, ports: list[GrpcClient], number: int, done: Event) -> None:
         self.ports = ports
         self.number = number
         self.done = done
@@ -43,14 +43,14 @@ class Roaming:
         self.turn = number
 
     @property
-    def port(self) -> Grpc:
+    def port(self) -> GrpcClient:
         return self.ports[self.turn % len(self.ports)]
 
     def move(self) -> None:
         self.turn += 1
         time.sleep(_PAUSE_S)
 
-    def __call__(self, method: str, /, timeout: float = _TIMEOUT_S, **request: Any) -> Message:
+    def __call__(self, method: str, /, timeout: float = _TIMEOUT_S, **request: Any) -> MessageDict:
         try:
             return self.port(method, timeout, **request)
         except EtcdError:
@@ -116,15 +116,15 @@ def _answer(etcd: Roaming, asked: Operation) -> dict[str, Any]:
     return {"found": found, "revision": _at(reply) if found else None, "store": _at(reply)}
 
 
-def _only(reply: Message) -> Message:
+def _only(reply: MessageDict) -> MessageDict:
     return reply.get("kvs", [{}])[0]
 
 
-def _mod(reply: Message) -> int:
+def _mod(reply: MessageDict) -> int:
     return _only(reply).get("mod_revision", 0)
 
 
-def _at(reply: Message) -> int:
+def _at(reply: MessageDict) -> int:
     return reply["header"]["revision"]
 
 

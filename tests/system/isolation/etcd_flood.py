@@ -11,13 +11,16 @@ from functools import partial
 from itertools import count, islice, repeat
 from typing import NamedTuple
 
-from dkv.etcd.call import Message
-from dkv.etcd.messages import MESSAGES
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import Method
+from dkv.etcd.proto.reflection import is_repeated
 from dkv.etcd.transport.json_codec import dump, to_json
 from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS, MAX_TXN_LIST_LENGTH
 from dkv.protocol.ranges import end_of_prefix
 from tests.support.etcd import raw
+from tests.support.etcd.messages import MessageDict
 from tests.system.isolation.harness import ATTACKER_PREFIX
 
 ADMIN = "root"
@@ -34,48 +37,48 @@ _MESSAGES_PER_STREAM = 200
 
 # By a field's name and type: what the attacker may use, and what makes the most work.
 _VALUES = {
-    ("key", "bytes"): LARGE_PREFIX,
-    ("range_end", "bytes"): end_of_prefix(LARGE_PREFIX),
-    ("value", "bytes"): bytes(1_000),
-    ("name", "bytes"): LARGE_PREFIX.rstrip(b"/"),
-    ("name", "string"): ADMIN,
-    ("password", "string"): "wrong",
-    ("ID", "int64"): ATTACKER_LEASE,
-    ("lease", "int64"): ATTACKER_LEASE,
-    ("start_revision", "int64"): 1,
-    ("prev_kv", "bool"): True,
-    ("fragment", "bool"): True,
-    ("keys", "bool"): True,
+    ("key", FieldDescriptor.TYPE_BYTES): LARGE_PREFIX,
+    ("range_end", FieldDescriptor.TYPE_BYTES): end_of_prefix(LARGE_PREFIX),
+    ("value", FieldDescriptor.TYPE_BYTES): bytes(1_000),
+    ("name", FieldDescriptor.TYPE_BYTES): LARGE_PREFIX.rstrip(b"/"),
+    ("name", FieldDescriptor.TYPE_STRING): ADMIN,
+    ("password", FieldDescriptor.TYPE_STRING): "wrong",
+    ("ID", FieldDescriptor.TYPE_INT64): ATTACKER_LEASE,
+    ("lease", FieldDescriptor.TYPE_INT64): ATTACKER_LEASE,
+    ("start_revision", FieldDescriptor.TYPE_INT64): 1,
+    ("prev_kv", FieldDescriptor.TYPE_BOOL): True,
+    ("fragment", FieldDescriptor.TYPE_BOOL): True,
+    ("keys", FieldDescriptor.TYPE_BOOL): True,
 }
 
 
-def costly_request(kind: str) -> Message:
+def costly_request(descriptor: Descriptor) -> MessageDict:
     """Fill in a message from its schema, so that a new method needs no code here."""
-    request: Message = {}
-    for field in MESSAGES[kind]:
-        if field.kind == "Compare":
+    request: MessageDict = {}
+    for field in descriptor.fields:
+        if field.message_type is pb.Compare.DESCRIPTOR:
             continue
-        if field.kind in MESSAGES:
-            inner = costly_request(field.kind)
-            request[field.name] = [inner] * MAX_TXN_LIST_LENGTH if field.is_repeated else inner
-        elif (field.name, field.kind) in _VALUES:
-            request[field.name] = _VALUES[field.name, field.kind]
-        if field.is_in_oneof:
+        if field.message_type:
+            inner = costly_request(field.message_type)
+            request[field.name] = [inner] * MAX_TXN_LIST_LENGTH if is_repeated(field) else inner
+        elif (field.name, field.type) in _VALUES:
+            request[field.name] = _VALUES[field.name, field.type]
+        if field.containing_oneof:
             break
     return request
 
 
-def _inflating_request(kind: str) -> Message:
+def _inflating_request(descriptor: Descriptor) -> MessageDict:
     """Return the message that grows most when it is decoded; an empty one if it has no list."""
-    for field in MESSAGES[kind]:
-        if field.is_repeated and field.kind in MESSAGES:
+    for field in descriptor.fields:
+        if is_repeated(field) and field.message_type:
             return {field.name: [{}] * (ETCD_MAX_REQUEST_PARTS // 2 - 1)}
     return {}
 
 
-def _grpc_calls(method: Method, request: Message, token: str, reads: bool) -> Iterator[bytes]:
+def _grpc_calls(method: Method, request: MessageDict, token: str, reads: bool) -> Iterator[bytes]:
     headers = raw.header_block(method.name, token=token)
-    body = raw.prefixed(method.name, request)
+    body = raw.encode_request(method.name, request)
     flags = raw.END_STREAM
     if method.streams_requests:
         body *= _MESSAGES_PER_STREAM
@@ -87,8 +90,8 @@ def _grpc_calls(method: Method, request: Message, token: str, reads: bool) -> It
         yield raw.call(stream, headers, body, flags)
 
 
-def _json_calls(method: Method, request: Message, token: str) -> Iterator[bytes]:
-    body = dump(to_json(method.request, request))
+def _json_calls(method: Method, request: MessageDict, token: str) -> Iterator[bytes]:
+    body = dump(to_json(method.request(**request)))
     body *= _MESSAGES_PER_STREAM if method.streams_requests else 1
     head = f"POST {method.json_paths[0]} HTTP/1.1\r\nHost: h\r\nAuthorization: {token}\r\n"
     return repeat(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
@@ -97,7 +100,10 @@ def _json_calls(method: Method, request: Message, token: str) -> Iterator[bytes]
 def senders_of(method: Method, token: str, reads: bool) -> list["Sender"]:
     """Return what four connections send: a costly and an inflating request, in both protocols."""
     senders = []
-    for request in (costly_request(method.request), _inflating_request(method.request)):
+    for request in (
+        costly_request(method.request.DESCRIPTOR),
+        _inflating_request(method.request.DESCRIPTOR),
+    ):
         senders.append(Sender(partial(_grpc_calls, method, request, token, reads), reads))
         senders.append(Sender(partial(_json_calls, method, request, token), reads))
     return senders

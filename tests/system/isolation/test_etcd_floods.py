@@ -16,7 +16,7 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import HANDLERS
 from dkv.protocol.ops import OPERATIONS
 from tests.support.etcd import raw
-from tests.support.etcd.clients import Grpc
+from tests.support.etcd.clients import GrpcClient
 from tests.support.sizes import IS_LONG
 from tests.system.isolation import native_flood
 from tests.system.isolation.etcd_flood import (
@@ -49,7 +49,7 @@ _RENEWALS = 100  # at once on one stream, as Go's client sends them for many lea
 class EtcdVictim:
     """A user of the etcd port that holds a lock and watches a key."""
 
-    def __init__(self, etcd: Grpc) -> None:
+    def __init__(self, etcd: GrpcClient) -> None:
         self._etcd = etcd
         self._key = VICTIM_PREFIX + b"etcd/watched"
         self._lease = etcd("Lease.LeaseGrant", TTL=LOCK_TTL_S)["ID"]
@@ -90,9 +90,9 @@ def _attackers_data(node: SharedNode) -> None:
 
 def assert_admin_connects(node: SharedNode) -> None:
     """On new connections from the attacker's host: by certificate, and by password."""
-    with node.by_json(node.pair(ADMIN)) as gateway:
+    with node.tls_json(node.pair(ADMIN)) as gateway:
         assert gateway("/v3/auth/user/list")[0] == 200
-    with node.by_grpc(token=node.log_in(ADMIN)) as etcd:
+    with node.tls_grpc(token=node.log_in(ADMIN)) as etcd:
         assert ADMIN in etcd("Auth.UserList")["users"]
 
 
@@ -103,13 +103,13 @@ def assert_harmless(
         *product([node.tls()], unauthenticated),
         *product([node.tls(node.pair(ATTACKER))], unprivileged),
     ]
-    port = node.child()
-    with node.by_grpc(node.pair(VICTIM)) as etcd:
+    port = node.etcd_pid()
+    with node.tls_grpc(node.pair(VICTIM)) as etcd:
         etcd_victim = EtcdVictim(etcd)
         with flood(node.address(), senders * _COPIES, etcd_victim.assert_progress):
             assert_isolated(node, victim, etcd_victim.assert_progress)
             assert_admin_connects(node)
-    assert node.child() == port
+    assert node.etcd_pid() == port
     for word in ("Traceback", "unexpected", "a bug"):
         assert word not in node.lines("n1")
 

@@ -1,4 +1,4 @@
-"""Which URL the etcd port tells for each member."""
+"""The client URLs in etcd's member list. In the expected values, "-" means no URL."""
 
 import pytest
 
@@ -8,13 +8,13 @@ from dkv.ids import Address
 
 
 @pytest.mark.parametrize(
-    ("listen", "hosts", "came_by", "expected"),
+    ("listen", "hosts", "dialed_address", "expected"),
     [
         ("", "a b c", "balancer:1", "a:9 b:9 c:9"),
         ("::", "[fd00::1] [fd00::2]", "", "[fd00::1]:9 [fd00::2]:9"),
         ("10.1.0.1", "a b", "", "a:9 b:9"),
         ("10.1.0.1", "10.0.0.1 10.0.0.2", "", "10.1.0.1:9 10.0.0.2:9"),
-        # One host has only one port with this number.
+        # Members that share a host cannot all listen on the same port.
         ("127.0.0.1", "127.0.0.1 127.0.0.1 localhost", "127.0.0.1:9", "127.0.0.1:9 - -"),
         ("", "a b b c", "", "a:9 - - c:9"),
         ("127.0.0.1", "127.0.0.1 127.0.0.2", "localhost:9", "127.0.0.1:9 127.0.0.2:9"),
@@ -22,22 +22,24 @@ from dkv.ids import Address
         ("127.0.0.1", "a b", "", "127.0.0.1:9 -"),
         ("0.0.0.0", "127.0.0.1 127.0.0.2", "far:9", "far:9 -"),
         ("", "0.0.0.0 0.0.0.0", "far:9", "far:9 -"),
-        # A single node is where the client has found it, if the client says that.
+        # A single node advertises the address that the client dialed, if that is valid.
         ("", "container", "localhost:12379", "localhost:12379"),
         ("", "container", "#initially=[a:1;b:2]", "container:9"),
         ("", "0.0.0.0", "", "127.0.0.1:9"),
     ],
 )
-def test_the_default_urls(listen: str, hosts: str, came_by: str, expected: str) -> None:
+def test_default_client_urls(listen: str, hosts: str, dialed_address: str, expected: str) -> None:
     members = [
         {"name": f"n{number}", "peer_address": f"{host}:2380", "client_address": ""}
         for number, host in enumerate(hosts.split(), 1)
     ]
-    urls = client_urls(PortSettings("n1", "", Address(listen, 9)), members, "http", came_by)
-    assert [*urls.values()] == ["" if x == "-" else f"http://{x}" for x in expected.split()]
+    urls = client_urls(PortSettings("n1", "", Address(listen, 9)), members, "http", dialed_address)
+    assert [*urls.values()] == [
+        "" if address == "-" else f"http://{address}" for address in expected.split()
+    ]
 
 
-def test_the_option_decides_then_the_address_for_clients() -> None:
+def test_advertised_url_overrides_client_address() -> None:
     members = [
         {"name": name, "peer_address": f"{name}.inside:1", "client_address": f"{name}.outside:2"}
         for name in ("n1", "n2", "n3")

@@ -1,40 +1,53 @@
-"""etcd's messages in protobuf and in JSON."""
+"""Encoding and decoding of etcd messages, as protobuf and as JSON."""
 
 import asyncio
-import json
+from typing import get_args, get_type_hints
 
 import pytest
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
 
 from dkv.etcd.budgets import Account, Budgets
-from dkv.etcd.call import Message
-from dkv.etcd.errors import EtcdError
-from dkv.etcd.messages import MESSAGES
+from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.proto.reflection import is_repeated
 from dkv.etcd.services.registry import HANDLERS
 from dkv.etcd.transport.json_codec import dump, from_json, to_json, write_json
-from dkv.etcd.transport.protobuf_codec import decode, encode, write_protobuf
+from dkv.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_REQUEST_PARTS
+from tests.support.etcd.messages import MessageDict
 
 
-def test_the_tables_fit_together() -> None:
-    assert {kind for x in METHODS.values() for kind in (x.request, x.response)} <= set(MESSAGES)
-    assert all(METHODS[name].request != "Empty" for name in HANDLERS)
+def test_handler_signatures_match_method_table() -> None:
+    for name, handler in HANDLERS.items():
+        method = METHODS[name]
+        _call, request, response = get_type_hints(handler).values()
+        assert method.request is (get_args(request)[0] if method.streams_requests else request)
+        assert method.response is (get_args(response)[0] if method.streams_responses else response)
 
 
-def test_both_forms_give_only_what_is_set_and_a_oneof_even_if_it_is_zero() -> None:
-    given = {"compare": [{"key": b"k", "target": 0, "version": 0}], "failure": []}
-    given["success"] = [{"request_txn": {}}, {"request_put": {"key": b"k", "lease": 0}}]
-    wanted = {"compare": [{"key": b"k", "version": 0}]}
-    wanted["success"] = [{"request_txn": {}}, {"request_put": {"key": b"k"}}]
-    assert decode("TxnRequest", encode("TxnRequest", given)) == wanted
-    assert from_json("TxnRequest", json.dumps(to_json("TxnRequest", given)).encode()) == [wanted]
+def test_round_trip_keeps_zero_oneof_members_and_empty_messages() -> None:
+    request = pb.TxnRequest(
+        compare=[pb.Compare(key=b"k", version=0)],
+        success=[pb.RequestOp(request_txn=pb.TxnRequest())],
+    )
+    document = {"compare": [{"key": "aw==", "version": "0"}], "success": [{"request_txn": {}}]}
+    assert to_json(request) == document
+    assert from_json(pb.TxnRequest, dump(document)) == [request]
+    assert decode_request(pb.TxnRequest, request.SerializeToString()) == request
 
 
-def test_json_has_large_numbers_as_text_and_enums_as_words() -> None:
-    events = [{"type": 1, "kv": {"key": b"\xff", "version": 0}}, {"type": 0, "prev_kv": None}]
-    reply = {"header": {}, "watch_id": -1, "created": False, "events": events}
-    assert to_json("WatchResponse", reply) == {
+def test_unknown_protobuf_fields_are_dropped() -> None:
+    data = pb.PutRequest(key=b"k", value=bytes(1_000)).SerializeToString()
+    assert decode_request(pb.UnlockRequest, data).SerializeToString() == b"\x0a\x01k"
+
+
+def test_json_encodes_int64_and_enums_as_strings() -> None:
+    events = [pb.Event(type=pb.Event.DELETE, kv=pb.KeyValue(key=b"\xff")), pb.Event()]
+    response = pb.WatchResponse(header=pb.ResponseHeader(), watch_id=-1, events=events)
+    assert to_json(response) == {
         "header": {},
         "watch_id": "-1",
         "events": [{"type": "DELETE", "kv": {"key": "/w=="}}, {}],
@@ -42,7 +55,7 @@ def test_json_has_large_numbers_as_text_and_enums_as_words() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "wanted"),
+    ("document", "expected"),
     [
         ({"limit": "5", "revision": 6.0}, {"limit": 5, "revision": 6}),
         ({"sort_order": "DESCEND", "sort_target": 3}, {"sort_order": 2, "sort_target": 3}),
@@ -50,32 +63,34 @@ def test_json_has_large_numbers_as_text_and_enums_as_words() -> None:
         ({"unknown": [1], "key": None, "keys_only": False, "limit": "0"}, {}),
     ],
 )
-def test_json_is_read_as_clients_write_it(given: dict, wanted: dict) -> None:
-    assert from_json("RangeRequest", json.dumps(given).encode()) == [wanted]
+def test_json_accepts_alternative_spellings(document: dict, expected: dict) -> None:
+    assert from_json(pb.RangeRequest, dump(document)) == [pb.RangeRequest(**expected)]
 
 
 @pytest.mark.parametrize(
-    ("kind", "body", "words"),
+    ("message_type", "body", "reason"),
     [
-        ("RangeRequest", b'{"key": "a b!"}', "key must be text in base64"),
-        ("RangeRequest", b'{"key": 5}', "key must be text in base64"),
-        ("RangeRequest", b'{"limit": 9223372036854775808}', "limit must be of the type int64"),
-        ("RangeRequest", b'{"limit": 1.5}', "limit must be"),
-        ("RangeRequest", b'{"limit": true}', "limit must be"),
-        ("RangeRequest", b"[]", "must be an object"),
-        ("RangeRequest", b'{"key": ', "Expecting value"),
-        ("RangeRequest", b"\xff", "utf-8"),
-        ("Compare", b'{"target": "value"}', "one of VERSION, CREATE"),
-        ("Compare", b'{"version": 0, "value": ""}', "exclude each other"),
-        ("TxnRequest", b'{"compare": {}}', "must be a list"),
-        ("AuthenticateRequest", b'{"name": "\\ud800"}', "surrogates"),
-        pytest.param("TxnRequest", b"[" * 5_000, "no TxnRequest", id="deep lists"),
+        (pb.RangeRequest, b'{"key": "a b!"}', "key must be text in base64"),
+        (pb.RangeRequest, b'{"key": 5}', "key must be text in base64"),
+        (pb.RangeRequest, b'{"limit": 9223372036854775808}', "limit must be of the type int64"),
+        (pb.RangeRequest, b'{"limit": 1.5}', "limit must be"),
+        (pb.RangeRequest, b'{"limit": true}', "limit must be"),
+        (pb.RangeRequest, b"[]", "must be an object"),
+        (pb.RangeRequest, b'{"key": ', "Expecting value"),
+        (pb.RangeRequest, b"\xff", "utf-8"),
+        (pb.Compare, b'{"target": "value"}', "one of VERSION, CREATE"),
+        (pb.Compare, b'{"version": 0, "value": ""}', "exclude each other"),
+        (pb.TxnRequest, b'{"compare": {}}', "must be a list"),
+        (pb.AuthenticateRequest, b'{"name": "\\ud800"}', "surrogates"),
+        pytest.param(pb.TxnRequest, b"[" * 5_000, "no TxnRequest", id="deep lists"),
     ],
 )
-def test_wrong_json_is_told_why(kind: str, body: bytes, words: str) -> None:
-    with pytest.raises(EtcdError, match=words) as refused:
-        from_json(kind, body)
-    assert refused.value.code == 3
+def test_invalid_json_is_rejected_with_reason(
+    message_type: type[Message], body: bytes, reason: str
+) -> None:
+    with pytest.raises(EtcdError, match=reason) as raised:
+        from_json(message_type, body)
+    assert raised.value.code == INVALID_ARGUMENT
 
 
 def test_nesting_is_bounded() -> None:
@@ -86,46 +101,54 @@ def test_nesting_is_bounded() -> None:
             protobuf = tag + bytes((len(protobuf) & 127 | 128, len(protobuf) >> 7)) + protobuf
         text = b'{"success": [{"request_txn": %s}]}' % text
     with pytest.raises(EtcdError, match="nested too deeply"):
-        decode("TxnRequest", protobuf)
+        decode_request(pb.TxnRequest, protobuf)
     with pytest.raises(EtcdError, match="nested too deeply"):
-        from_json("TxnRequest", text)
+        from_json(pb.TxnRequest, text)
 
 
-def test_the_elements_of_all_lists_are_bounded() -> None:
+def test_total_number_of_list_elements_is_bounded() -> None:
     half = {"request_txn": {"compare": [{}] * (ETCD_MAX_REQUEST_PARTS // 2)}}
-    one = {"success": [half]}
-    two = {"success": [half, half]}
-    assert decode("TxnRequest", encode("TxnRequest", one), ETCD_MAX_REQUEST_PARTS) == one
+    allowed = pb.TxnRequest(success=[half])
+    too_large = pb.TxnRequest(success=[half, half])
+    assert decode_request(pb.TxnRequest, allowed.SerializeToString()) == allowed
     with pytest.raises(EtcdError, match="too many operations"):
-        decode("TxnRequest", encode("TxnRequest", two), ETCD_MAX_REQUEST_PARTS)
+        decode_request(pb.TxnRequest, too_large.SerializeToString())
     with pytest.raises(EtcdError, match="too many operations"):
-        from_json("TxnRequest", json.dumps(two).encode())
+        from_json(pb.TxnRequest, dump(to_json(too_large)))
 
 
-def _example(kind: str, length: int, depth: int = 0) -> Message:
-    """Return a message with all fields. `length` is that of its lists, and picks from a oneof."""
-    scalars = {"bytes": b"x" * 200, "string": "é", "bool": True}
-    choices = [field for field in MESSAGES[kind] if field.is_in_oneof]
-    message: Message = {}
-    for field in MESSAGES[kind] if depth < 6 else ():
-        if not field.is_in_oneof or field is choices[length % len(choices)]:
-            values = [
-                _example(field.kind, n, depth + 1)
-                if field.kind in MESSAGES
-                else scalars.get(field.kind, n % 2)
-                for n in (range(length) if field.is_repeated else [length])
-            ]
-            message[field.name] = values if field.is_repeated else values[0]
-    return message
+def make_fields(descriptor: Descriptor, length: int, depth: int = 0) -> MessageDict:
+    """Fill in all fields. `length` is the length of lists, and selects the member of a oneof."""
+    scalars = {
+        FieldDescriptor.TYPE_BYTES: b"x" * 200 * length,
+        FieldDescriptor.TYPE_STRING: "é",
+        FieldDescriptor.TYPE_BOOL: True,
+    }
+    fields: MessageDict = {}
+    for field in descriptor.fields if depth < 6 else ():
+        oneof = field.containing_oneof
+        if oneof and field is not oneof.fields[length % len(oneof.fields)]:
+            continue
+        indexes = range(length) if is_repeated(field) else [length]
+        if field.message_type:
+            values = [make_fields(field.message_type, index, depth + 1) for index in indexes]
+        else:
+            values = [scalars.get(field.type, index % 2) for index in indexes]
+        fields[field.name] = values if is_repeated(field) else values[0]
+    return fields
 
 
 @pytest.mark.parametrize("length", [0, 1, 20])
-def test_a_response_that_is_encoded_in_steps_has_the_same_bytes(length: int) -> None:
-    for kind in (name for name in MESSAGES if name.endswith("Response")):
-        whole = _example(kind, length)
-        expected = {write_protobuf: encode(kind, whole), write_json: dump(to_json(kind, whole))}
-        for write, encoded in expected.items():
-            body = ResponseBody(Account(Budgets().of("")))
+def test_incremental_encoding_produces_same_bytes(length: int) -> None:
+    for method in METHODS.values():
+        response = method.response(**make_fields(method.response.DESCRIPTOR, length))
+        encodings = {
+            write_protobuf: response.SerializeToString(),
+            write_json: dump(to_json(response)),
+        }
+        for write, expected in encodings.items():
+            body = ResponseBody(Account(Budgets().for_user("")))
             body.is_large = True
-            asyncio.run(write(kind, _example(kind, length), body))
-            assert (body.size, b"".join(body.chunks())) == (len(encoded), encoded), kind
+            asyncio.run(write(response, body))
+            assert body.size == len(expected), method.name
+            assert b"".join(body.chunks()) == expected, method.name

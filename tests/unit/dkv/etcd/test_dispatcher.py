@@ -1,54 +1,68 @@
-"""How the dispatcher ends calls."""
+"""How the dispatcher aborts calls."""
 
 import asyncio
 import weakref
 from unittest.mock import patch
 
-from dkv.etcd.budgets import Account
-from dkv.etcd.call import Message
-from dkv.etcd.dispatcher import Caller, Dispatcher
+from google.protobuf.message import Message
+
+from dkv.etcd.dispatcher import CallMetadata, Dispatcher
+from dkv.etcd.errors import UNAVAILABLE
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.response_body import ResponseBody
-from tests.support.etcd.handlers import Calling, OneRequest, connections_of, error_of, with_port
+from tests.support.etcd.handlers import (
+    FakeExchange,
+    PortFixture,
+    expect_error,
+    make_connections,
+    with_port,
+)
 
 
 @with_port
-async def test_a_read_that_waits_for_a_lost_leader_is_told_so(port: Calling) -> None:
+async def test_linearizable_read_fails_when_leader_is_lost(port: PortFixture) -> None:
     dispatcher = Dispatcher(port.node)
-    connection = connections_of(dispatcher.budgets).open()
+    connection = make_connections(dispatcher.budgets).open()
 
-    def begin(method: str, **request: object) -> asyncio.Task[None]:
-        caller = Caller(connection, "", "", None, needs_leader=False)
-        work = dispatcher.serve(METHODS[method], caller, OneRequest(key=b"k", **request))
-        return asyncio.create_task(work)
+    def start(method: str, request: Message) -> asyncio.Task[None]:
+        metadata = CallMetadata(connection, "", "", None, needs_leader=False)
+        return asyncio.create_task(
+            dispatcher.serve(METHODS[method], metadata, FakeExchange(request))
+        )
 
     port.cluster.disconnect(port.node.kv)
-    read = begin("KV.Range")
-    others = begin("KV.Range", serializable=True), begin("KV.Put")  # the put may happen
+    read = start("KV.Range", pb.RangeRequest(key=b"k"))
+    others = [
+        start("KV.Range", pb.RangeRequest(key=b"k", serializable=True)),
+        start("KV.Put", pb.PutRequest(key=b"k")),  # May still be applied, so it must not fail.
+    ]
     port.node._leaderless.set()
-    ending = asyncio.create_task(dispatcher.end_streams_without_leader())
-    assert await error_of(read) == (14, "etcdserver: no leader")
+    abort_task = asyncio.create_task(dispatcher.abort_calls_without_leader())
+    assert await expect_error(read) == (UNAVAILABLE, "etcdserver: no leader")
     port.cluster.reconnect(port.node.kv)
     await asyncio.gather(*others)
-    ending.cancel()
-    await asyncio.wait([ending])
+    abort_task.cancel()
+    await asyncio.wait([abort_task])
 
 
 @with_port
 async def test_a_cancelled_call_frees_its_response_without_garbage_collection(
-    port: Calling,
+    port: PortFixture,
 ) -> None:
     bodies = asyncio.Queue[weakref.ref[ResponseBody]]()
 
-    class NeverRead(OneRequest):
-        async def send(self, response: Message, account: Account) -> None:
-            body = ResponseBody(account)
+    class StalledExchange(FakeExchange):
+        async def send(self, body: ResponseBody) -> None:
             bodies.put_nowait(weakref.ref(body))
             await asyncio.Future()
 
     dispatcher = Dispatcher(port.node)
-    caller = Caller(connections_of(dispatcher.budgets).open(), "", "", None, needs_leader=False)
-    call = asyncio.create_task(dispatcher.serve(METHODS["KV.Range"], caller, NeverRead(key=b"k")))
+    metadata = CallMetadata(
+        make_connections(dispatcher.budgets).open(), "", "", None, needs_leader=False
+    )
+    exchange = StalledExchange(pb.RangeRequest(key=b"k"))
+    call = asyncio.create_task(dispatcher.serve(METHODS["KV.Range"], metadata, exchange))
     body = await bodies.get()
     call.cancel()
     await asyncio.wait([call])
@@ -56,32 +70,40 @@ async def test_a_cancelled_call_frees_its_response_without_garbage_collection(
 
 
 @with_port
-async def test_streams_may_resume_until_the_node_has_had_a_leader(port: Calling) -> None:
-    """Go's client gives a stream up for good if the message is exactly etcd's "no leader"."""
+async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture) -> None:
+    """The Go client never reopens a stream if the message is exactly etcd's "no leader"."""
     node = port.node
     dispatcher = Dispatcher(node)
-    caller = Caller(connections_of(dispatcher.budgets).open(), "", "", None, needs_leader=True)
-    facts = node.facts | {"leader": ""}
+    metadata = CallMetadata(
+        make_connections(dispatcher.budgets).open(), "", "", None, needs_leader=True
+    )
+    cluster_info = node.cluster_info | {"leader": ""}
 
-    async def errors_of_streams() -> set[tuple[int, str]]:
-        await node.until_leaderless()
-        request = OneRequest(create_request={"key": b"k"}, ID=1)
-        methods = "Watch.Watch", "Lease.LeaseKeepAlive", "Election.Observe"
-        return {await error_of(dispatcher.serve(METHODS[m], caller, request)) for m in methods}
+    async def collect_stream_errors() -> set[tuple[int, str]]:
+        await node.wait_until_leaderless()
+        requests = {
+            "Watch.Watch": pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")),
+            "Lease.LeaseKeepAlive": pb.LeaseKeepAliveRequest(ID=1),
+            "Election.Observe": pb.LeaderRequest(),
+        }
+        return {
+            await expect_error(dispatcher.serve(METHODS[name], metadata, FakeExchange(request)))
+            for name, request in requests.items()
+        }
 
     with (
-        patch.object(node.kv, "members", return_value=facts),
-        patch.multiple("dkv.etcd.node_view", _LEADERLESS_S=0.02, _ASK_EVERY_S=0.01),
+        patch.object(node.kv, "members", return_value=cluster_info),
+        patch.multiple("dkv.etcd.node_view", _LEADERLESS_GRACE_S=0.02, _POLL_INTERVAL_S=0.01),
     ):
-        following = asyncio.create_task(node.follow())
-        at_first = await errors_of_streams()
-        facts["leader"] = "n1"
+        poll_task = asyncio.create_task(node.poll_forever())
+        startup_errors = await collect_stream_errors()
+        cluster_info["leader"] = "n1"
         while not node.has_leader:
             await asyncio.sleep(0)
-        facts["leader"] = ""
-        later = await errors_of_streams()
-        following.cancel()
-        await asyncio.wait([following])
-    assert {code for code, _message in at_first} == {14}
-    assert later == {(14, "etcdserver: no leader")}
-    assert at_first.isdisjoint(later)
+        cluster_info["leader"] = ""
+        later_errors = await collect_stream_errors()
+        poll_task.cancel()
+        await asyncio.wait([poll_task])
+    assert {code for code, _message in startup_errors} == {UNAVAILABLE}
+    assert later_errors == {(UNAVAILABLE, "etcdserver: no leader")}
+    assert startup_errors.isdisjoint(later_errors)

@@ -1,16 +1,18 @@
-"""The etcd port's health pages cannot be used to load the node."""
+"""The etcd port's health endpoints."""
 
 import asyncio
 
 from aiohttp.test_utils import make_mocked_request
 
-from dkv.etcd.health import HealthPages
-from tests.support.etcd.handlers import Calling, with_port
+from dkv.etcd.health import HealthEndpoints
+from tests.support.etcd.handlers import PortFixture, with_port
 
 
 @with_port
-async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(port: Calling) -> None:
-    pages = HealthPages(port.node)
+async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(
+    port: PortFixture,
+) -> None:
+    pages = HealthEndpoints(port.node)
     request = make_mocked_request("GET", "/health")
     tasks_before = asyncio.all_tasks()
     probes = [asyncio.create_task(pages.respond(request)) for _ in range(100)]
@@ -21,9 +23,9 @@ async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(port:
 
 
 @with_port
-async def test_a_port_that_still_rejects_calls_is_unhealthy(port: Calling) -> None:
+async def test_a_port_that_still_rejects_calls_is_unhealthy(port: PortFixture) -> None:
     request = make_mocked_request("GET", "/health")
-    probe = asyncio.create_task(HealthPages(port.node).respond(request))
+    probe = asyncio.create_task(HealthEndpoints(port.node).respond(request))
     await asyncio.sleep(0)  # the probe starts its checks
     await asyncio.sleep(0)  # the checks send their requests
     port.node.has_leader = False

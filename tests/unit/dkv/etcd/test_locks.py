@@ -4,272 +4,297 @@ import asyncio
 from contextlib import aclosing
 from typing import Any
 
+from google.protobuf.message import Message
+
 from dkv.client import Do, Response
-from dkv.etcd.call import Call, Message
+from dkv.etcd.call import Call
+from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import leases, locks
 from dkv.etcd.services.watch_feed import Feed, WatchLimits
 from dkv.limits import DEFAULT_LIST_LIMIT
-from tests.support.etcd.handlers import DENIED, NO_LEASE, Calling, error_of, with_port
+from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
-EXPIRED = (2, "mutex: session is expired")
-NOT_LEADER = (2, "election: not leader")
-
-
-async def contend(call: Call, lease: int, **more: Any) -> asyncio.Task[Message]:
-    """Grant a lease, and begin to wait for the lock `a`, or with `value` for that election."""
-    await leases.grant(call, {"ID": lease, "TTL": 60})
-    handler = locks.campaign if more else locks.lock
-    return asyncio.create_task(handler(call, {"name": b"a", "lease": lease, **more}))
+EXPIRED = (UNKNOWN, "mutex: session is expired")
+NOT_LEADER = (UNKNOWN, "election: not leader")
 
 
-async def keys_of(port: Calling) -> list[bytes]:
+async def acquire(call: Call, lease: int, value: bytes | None = None) -> Any:
+    """Acquire the lock `a`. With a value, campaign in the election `a` instead."""
+    if value is None:
+        return await locks.lock(call, pb.LockRequest(name=b"a", lease=lease))
+    return await locks.campaign(call, pb.CampaignRequest(name=b"a", lease=lease, value=value))
+
+
+async def contend(call: Call, lease: int, value: bytes | None = None) -> asyncio.Task[Any]:
+    """Grant a lease, and run `acquire` in the background."""
+    await leases.grant(call, pb.LeaseGrantRequest(ID=lease, TTL=60))
+    return asyncio.create_task(acquire(call, lease, value))
+
+
+async def list_keys(port: PortFixture) -> list[bytes]:
     return [item.key async for item in port.kv.list("a/")]
 
 
-async def cancelled(task: asyncio.Task[Message]) -> None:
+async def cancel_and_wait(task: asyncio.Task[Message]) -> None:
     task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
 
 
 @with_port
-async def test_a_lock_goes_by_age_and_past_a_waiter_that_gave_up(port: Calling) -> None:
-    call = port.call_of(name="web", write=["a/"])
-    assert (await (await contend(call, 0xFF)))["key"] == b"a/ff"
+async def test_lock_is_fifo_and_skips_cancelled_waiter(port: PortFixture) -> None:
+    call = port.new_call(name="web", write=["a/"])
+    assert (await (await contend(call, 0xFF))).key == b"a/ff"
     waiters = []
     for lease in 3, 2, 1:
         waiters.append(await contend(call, lease))
-        await port.until_polls(len(waiters))
-    await cancelled(waiters[0])
-    assert await keys_of(port) == [b"a/1", b"a/2", b"a/ff"]
-    await port.until_polls(2)
+        await port.wait_for_watches(len(waiters))
+    await cancel_and_wait(waiters[0])
+    assert await list_keys(port) == [b"a/1", b"a/2", b"a/ff"]
+    await port.wait_for_watches(2)
     assert not waiters[1].done()
 
-    released = await locks.unlock(call, {"key": b"a/ff"})
-    assert await waiters[1] == {"header": released["header"], "key": b"a/2"}
+    released = await locks.unlock(call, pb.UnlockRequest(key=b"a/ff"))
+    assert await waiters[1] == pb.LockResponse(header=released.header, key=b"a/2")
     assert not waiters[2].done()
-    await leases.revoke(call, {"ID": 2})
-    assert (await waiters[2])["key"] == b"a/1"
+    await leases.revoke(call, pb.LeaseRevokeRequest(ID=2))
+    assert (await waiters[2]).key == b"a/1"
 
 
 @with_port
-async def test_a_waiter_that_lost_its_place_does_not_get_the_lock(port: Calling) -> None:
+async def test_waiter_that_lost_its_key_or_lease_does_not_acquire_lock(port: PortFixture) -> None:
     for changes in (
         [Do.revoke(2)],
-        [Do.put("a/2", "")],  # dkv's locks do not count a key without its lease
+        [Do.put("a/2", "")],  # dkv's locks ignore a key that has lost its lease.
         [Do.delete("a/2"), Do.put("a/2", "", lease=2)],
     ):
         await (await contend(port.call, 1))
         waiter = await contend(port.call, 2)
-        await port.until_polls(1)
+        await port.wait_for_watches(1)
         for change in *changes, Do.revoke(1):
             await port.kv.txn(then=[change])
-        assert await error_of(waiter) == EXPIRED
-        assert await keys_of(port) == ([b"a/2"] if len(changes) == 2 else [])
+        assert await expect_error(waiter) == EXPIRED
+        assert await list_keys(port) == ([b"a/2"] if len(changes) == 2 else [])
         if await port.kv.lease_info(2):
             await port.kv.revoke(2)
 
 
 @with_port
-async def test_a_call_that_ends_during_its_put_deletes_only_a_new_key(port: Calling) -> None:
-    is_put = asyncio.Event()
-    may_answer = asyncio.Event()
+async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixture) -> None:
+    put_applied = asyncio.Event()
+    may_respond = asyncio.Event()
 
-    class Slow(Call):
-        async def ask(self, op: str, **arguments: Any) -> Response:
-            answer = await super().ask(op, **arguments)
-            is_put.set()
-            await may_answer.wait()
-            return answer
+    class DelayedCall(Call):
+        async def request(self, op: str, **arguments: Any) -> Response:
+            reply = await super().request(op, **arguments)
+            put_applied.set()
+            await may_respond.wait()
+            return reply
 
-    await leases.grant(port.call, {"ID": 1})
-    request = {"name": b"a", "lease": 1}
+    await leases.grant(port.call, pb.LeaseGrantRequest(ID=1))
+    request = pb.LockRequest(name=b"a", lease=1)
     for is_held in False, True:
-        is_put.clear()
-        may_answer.clear()
-        task = asyncio.create_task(locks.lock(Slow(port.node, port.node.kv), request))
-        await is_put.wait()
+        put_applied.clear()
+        may_respond.clear()
+        task = asyncio.create_task(locks.lock(DelayedCall(port.node, port.node.kv), request))
+        await put_applied.wait()
         task.cancel()
         await port.kv.get("k")
-        again = asyncio.create_task(locks.lock(port.call, request))
-        assert await keys_of(port) == [b"a/1"]
-        may_answer.set()
-        await asyncio.wait([task, again])
+        retry = asyncio.create_task(locks.lock(port.call, request))
+        assert await list_keys(port) == [b"a/1"]
+        may_respond.set()
+        await asyncio.wait([task, retry])
         item = await port.kv.get("a/1")
         assert item is not None, is_held
-        assert item.created == 4  # put, withdrawn, and put again
-    assert not port.node.part(locks.Withdrawals)
+        assert item.created == 4  # Created at revision 2, cleaned up at 3, and recreated.
+    assert not port.node.singleton(locks.CleanupTasks)
 
 
 @with_port
-async def test_a_waiter_keeps_its_place_during_an_outage(port: Calling) -> None:
-    class CutOff(Call):
-        async def ask(self, op: str, **arguments: Any) -> Response:
-            answer = await super().ask(op, **arguments)
+async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> None:
+    class PartitionedCall(Call):
+        async def request(self, op: str, **arguments: Any) -> Response:
+            reply = await super().request(op, **arguments)
             if op == "txn":
                 port.cluster.disconnect(self.kv)
                 has_joined.set()
-            return answer
+            return reply
 
-    call = CutOff(port.node, port.client(timeout=0.1))
+    call = PartitionedCall(port.node, port.client(timeout=0.1))
     has_joined = asyncio.Event()
     await (await contend(port.call, 1))
     waiter = await contend(call, 2)
     await has_joined.wait()
-    for _ in range(2):  # the waiter's own read has failed by then
-        assert (await error_of(call.kv.get("k")))[0] == 14
+    for _ in range(2):  # After two timeouts, the waiter's own read has timed out too.
+        assert (await expect_error(call.kv.get("k"))).code == UNAVAILABLE
     await port.kv.revoke(1)
     port.cluster.compact()
     port.cluster.reconnect(call.kv)
-    assert (await waiter)["key"] == b"a/2"
+    assert (await waiter).key == b"a/2"
 
 
 @with_port
-async def test_the_oldest_key_counts_on_whichever_page_it_is(port: Calling) -> None:
+async def test_oldest_key_is_found_on_any_page(port: PortFixture) -> None:
     await port.kv.put("a/z", "oldest")
     await asyncio.gather(*[port.kv.put(f"a/x{n}", "") for n in range(DEFAULT_LIST_LIMIT)])
-    assert (await locks.leader(port.call, {"name": b"a"}))["kv"]["value"] == b"oldest"
+    assert (await locks.leader(port.call, pb.LeaderRequest(name=b"a"))).kv.value == b"oldest"
     await port.kv.delete("a/z")
     await port.kv.put("a/y", "newest")
-    assert (await locks.leader(port.call, {"name": b"a"}))["kv"]["key"].startswith(b"a/x")
+    assert (await locks.leader(port.call, pb.LeaderRequest(name=b"a"))).kv.key.startswith(b"a/x")
     waiter = await contend(port.call, 1)
-    await port.until_polls(1)
+    await port.wait_for_watches(1)
     await port.kv.delete_prefix("a/x")
     await port.kv.delete_range("a/y")
-    assert (await waiter)["key"] == b"a/1"
+    assert (await waiter).key == b"a/1"
 
 
 @with_port
-async def test_a_lock_without_a_lease_gets_one_of_a_minute(port: Calling) -> None:
-    key = (await locks.lock(port.call, {"name": b"a"}))["key"]
+async def test_lock_without_lease_gets_60_second_lease(port: PortFixture) -> None:
+    key = (await locks.lock(port.call, pb.LockRequest(name=b"a"))).key
     lease = await port.kv.lease_info(int(key[2:], 16))
     assert lease is not None
     assert (lease.ttl, lease.keys) == (60, (key,))
 
 
 @with_port
-async def test_bad_requests_get_the_words_of_etcd(port: Calling) -> None:
+async def test_invalid_requests_get_etcd_error_messages(port: PortFixture) -> None:
     call = port.call
-    no_key = (3, "etcdserver: key is not provided")
+    no_key = (INVALID_ARGUMENT, "etcdserver: key is not provided")
     for lease in 7, -1, 2**62:
-        assert await error_of(locks.lock(call, {"name": b"a", "lease": lease})) == NO_LEASE
-    assert await error_of(locks.unlock(call, {})) == no_key
-    for handler in locks.proclaim, locks.resign:
-        assert await error_of(handler(call, {})) == (2, '"leader" field must be provided')
-        assert await error_of(handler(call, {"leader": {}})) == no_key
+        assert (
+            await expect_error(locks.lock(call, pb.LockRequest(name=b"a", lease=lease))) == NO_LEASE
+        )
+    assert await expect_error(locks.unlock(call, pb.UnlockRequest())) == no_key
+    for handler, request_type in (
+        (locks.proclaim, pb.ProclaimRequest),
+        (locks.resign, pb.ResignRequest),
+    ):
+        error = await expect_error(handler(call, request_type()))
+        assert error == (UNKNOWN, '"leader" field must be provided')
+        assert await expect_error(handler(call, request_type(leader=pb.LeaderKey()))) == no_key
     for rev in -1, 0, 5:
-        request = {"leader": {"key": b"a/1", "rev": rev}}
-        assert await error_of(locks.proclaim(call, request)) == NOT_LEADER
-    assert await error_of(locks.leader(call, {"name": b"a"})) == (2, "election: no leader")
+        request = pb.ProclaimRequest(leader=pb.LeaderKey(key=b"a/1", rev=rev))
+        assert await expect_error(locks.proclaim(call, request)) == NOT_LEADER
+    assert await expect_error(locks.leader(call, pb.LeaderRequest(name=b"a"))) == (
+        UNKNOWN,
+        "election: no leader",
+    )
 
 
 @with_port
-async def test_a_user_needs_a_grant_also_while_it_waits(port: Calling) -> None:
-    call = port.call_of(name="web", write=["b/"])
+async def test_permissions_are_enforced_before_and_while_waiting(port: PortFixture) -> None:
+    call = port.new_call(name="web", write=["b/"])
     await (await contend(port.call, 1))
-    assert await error_of(await contend(call, 2)) == DENIED
-    assert await error_of(locks.unlock(call, {"key": b"a/1"})) == DENIED
-    assert await error_of(anext(locks.observe(call, {"name": b"a"}))) == DENIED
+    assert await expect_error(await contend(call, 2)) == DENIED
+    assert await expect_error(locks.unlock(call, pb.UnlockRequest(key=b"a/1"))) == DENIED
+    assert await expect_error(anext(locks.observe(call, pb.LeaderRequest(name=b"a")))) == DENIED
     await port.kv.access_grant("web", write="a/")
     waiter = await contend(call, 3)
-    await port.until_polls(1)
+    await port.wait_for_watches(1)
     await port.kv.access_remove("web", write="a/")
-    assert await error_of(waiter) == DENIED
+    assert await expect_error(waiter) == DENIED
 
 
 @with_port
-async def test_an_observer_sees_each_value_of_each_leader(port: Calling) -> None:
-    call = port.call_of(name="web", write=["a/"])
-    name = {"name": b"a"}
-    async with aclosing(locks.observe(port.call_of(name="eye", read=["a/"]), name)) as seen:
-        first_seen = asyncio.ensure_future(anext(seen))
-        await port.until_polls(1)
-        first = (await (await contend(call, 1, value=b"one")))["leader"]
-        assert first == {"name": b"a", "key": b"a/1", "rev": 2, "lease": 1}
-        assert (await first_seen)["kv"] == (await locks.leader(call, name))["kv"]
+async def test_an_observer_sees_each_value_of_each_leader(port: PortFixture) -> None:
+    call = port.new_call(name="web", write=["a/"])
+    name = pb.LeaderRequest(name=b"a")
+    observer = port.new_call(name="observer", read=["a/"])
+    async with aclosing(locks.observe(observer, name)) as updates:
+        first_update = asyncio.ensure_future(anext(updates))
+        await port.wait_for_watches(1)
+        first = (await (await contend(call, 1, value=b"one"))).leader
+        assert first == pb.LeaderKey(name=b"a", key=b"a/1", rev=2, lease=1)
+        assert (await first_update).kv == (await locks.leader(call, name)).kv
         second = await contend(call, 2, value=b"two")
-        await port.until_polls(2)
-        await locks.proclaim(call, {"leader": first, "value": b"proclaimed"})
-        for _ in range(2):  # the second changes nothing
-            again = await locks.campaign(call, {**name, "lease": 1, "value": b"again"})
-            assert again["leader"] == first
-        await locks.resign(call, {"leader": first | {"rev": 1}})
+        await port.wait_for_watches(2)
+        await locks.proclaim(call, pb.ProclaimRequest(leader=first, value=b"proclaimed"))
+        for _ in range(2):  # The second campaign changes nothing.
+            assert (await acquire(call, 1, b"again")).leader == first
+        await locks.resign(call, pb.ResignRequest(leader=pb.LeaderKey(key=first.key, rev=1)))
         assert not second.done()
-        await locks.resign(call, {"leader": first})
-        assert (await second)["leader"]["key"] == b"a/2"
-        assert await error_of(locks.proclaim(call, {"leader": first})) == NOT_LEADER
-        pairs = [(await anext(seen))["kv"] for _ in range(3)]
-        told = [(pair["value"], pair["lease"]) for pair in pairs]
-        assert told == [(b"proclaimed", 1), (b"again", 1), (b"two", 2)]
+        await locks.resign(call, pb.ResignRequest(leader=first))
+        assert (await second).leader.key == b"a/2"
+        assert (
+            await expect_error(locks.proclaim(call, pb.ProclaimRequest(leader=first))) == NOT_LEADER
+        )
+        pairs = [(await anext(updates)).kv for _ in range(3)]
+        values = [(pair.value, pair.lease) for pair in pairs]
+        assert values == [(b"proclaimed", 1), (b"again", 1), (b"two", 2)]
 
 
 @with_port
-async def test_an_observer_is_charged_for_the_events_that_it_has_not_read(port: Calling) -> None:
-    async with aclosing(locks.observe(port.call, {"name": b"a"})) as seen:
-        first = asyncio.ensure_future(anext(seen))
-        await port.until_polls(1)
+async def test_an_observer_is_charged_for_the_events_that_it_has_not_read(
+    port: PortFixture,
+) -> None:
+    async with aclosing(locks.observe(port.call, pb.LeaderRequest(name=b"a"))) as updates:
+        first = asyncio.ensure_future(anext(updates))
+        await port.wait_for_watches(1)
         await port.kv.txn(then=[Do.put("a/1", "small"), Do.put("a/2", bytes(500_000))])
-        assert (await first)["kv"]["value"] == b"small"
-        assert port.call.account.held_bytes > 500_000
-    assert not port.call.account.held_bytes
+        assert (await first).kv.value == b"small"
+        assert port.call.account.used_bytes > 500_000
+    assert not port.call.account.used_bytes
 
 
 @with_port
-async def test_an_observer_that_cannot_watch_gets_an_error(port: Calling) -> None:
-    port.node.part(Feed).limits = WatchLimits(watches=0)
-    _code, message = await error_of(anext(locks.observe(port.call, {"name": b"a"})))
+async def test_an_observer_that_cannot_watch_gets_an_error(port: PortFixture) -> None:
+    port.node.singleton(Feed).limits = WatchLimits(watches=0)
+    _code, message = await expect_error(
+        anext(locks.observe(port.call, pb.LeaderRequest(name=b"a")))
+    )
     assert "too many watches" in message
 
 
 @with_port
-async def test_an_observer_goes_on_after_a_compaction_and_repeats_nothing(port: Calling) -> None:
-    key = (await (await contend(port.call, 1, value=b"one")))["leader"]
-    async with aclosing(locks.observe(port.call, {"name": b"a"})) as seen:
-        assert (await anext(seen))["kv"]["value"] == b"one"
+async def test_observer_resumes_after_compaction_without_duplicates(port: PortFixture) -> None:
+    key = (await (await contend(port.call, 1, value=b"one"))).leader
+    async with aclosing(locks.observe(port.call, pb.LeaderRequest(name=b"a"))) as updates:
+        assert (await anext(updates)).kv.value == b"one"
         for _ in range(2):
             await port.kv.put("other", "")
         port.cluster.compact()
-        following = asyncio.ensure_future(anext(seen))
-        await port.until_polls(1)
-        await locks.proclaim(port.call, {"leader": key, "value": b"two"})
-        assert (await following)["kv"]["value"] == b"two"
+        next_update = asyncio.ensure_future(anext(updates))
+        await port.wait_for_watches(1)
+        await locks.proclaim(port.call, pb.ProclaimRequest(leader=key, value=b"two"))
+        assert (await next_update).kv.value == b"two"
 
 
 @with_port
-async def test_a_call_that_ends_late_leaves_the_lock_to_its_repetition(port: Calling) -> None:
-    """The client has given up at a port that is cut off, and has asked another one."""
-    for more in {}, {"value": b"same"}:
+async def test_late_cleanup_does_not_release_lock_of_retried_call(port: PortFixture) -> None:
+    """The client gives up on a partitioned node, and retries on another node."""
+    for value in None, b"same":
         await (await contend(port.call, 1))
-        cut_off = port.call_of()
-        first = await contend(cut_off, 2, **more)
-        await port.until_polls(1)
-        port.cluster.disconnect(cut_off.kv)
+        partitioned_call = port.new_call()
+        first = await contend(partitioned_call, 2, value)
+        await port.wait_for_watches(1)
+        port.cluster.disconnect(partitioned_call.kv)
         await port.kv.revoke(1)
-        handler = locks.campaign if more else locks.lock
-        await handler(port.call, {"name": b"a", "lease": 2, **more})
+        await acquire(port.call, 2, value)
         first.cancel()
-        port.cluster.reconnect(cut_off.kv)
+        port.cluster.reconnect(partitioned_call.kv)
         await asyncio.wait([first])
-        assert await keys_of(port) == [b"a/2"]
+        assert await list_keys(port) == [b"a/2"]
         await port.kv.revoke(2)
 
 
 @with_port
-async def test_a_deadline_during_the_put_leaves_no_key(port: Calling) -> None:
-    await leases.grant(port.call, {"ID": 1, "TTL": 60})
+async def test_a_deadline_during_the_put_leaves_no_key(port: PortFixture) -> None:
+    await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
     call = Call(port.node, port.node.kv, timeout=0.05)
     port.cluster.lose_responses(10**6)
-    task = asyncio.create_task(locks.lock(call, {"name": b"a", "lease": 1}))
-    while not await keys_of(port):
+    task = asyncio.create_task(locks.lock(call, pb.LockRequest(name=b"a", lease=1)))
+    while not await list_keys(port):
         pass
     task.cancel()
-    assert (await error_of(call.ask("put", key=b"k", value=b"")))[0] == 14  # the deadline is over
+    # Once this request has timed out, the lock call's deadline has passed too.
+    assert (await expect_error(call.request("put", key=b"k", value=b""))).code == UNAVAILABLE
     port.cluster.lose_responses(0)
     await asyncio.wait([task])
-    assert await keys_of(port) == []
+    assert await list_keys(port) == []
 
 
 @with_port
-async def test_an_old_key_without_its_lease_does_not_pass_the_leader(port: Calling) -> None:
-    await port.kv.put("a/2", "old")  # dkv's elections do not count it, and may have a leader
-    assert await error_of(await contend(port.call, 2, value=b"new")) == EXPIRED
+async def test_existing_key_without_lease_does_not_win_election(port: PortFixture) -> None:
+    await port.kv.put("a/2", "old")  # dkv's own elections ignore this key, and may have a leader.
+    assert await expect_error(await contend(port.call, 2, value=b"new")) == EXPIRED

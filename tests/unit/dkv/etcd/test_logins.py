@@ -1,4 +1,4 @@
-"""Passwords, tokens, and the clients that act for users."""
+"""Passwords, auth tokens, and the pool of per-user clients."""
 
 import asyncio
 import threading
@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
 from dkv.client import AsyncClient
@@ -28,6 +27,7 @@ from dkv.limits import (
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
 )
+from tests.support.etcd.passwords import cheap_hash
 
 WEB = User("web.1", "writer", "a hash", 7, "admin", 7)
 KEY = SigningKey(bytes(32))
@@ -37,54 +37,54 @@ ACCESS = Access(
 )
 
 
-def fits(password: str, hashed: str) -> bool:
-    return asyncio.run(PasswordChecker().fits(password, hashed))
+def password_matches(password: str, password_hash: str) -> bool:
+    return asyncio.run(PasswordChecker().verify(password, password_hash))
 
 
-def cheap_hash(password: str, passes: int = 1, memory_bytes: int = 8 * KIB) -> str:
-    return argon2id.str(password.encode(), passes, memory_bytes).decode()
+def test_only_correct_password_matches_hash() -> None:
+    password_hash = hash_password("sésame")
+    assert password_matches("sésame", password_hash)
+    assert not any(
+        password_matches(password, password_hash) for password in ("sesame", "", "\ud800")
+    )
+    assert not any(
+        password_matches(text, text) for text in ("", "plain", password_hash[:-9], password_hash)
+    )
 
 
-def test_only_its_password_fits_a_hash() -> None:
-    hashed = hash_password("sésame")
-    assert [fits(each, hashed) for each in ("sésame", "sesame", "", "\ud800")] == [
-        True,
-        *[False] * 3,
-    ]
-    assert not any(fits(each, each) for each in ("", "plain", hashed[:-9], hashed))
-
-
-def test_a_password_or_hash_that_costs_too_much_never_fits() -> None:
+def test_overlong_password_or_expensive_hash_never_matches() -> None:
     longest = "x" * MAX_PASSWORD_BYTES
-    assert fits(longest, cheap_hash(longest, MAX_PASSWORD_PASSES))
-    assert not fits(longest + "x", cheap_hash(longest + "x"))
-    assert not fits("x", cheap_hash("x", MAX_PASSWORD_PASSES + 1))
-    assert not fits("x", cheap_hash("x", 1, MAX_PASSWORD_MEMORY_BYTES + KIB))
+    assert password_matches(longest, cheap_hash(longest, MAX_PASSWORD_PASSES))
+    assert not password_matches(longest + "x", cheap_hash(longest + "x"))
+    assert not password_matches("x", cheap_hash("x", MAX_PASSWORD_PASSES + 1))
+    assert not password_matches("x", cheap_hash("x", 1, MAX_PASSWORD_MEMORY_BYTES + KIB))
 
 
-def test_too_many_logins_at_once_are_refused() -> None:
+def test_too_many_concurrent_logins_are_rejected() -> None:
     async def log_in() -> None:
         checker = PasswordChecker()
-        hashed = cheap_hash("x")
-        # Keep the threads busy. From Python 3.14 on, a login whose check is done at once ends
-        # without giving way to the others, and would make room for the last.
-        free = threading.Event()
+        password_hash = cheap_hash("x")
+        # Keep the threads busy. Since Python 3.14, a login whose check finishes immediately does
+        # not yield to the other logins, and would free a queue slot for the last login.
+        release_threads = threading.Event()
         for _ in range(_THREADS):
-            checker._threads.submit(free.wait)
+            checker._threads.submit(release_threads.wait)
         logins = [
-            checker.fits("x", hashed, Login(attempts=n))
+            checker.verify("x", password_hash, Login(attempts=n))
             for n in range(_THREADS + ETCD_MAX_LOGINS + 1)
         ]
-        answers = asyncio.gather(*logins, return_exceptions=True)
-        asyncio.get_running_loop().call_soon(free.set)  # after the first step of each login
-        *first, last = await answers
+        results = asyncio.gather(*logins, return_exceptions=True)
+        asyncio.get_running_loop().call_soon(
+            release_threads.set
+        )  # Runs after all logins have queued.
+        *first, last = await results
         assert (set(first), str(last)) == ({True}, "etcdserver: too many requests")
-        assert await checker.fits("x", hashed)
+        assert await checker.verify("x", password_hash)
 
     asyncio.run(log_in())
 
 
-def test_a_token_holds_only_for_its_user_and_password() -> None:
+def test_token_is_valid_only_for_its_user_and_password() -> None:
     token = Tokens(b"key").issue(WEB, KEY, 0)
     other_port = Tokens(b"another key")
     assert other_port.verify(token, ACCESS, 1) == (WEB, False)
@@ -96,7 +96,7 @@ def test_a_token_holds_only_for_its_user_and_password() -> None:
         assert not other_port.verify(forged, ACCESS, 1)
 
 
-def test_a_token_ends_when_it_is_old_and_not_in_use() -> None:
+def test_token_expires_only_when_old_and_idle() -> None:
     port = Tokens(b"key")
     token = port.issue(WEB, KEY, 0)
     assert not Tokens(b"key").verify(token, ACCESS, ETCD_TOKEN_TTL_S + 1)
@@ -105,11 +105,11 @@ def test_a_token_ends_when_it_is_old_and_not_in_use() -> None:
     assert not port.verify(token, ACCESS, ETCD_TOKEN_TTL_S + 3 * ETCD_TOKEN_IDLE_S + 1)
 
 
-def test_the_use_of_the_oldest_of_too_many_tokens_is_forgotten() -> None:
+def test_least_recently_used_token_loses_its_extension() -> None:
     port = Tokens(b"key")
-    first, second = (port.issue(WEB, KEY, at) for at in range(2))
+    first, second = (port.issue(WEB, KEY, now_s) for now_s in range(2))
     for token in (first, second, *map(str, range(ETCD_MAX_TOKENS_IN_USE - 1))):
-        port.note_use(token, ETCD_TOKEN_TTL_S)
+        port.record_use(token, ETCD_TOKEN_TTL_S)
     assert not port.verify(first, ACCESS, ETCD_TOKEN_TTL_S + 2)
     assert port.verify(second, ACCESS, ETCD_TOKEN_TTL_S + 2)
 
@@ -124,11 +124,11 @@ def test_a_legacy_token_needs_a_password_and_the_clusters_key() -> None:
     assert not port.verify(port.issue_legacy(access.users["kube"], 0), access, 1, allow_legacy=True)
 
 
-def test_only_the_password_gives_the_signing_key() -> None:
+def test_signing_key_requires_correct_password() -> None:
     user = WEB._replace(password=cheap_hash("sesame"))
 
     def derive(password: str, token_key: bytes | None) -> SigningKey | None:
-        return asyncio.run(PasswordChecker().signing_key(password, user, token_key))
+        return asyncio.run(PasswordChecker().derive_signing_key(password, user, token_key))
 
     key = derive("sesame", None)
     assert key is not None
@@ -140,29 +140,32 @@ def test_only_the_password_gives_the_signing_key() -> None:
 
 
 def test_clients_are_shared_limited_and_closed_when_idle() -> None:
-    async def lend() -> None:
+    async def use_clients() -> None:
         clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
         with ExitStack() as calls:
             serials = range(ETCD_MAX_USER_CLIENTS - 1)
-            busy = [calls.enter_context(clients.lend("web", serial)) for serial in serials]
-            with clients.lend("anna", 0) as anna:
-                with pytest.raises(EtcdError, match="too many requests"), clients.lend("anna", 1):
+            busy = [calls.enter_context(clients.acquire("web", serial)) for serial in serials]
+            with clients.acquire("anna", 0) as anna:
+                with (
+                    pytest.raises(EtcdError, match="too many requests"),
+                    clients.acquire("anna", 1),
+                ):
                     pass
-                with clients.lend("anna", 0) as again:
-                    assert again is anna
-            with clients.lend("bert", 0) as bert:
+                with clients.acquire("anna", 0) as same_client:
+                    assert same_client is anna
+            with clients.acquire("bert", 0) as bert:
                 pass
             clients.close_idle()
-            assert [await is_closed(each) for each in (anna, bert)] == [True, False]
+            assert [await is_closed(client) for client in (anna, bert)] == [True, False]
             clients.close_idle()
-            assert [await is_closed(each) for each in (bert, busy[0])] == [True, False]
+            assert [await is_closed(client) for client in (bert, busy[0])] == [True, False]
 
     async def is_closed(kv: AsyncClient) -> bool:
         for _ in range(3):
             await asyncio.sleep(0)
         return kv._engine.is_closed
 
-    asyncio.run(lend())
+    asyncio.run(use_clients())
 
 
 def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
@@ -171,11 +174,11 @@ def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
     started: list[Login] = []
 
     async def log_in(checker: PasswordChecker, login: Login) -> None:
-        await checker._run(lambda _typed: started.append(login), "x", login)
+        await checker._run(lambda _password: started.append(login), "x", login)
 
     async def run() -> None:
         checker = PasswordChecker()
-        checker._threads = ThreadPoolExecutor(1)  # so that checks run in the order of their start
+        checker._threads = ThreadPoolExecutor(1)  # Makes the checks run in scheduling order.
         await asyncio.gather(*[log_in(checker, login) for login in flood + honest])
 
     asyncio.run(run())
@@ -186,9 +189,9 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
     clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
     with ExitStack() as calls:
         for serial in range(ETCD_MAX_USER_CLIENTS):
-            calls.enter_context(clients.lend("web", serial))
+            calls.enter_context(clients.acquire("web", serial))
         for number in range(ETCD_SPARE_CLIENTS):
-            calls.enter_context(clients.lend(f"user{number}", 0))
+            calls.enter_context(clients.acquire(f"user{number}", 0))
         with pytest.raises(EtcdError, match="too many requests"):
-            calls.enter_context(clients.lend("late", 0))
-        calls.enter_context(clients.lend("root", 0, is_admin=True))
+            calls.enter_context(clients.acquire("late", 0))
+        calls.enter_context(clients.acquire("root", 0, is_admin=True))

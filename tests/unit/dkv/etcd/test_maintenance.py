@@ -1,37 +1,45 @@
 """etcd's Maintenance service on a `MemoryCluster`. Alarms need real nodes."""
 
+from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import maintenance
-from tests.support.etcd.handlers import DENIED, Calling, error_of, with_port
+from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 
 
 @with_port
-async def test_only_the_present_revision_has_a_hash(port: Calling) -> None:
-    empty = await maintenance.hash_kv(port.call, {})
-    assert empty["compact_revision"] == -1
+async def test_only_current_revision_has_a_hash(port: PortFixture) -> None:
+    empty = await maintenance.hash_kv(port.call, pb.HashKVRequest())
+    assert empty.compact_revision == -1
     revision = (await port.kv.put("k", "v")).revision
     port.cluster.compact()
-    reply = await maintenance.hash_kv(port.call, {"revision": revision})
-    assert (reply["hash_revision"], reply["compact_revision"]) == (revision, revision)
-    assert empty["hash"] != reply["hash"] == (await maintenance.hash_(port.call, {}))["hash"]
-    assert (await error_of(maintenance.hash_kv(port.call, {"revision": revision + 1})))[0] == 11
-    code, message = await error_of(maintenance.hash_kv(port.call, {"revision": revision - 1}))
-    assert code == 12
+    reply = await maintenance.hash_kv(port.call, pb.HashKVRequest(revision=revision))
+    assert (reply.hash_revision, reply.compact_revision) == (revision, revision)
+    assert empty.hash != reply.hash == (await maintenance.hash_(port.call, pb.HashRequest())).hash
+    assert (
+        await expect_error(maintenance.hash_kv(port.call, pb.HashKVRequest(revision=revision + 1)))
+    ).code == OUT_OF_RANGE
+    code, message = await expect_error(
+        maintenance.hash_kv(port.call, pb.HashKVRequest(revision=revision - 1))
+    )
+    assert code == UNIMPLEMENTED
     assert "dkvctl health" in message
 
 
 @with_port
-async def test_a_restricted_user_gets_the_status_but_no_hash(port: Calling) -> None:
-    call = port.call_of(name="web", read=["web/"])
+async def test_a_restricted_user_gets_the_status_but_no_hash(port: PortFixture) -> None:
+    call = port.new_call(name="web", read=["web/"])
     revision = (await port.kv.put("k", "v")).revision
-    reply = await maintenance.status(call, {})
-    assert (reply["header"]["revision"], reply["errors"]) == (revision, [])
-    assert reply["leader"] == reply["header"]["member_id"]
-    assert await error_of(maintenance.hash_kv(call, {})) == DENIED
+    reply = await maintenance.status(call, pb.StatusRequest())
+    assert (reply.header.revision, reply.errors) == (revision, [])
+    assert reply.leader == reply.header.member_id
+    assert await expect_error(maintenance.hash_kv(call, pb.HashKVRequest())) == DENIED
 
 
 @with_port
-async def test_a_client_cannot_raise_an_alarm(port: Calling) -> None:
-    code, message = await error_of(maintenance.alarm(port.call, {"action": 1, "alarm": 1}))
-    assert code == 12
+async def test_a_client_cannot_raise_an_alarm(port: PortFixture) -> None:
+    request = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.NOSPACE)
+    code, message = await expect_error(maintenance.alarm(port.call, request))
+    assert code == UNIMPLEMENTED
     assert "dkv --quota" in message
-    assert (await maintenance.alarm(port.call, {"action": 2}))["alarms"] == []
+    request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE)
+    assert not (await maintenance.alarm(port.call, request)).alarms

@@ -1,36 +1,49 @@
-"""A response that is encoded in steps holds no more memory than its account knows."""
+"""Memory use and accounting while a large response is encoded and sent."""
 
 import asyncio
 import tracemalloc
 from collections.abc import Callable, Coroutine
 
 import pytest
+from google.protobuf.message import Message
 
 from dkv.etcd.budgets import Account, Budgets
-from dkv.etcd.call import Message
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.json_codec import write_json
 from dkv.etcd.transport.protobuf_codec import write_protobuf
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import MIB
 
-Writer = Callable[[str, Message, ResponseBody], Coroutine[None, None, None]]
+Writer = Callable[[Message, ResponseBody], Coroutine[None, None, None]]
+
+VALUE_COUNT = 16
+
+
+def encode_large_response(write: Writer) -> ResponseBody:
+    account = Account(Budgets().for_user("web"))
+    account.resize_response(VALUE_COUNT * MIB)
+    response = pb.RangeResponse(kvs=[pb.KeyValue(value=bytes(MIB))] * VALUE_COUNT)
+    body = ResponseBody(account)
+    asyncio.run(write(response, body))
+    return body
 
 
 @pytest.mark.parametrize("write", [write_protobuf, write_json])
-def test_encoded_values_are_freed_before_other_tasks_run(write: Writer) -> None:
-    async def encode() -> None:
-        account = Account(Budgets().of("web"))
-        account.resize_response(8 * MIB)
-        response = {"kvs": [{"value": bytes(MIB)} for _ in range(8)]}
-        writing = asyncio.create_task(write("RangeResponse", response, ResponseBody(account)))
-        while not writing.done():
-            allocated_bytes, _peak = tracemalloc.get_traced_memory()
-            assert allocated_bytes < 1.4 * account.held_bytes  # base64 adds a third
-            await asyncio.sleep(0)
-        await writing
-
-    tracemalloc.start()
+def test_large_values_are_not_buffered_in_encoded_form(write: Writer) -> None:
+    tracemalloc.start()  # Traces the encoded bytes, but not protobuf's own memory.
     try:
-        asyncio.run(encode())
+        body = encode_large_response(write)
+        buffered_bytes, _peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
+    assert body.size > VALUE_COUNT * MIB
+    assert buffered_bytes < MIB
+
+
+@pytest.mark.parametrize("write", [write_protobuf, write_json])
+def test_message_stays_charged_until_last_value_is_encoded(write: Writer) -> None:
+    body = encode_large_response(write)
+    for _chunk in body.chunks():
+        if body.size > 2 * MIB:
+            assert body.account.used_bytes > VALUE_COUNT * MIB
+    assert body.account.used_bytes < 2 * MIB

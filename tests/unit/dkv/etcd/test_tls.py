@@ -10,61 +10,64 @@ import pytest
 
 pytest.importorskip("cryptography", reason="cryptography is not installed")
 
+from click.testing import CliRunner
+
 from dkv.etcd.transport.tls import ServerTls
 from dkv.security.errors import CertificateError
+from dkv_cli.ctl.main import cli
 from tests.support.x509_authority import OtherAuthority
-from tests.unit.cli.certs.test_command import CertificateDirectory
-
-Pair = tuple[Path, Path]
 
 
-def names(tls: ServerTls, ca: Path, pair: Pair | None = None) -> tuple[str, str]:
-    """Return the names that client and server see of each other. Raises `ssl.SSLError`."""
+def handshake(tls: ServerTls, ca: Path, pair: tuple[Path, Path] | None = None) -> tuple[str, str]:
+    """Return the verified common names of server and client. Raises `ssl.SSLError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(ca)
     if pair:
         context.load_cert_chain(*pair)
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    client = context.wrap_bio(back, there, server_hostname="localhost")
-    server = tls.context.wrap_bio(there, back, server_side=True)
-    for end in (client, server) * 3:
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client = context.wrap_bio(to_client, to_server, server_hostname="localhost")
+    server = tls.context.wrap_bio(to_server, to_client, server_side=True)
+    for peer in (client, server) * 3:
         with suppress(ssl.SSLWantReadError):
-            end.do_handshake()
-    return name_in(client.getpeercert()), name_in(server.getpeercert())
+            peer.do_handshake()
+    return common_name(client.getpeercert()), common_name(server.getpeercert())
 
 
-def name_in(certificate: Any) -> str:
+def common_name(certificate: Any) -> str:
     return str(certificate["subject"][0][0][1]) if certificate else ""
 
 
-def test_of_dkvs_own_files_a_node_is_no_user_and_a_user_is_no_node(tmp_path: Path) -> None:
-    CertificateDirectory(tmp_path).make("cluster", "n1", "--etcd")
+def test_node_and_user_certificates_are_not_interchangeable(tmp_path: Path) -> None:
+    result = CliRunner().invoke(cli, ["certs", "cluster", "n1", "--etcd", f"--dir={tmp_path}"])
+    assert result.exit_code == 0, result.output
     ca = tmp_path / "etcd-ca.crt"
-    node, user = ((tmp_path / f"{x}.etcd.crt", tmp_path / f"{x}.etcd.key") for x in ("n1", "admin"))
+    node, user = (
+        (tmp_path / f"{name}.etcd.crt", tmp_path / f"{name}.etcd.key") for name in ("n1", "admin")
+    )
     tls = ServerTls(*node, ca)
-    assert names(tls, ca) == ("etcd port of dkv", "")
-    assert names(tls, ca, user) == ("etcd port of dkv", "admin")
+    assert handshake(tls, ca) == ("etcd port of dkv", "")
+    assert handshake(tls, ca, user) == ("etcd port of dkv", "admin")
     with pytest.raises(ssl.SSLError, match="purpose"):
-        names(tls, ca, node)
+        handshake(tls, ca, node)
     with pytest.raises(ssl.SSLError, match="purpose"):
-        names(ServerTls(*user, ca), ca)
+        handshake(ServerTls(*user, ca), ca)
 
 
 @pytest.mark.parametrize("is_rsa", [False, True])
-def test_chains_of_another_authority_work(tmp_path: Path, is_rsa: bool) -> None:
+def test_certificate_chains_from_external_ca_are_accepted(tmp_path: Path, is_rsa: bool) -> None:
     root = OtherAuthority(tmp_path, "root")
-    middle = OtherAuthority(tmp_path, "middle", root)
-    port, web = (middle.pair(name, is_rsa=is_rsa) for name in ("port", "web"))
-    for trusted in (root, middle):
-        assert names(ServerTls(*port, trusted.file), root.file, web) == ("port", "web")
-    assert names(ServerTls(*port, None), root.file, web) == ("port", "")
+    intermediate = OtherAuthority(tmp_path, "middle", root)
+    port, web = (intermediate.pair(name, is_rsa=is_rsa) for name in ("port", "web"))
+    for trusted in (root, intermediate):
+        assert handshake(ServerTls(*port, trusted.file), root.file, web) == ("port", "web")
+    assert handshake(ServerTls(*port, None), root.file, web) == ("port", "")
     with pytest.raises(ssl.SSLError):
-        names(ServerTls(*port, middle.file), root.file, root.pair("beside"))
+        handshake(ServerTls(*port, intermediate.file), root.file, root.pair("beside"))
 
 
-def test_new_files_count_once_they_are_whole(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_changed_files_are_loaded_only_when_all_are_valid(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = OtherAuthority(tmp_path, "old")
     new = OtherAuthority(tmp_path, "new")
@@ -87,41 +90,43 @@ def test_new_files_count_once_they_are_whole(
         if content is not None:
             path.write_bytes(content)
         tls.refresh()
-        assert names(tls, old.file, old_user) == ("first", "anna")
-    assert "keeps the TLS files that it had" in capsys.readouterr().err
+        assert handshake(tls, old.file, old_user) == ("first", "anna")
+    assert "keeps the TLS files that it had" in caplog.text
+    caplog.clear()
     tls.refresh()
-    assert capsys.readouterr().err == ""
+    assert not caplog.records
     ca.write_bytes(new.file.read_bytes())
     tls.refresh()
-    assert names(tls, new.file, new_user) == ("second", "bert")
+    assert handshake(tls, new.file, new_user) == ("second", "bert")
     with pytest.raises(ssl.SSLError):
-        names(tls, new.file, old_user)
+        handshake(tls, new.file, old_user)
 
 
-def test_the_end_of_a_certificate_is_told_daily_until_it_is_renewed(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_expiry_warning_repeats_daily_until_renewal(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     authority = OtherAuthority(tmp_path, "root")
     day_s = 86_400
     tls = ServerTls(*authority.pair("port", valid_s=40 * day_s + day_s // 2), None)
     now_s = int(time.time())
 
-    def said(days: int) -> str:
-        tls.warn_of_end(now_s + days * day_s)
-        return capsys.readouterr().err
+    def log_after_days(days: int) -> str:
+        caplog.clear()
+        tls.warn_if_expiring(now_s + days * day_s)
+        return caplog.text
 
-    assert said(10) == ""
-    assert "in 29 days" in said(11)
-    assert said(11) == ""
-    assert "in 28 days" in said(12)
-    assert "port.other.crt expired on" in said(41)
+    assert log_after_days(10) == ""
+    assert "in 29 days" in log_after_days(11)
+    assert log_after_days(11) == ""
+    assert "in 28 days" in log_after_days(12)
+    assert "port.other.crt expired on" in log_after_days(41)
     authority.pair("port", valid_s=100 * day_s)
     tls.refresh()
-    assert "warning" not in said(13)
-    assert "in 20 days" in said(79) + said(80)
+    assert log_after_days(13) == ""
+    assert "in 20 days" in log_after_days(79) + log_after_days(80)
 
 
-def test_bad_files_at_the_start_are_named(tmp_path: Path) -> None:
+def test_startup_error_names_the_invalid_file(tmp_path: Path) -> None:
     authority = OtherAuthority(tmp_path, "root")
     cert, key = authority.pair("port")
     with pytest.raises(CertificateError, match=r"port\.other\.crt and .*key values mismatch"):

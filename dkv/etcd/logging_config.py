@@ -1,0 +1,53 @@
+"""Logging configuration of the etcd port's process.
+
+The process writes each record to standard error as `[level, message]` in JSON. The parent node
+copies these lines to its own log, applying its format, level and rate limit. The node logs any
+other output, such as a traceback, as a warning.
+"""
+
+import json
+import logging
+import time
+
+_THROTTLE_INTERVAL_S = 10
+
+
+class _JsonFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return json.dumps([record.levelname.lower(), record.getMessage()])
+
+
+class _ThrottleFilter(logging.Filter):
+    """Passes one record per interval, and appends the number of records suppressed before it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._next_record_s = 0.0
+        self._suppressed_count = 0
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        now_s = time.monotonic()
+        if now_s < self._next_record_s:
+            self._suppressed_count += 1
+            return False
+        if self._suppressed_count:
+            record.msg = f"{record.msg} (and {self._suppressed_count} more warnings)"
+        self._next_record_s = now_s + _THROTTLE_INTERVAL_S
+        self._suppressed_count = 0
+        return True
+
+
+# For warnings that clients can trigger at will.
+throttled_logger = logging.getLogger("dkv.etcd.throttled")
+throttled_logger.addFilter(_ThrottleFilter())
+
+
+def configure_logging() -> None:
+    """Send the records of all `dkv.etcd` loggers to the parent node."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_JsonFormatter())
+    logger = logging.getLogger("dkv.etcd")
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    # Clients can trigger asyncio's warnings, and could flood the log with them.
+    logging.getLogger("asyncio").setLevel(logging.CRITICAL)
