@@ -73,4 +73,4 @@ def test_unclear_text_is_refused(text: bytes) -> None:
 @given(st.binary() | st.text().map(str.encode))
 def test_a_key_can_be_typed_as_it_is_printed(key: bytes) -> None:
     typed = escape(key).replace('"', r"\"")
-    assert parse_operation(f'get "{typed}"'.encode()).subject == key
+    assert parse_operation(f'get "{typed}"'.encode()).target == key
