@@ -31,7 +31,7 @@ from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
 
 # The properties that a compare can test, with the type of the operand.
-TARGETS: dict[str, type] = {
+TARGETS: dict[str, Any] = {
     "value": bytes,
     "version": int,
     "created": int,

@@ -150,7 +150,7 @@ class PendingRequest:
         keeps_op = kind.route != "write" or flags.reads
         self.op = first_op if keeps_op else None
         self.raw_op = raw_ops[0] if keeps_op else ()
-        self.op_names = list(map(ops.operation_name, raw_ops))
+        self.op_names = [raw[0] if raw[0] in OPERATIONS else ops.UNKNOWN for raw in raw_ops]
         self.op_count = len(raw_ops)
         self.is_serializable: bool = getattr(self.op, "serializable", False)
 

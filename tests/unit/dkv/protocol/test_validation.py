@@ -133,7 +133,7 @@ def test_the_fast_check_accepts_exactly_what_the_slow_one_does(op: str, given_: 
 
 
 def test_base64_text_is_not_accepted_as_bytes() -> None:
-    assert refusal("get", b"AAAA") is None
+    assert refusal("get", b"AAAA", True) is None
     assert refusal("get", "AAAA") is Code.BAD_REQUEST
 
 
