@@ -145,7 +145,7 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
     if seat is not None and seat.key != stolen.key and seat.disk_id:
         disks.append(seat.disk_id)  # with the same key it would really be the member
     for lie in lies(raft, stolen, dice):
-        boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot))
+        boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot_id))
         about = identity.cluster_id, identity.genesis_checksum, stolen.name, dice.choice(disks)
         envelope = Envelope(*about, *boots, raft.config.formed_checksum)
         yield node.actors.consensus.name, FromPeer(stolen.key, encode_frame(envelope, [lie]))

@@ -162,7 +162,7 @@ class ReadQueue:
         reads = self.queues[queue]
         while reads[0][0] <= state.applied_index and not self._unsent.is_full(queue[0]):
             _index, _deadline_us, batch, place, ops, caller = reads[0]
-            if queue[1] == "snapshot":
+            if queue[1] == "Snapshot":
                 self._keep_history()
             applied = state.applied_index
             steps = execute_read(state, ops[0], caller)

@@ -79,7 +79,7 @@ class Judge:
         elif entry.kind == EntryKind.EXPIRE:
             self.counts["expiries"] += len(model.expire(entry))
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
-            model.set_feature_level(read_level(entry.payload))
+            model.rise(read_level(entry.payload))
         now = model.revision, model.compacted, model.ttls, model.rules
         self._moments.append(Moment(entry.index, *now))
 

@@ -10,6 +10,7 @@ from dkv.errors import Code
 from dkv.messages.messages import (
     AdminCall,
     AdminResponse,
+    MemberAddress,
     PeerList,
     Propose,
     Read,
@@ -111,7 +112,7 @@ def test_a_nodes_certificate_allows_nothing_but_joining_under_its_own_name(op: R
 @pytest.mark.parametrize(("role", "given"), [("node", True), ("admin", True), ("writer", False)])
 def test_the_address_book_is_for_nodes_and_admins(role: str, given: bool) -> None:
     made = front(role)
-    members = (("n1", "h:1", b"K1", "h:2"), ("n9", "h:9", b"K9", ""))
+    members = (MemberAddress("n1", "h:1", b"K1", "h:2"), MemberAddress("n9", "h:9", b"K9", ""))
     made.handle(PeerList(members, ("n9",)))
     made.send(("introduce",), user="k")
     if not given:
