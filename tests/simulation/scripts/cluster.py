@@ -16,7 +16,7 @@ from dkv.protocol.schema import RawOp
 from tests.support.outcome import Outcome
 from tests.support.world import World
 
-KINDS = {name: kind for name, kind in vars(messages).items() if hasattr(kind, "_fields")}
+KINDS = {name: kind for name, kind in vars(messages).items() if isinstance(kind, type)}
 
 
 class Spoken(NamedTuple):
