@@ -1,7 +1,7 @@
-"""Generate `dkv/client/sync_methods.py`: the source of `async_methods.py` without coroutines.
+"""Generate `dkv/client/sync_methods.py` by removing `async` and `await` from `async_methods.py`.
 
-`make format` runs this, and formats the result. Editors and type checkers read only source text, so
-both clients need their methods written out.
+`make format` runs this script and formats the result. The methods are generated as source code,
+rather than at run time, so that editors and type checkers can see them.
 """
 
 import re
@@ -18,11 +18,11 @@ _HEADER = '''\
 
 def generate() -> str:
     """Return the text of the generated file, before it is formatted."""
-    _nothing, _docstring, code = SOURCE.read_text().split('"""', 2)
+    _before_docstring, _docstring, code = SOURCE.read_text().split('"""', 2)
     code = re.sub(r"\b(async|await) ", "", code)
-    return _HEADER + code.replace("AsyncIterator", "Iterator").replace(
-        "AsyncMethods", "SyncMethods"
-    )
+    code = code.replace("AsyncIterator", "Iterator")
+    code = code.replace("AsyncMethods", "SyncMethods")
+    return _HEADER + code
 
 
 if __name__ == "__main__":

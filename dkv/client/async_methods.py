@@ -1,7 +1,7 @@
-"""The methods that `AsyncClient` and `Client` share: those that consist only of calls.
+"""The request methods that `AsyncClient` and `Client` share.
 
-This is their only definition. `make format` writes `sync_methods.py` from it, by leaving out the
-words for coroutines. So nothing here may use asyncio.
+`make format` generates `sync_methods.py` from this module by removing the coroutine keywords, so
+nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
 """
 
 import operator
@@ -51,11 +51,16 @@ T = TypeVar("T")
 
 
 class AsyncMethods(ABC):
-    """Keys, transactions, history, leases, access and the cluster. A subclass makes the calls."""
+    """Methods for keys, transactions, history, leases, access control and the cluster.
+
+    A subclass implements `_call` to execute the requests.
+    """
 
     timeout: float
     consistency: str
-    _rng: Random = SystemRandom()  # draws the ids of leases; a forked child draws others
+    # Generates lease ids. `SystemRandom` has no state, so a forked child does not repeat its
+    # parent's ids.
+    _rng: Random = SystemRandom()
 
     ask = DeprecatedAlias("execute")
     read_level = DeprecatedWritableAlias("consistency")
@@ -71,36 +76,86 @@ class AsyncMethods(ABC):
         ttl: float | None = None,
         keep_lease: bool = False,
     ) -> Written:
-        """Set a key. With `expected`, only if the key is at that revision (0: only if it is
-        absent); otherwise it raises `ConditionFailed`.
+        """Set a key.
 
-        With `lease`, the key is deleted when that lease ends. With `ttl`, it gets a new lease of so
-        many seconds, which nobody renews. A put without these removes the key's lease, unless it
-        has `keep_lease`."""
+        At most one of `lease`, `ttl` and `keep_lease` may be given. Without any of them, the put
+        detaches the key from its current lease.
+
+        Args:
+            key: The key. Text is encoded as UTF-8.
+            value: The new value. Text is encoded as UTF-8.
+            expected: Write only if the key is at this revision, or with 0, if it does not exist.
+            lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
+            ttl: Delete the key after this many seconds, using a new lease that is not renewed.
+            keep_lease: Keep the key attached to its current lease.
+
+        Returns:
+            The revision of the put and of the store.
+
+        Raises:
+            ConditionFailed: The key is not at the revision `expected`.
+            Rejected: The lease does not exist, or the cluster is out of space.
+        """
         return await self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
 
     @deprecated_keyword("level", "consistency")
     async def get(
         self, key: Key, *, consistency: str | None = None, revision: int | None = None
     ) -> Item | None:
-        """Return the key's value with its revisions, or None if it does not exist. `revision`: as
-        it was then; raises `Compacted` if that is too long ago."""
+        """Read one key.
+
+        Args:
+            key: The key. Text is encoded as UTF-8.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            revision: Read as of this revision. Default: the latest.
+
+        Returns:
+            The item, or None if the key does not exist.
+
+        Raises:
+            Compacted: The revision has been compacted.
+        """
         return await self._call(calls.get(key, consistency or self.consistency, revision))
 
     async def delete(self, key: Key, *, expected: int | None = None) -> Deleted:
-        """Delete a key if it exists. With `expected`, only if it is at that revision; otherwise it
-        raises `ConditionFailed`."""
+        """Delete a key if it exists.
+
+        Args:
+            key: The key.
+            expected: Delete only if the key is at this revision.
+
+        Returns:
+            A result whose `count` is 1, or 0 if the key did not exist.
+
+        Raises:
+            ConditionFailed: The key is not at the revision `expected`.
+        """
         return await self._call(calls.delete(key, expected))
 
     async def delete_range(
         self, start: Key, end: Key = b"", *, limit: int | None = None
     ) -> Deleted:
-        """Delete the keys from `start` to before `end`, in one revision. If there are more than
-        `limit`, only the first are deleted, and the result has `more`."""
+        """Delete a range of keys in one revision.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If empty, the range has no upper bound.
+            limit: The maximum number of keys to delete. The cluster also has a limit of its own.
+
+        Returns:
+            The number of deleted keys, and in `more` whether keys remain because of a limit.
+        """
         return await self._call(calls.delete_range(start, end, limit))
 
     async def delete_prefix(self, prefix: Key) -> int:
-        """Delete all keys with this prefix, in several steps. Returns their number."""
+        """Delete all keys under a prefix. Many keys take several steps, so this is not atomic.
+
+        Args:
+            prefix: The prefix.
+
+        Returns:
+            The number of deleted keys.
+        """
         count = 0
         more = True
         while more:
@@ -117,21 +172,48 @@ class AsyncMethods(ABC):
         consistency: str | None = None,
         **options: Unpack[PageOptions],
     ) -> Page:
-        """Return one page of the keys with a prefix or in a range. The options are:
+        """Read one page of the keys under a prefix or in a range.
 
-        - `start`, `end`: the keys from `start` to before `end`, instead of a prefix.
-        - `limit`: the most keys in a page. `token`: that of the previous page.
-        - `revision`: read as of this one; raises `Compacted` if that is too long ago.
-        - `keys_only`: no values. `count_only`: no items.
-        - `full`: see `Item`. `total`: see `Page`."""
+        Args:
+            prefix: The prefix. It excludes `start` and `end`.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            **options: The keyword arguments below.
+
+        Keyword Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If empty, the range has no upper bound.
+            limit: The maximum number of keys in the page.
+            token: The `token` of the previous page.
+            revision: Read as of this revision. Default: the latest.
+            keys_only: Omit the values.
+            count_only: Omit the items, and only count the keys.
+            full: Include all metadata in each `Item`.
+            total: Also count the keys of all later pages, in `Page.total`.
+
+        Returns:
+            The page.
+
+        Raises:
+            Compacted: The requested revision, or the token's revision, has been compacted.
+        """
         return await self._call(calls.page(prefix, consistency or self.consistency, options))
 
     @deprecated_keyword("level", "consistency")
     async def list(
         self, prefix: Key | None = None, **options: Unpack[ListOptions]
     ) -> AsyncIterator[Item]:
-        """Yield all keys with a prefix or in a range, as of the first page's revision. Options are
-        those of `page`."""
+        """Iterate over all keys under a prefix or in a range, fetching pages as needed.
+
+        Args:
+            prefix: The prefix.
+            **options: The keyword arguments of `page`. `limit` sets the page size.
+
+        Yields:
+            The items in key order, all as of the first page's revision.
+
+        Raises:
+            Compacted: That revision was compacted before the last page was read.
+        """
         while True:
             page = await self.page(prefix, **options)
             for item in page.items:
@@ -142,7 +224,18 @@ class AsyncMethods(ABC):
 
     @deprecated_keyword("level", "consistency")
     async def count(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> int:
-        """Return the number of keys with a prefix or in a range. Options are those of `page`."""
+        """Count the keys under a prefix or in a range.
+
+        Args:
+            prefix: The prefix.
+            **options: The keyword arguments of `page`.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            Compacted: The requested revision has been compacted.
+        """
         options["count_only"] = True
         page = await self.page(prefix, **options)
         return page.count
@@ -157,37 +250,70 @@ class AsyncMethods(ABC):
         *,
         consistency: str | None = None,
     ) -> Outcome:
-        """Execute `then` if all compares in `when` hold, else `otherwise`: atomically, and in one
-        revision.
+        """Execute a transaction atomically, in one revision.
 
-        Each list has at most 128 elements. Raises `Invalid` if a key would be changed twice, or
-        more than 4,096 keys would be. `consistency` counts only if neither branch writes."""
+        Args:
+            when: The conditions, built with `If`.
+            then: The operations to execute if all conditions hold, built with `Do`.
+            otherwise: The operations to execute if any condition fails.
+            consistency: As for `get`. It applies only if neither branch writes.
+
+        Returns:
+            The outcome, which is true if the conditions held.
+
+        Raises:
+            Invalid: A list has more than 128 elements, a key would be changed twice, or more than
+                4,096 keys would be changed.
+        """
         return await self._call(
             txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency)
         )
 
     async def add(self, key: Key, by: int = 1) -> int:
-        """Add to a value that is a decimal integer, and return the sum. An absent key counts as 0.
-        Raises `ConditionFailed` if the value or the sum is no integer of 64 bits."""
+        """Atomically add to a counter that is stored as a decimal integer.
+
+        Args:
+            key: The counter's key. A missing key counts as 0.
+            by: The amount to add, which may be negative.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ConditionFailed: The old or the new value is not a 64-bit integer.
+        """
         return await self._call(calls.add(key, by))
 
     async def copy(self, prefix: Key, to: Key, *, move: bool = False) -> int:
-        """Copy or move all keys with a prefix in one revision, and return their number. Only a move
-        keeps leases. Raises `Invalid` beyond 4,096 keys (2,048 for a move) or 1 MiB of values.
+        """Copy or move all keys under a prefix, in one revision.
 
-        It first looks at the keys that it would overwrite, and raises `ConditionFailed` if one of
-        them would lose its lease. `Do.copy` does not look."""
+        Unlike `Do.copy`, this first checks that no overwritten key would lose its lease.
+
+        Args:
+            prefix: The source prefix.
+            to: The destination prefix.
+            move: Delete the source keys. Moved keys keep their leases, but copies have none.
+
+        Returns:
+            The number of keys copied or moved.
+
+        Raises:
+            ConditionFailed: A destination key would be detached from its lease.
+            Invalid: There are more than 4,096 keys (2,048 for a move) or 1 MiB of values.
+        """
         request = calls.copy(prefix, to, move)
         prefix = as_bytes(prefix)
         to = as_bytes(to)
-        leases: dict[bytes, int] = {}  # that the copies will have
+        # Maps each destination key to the lease that it will have after the copy.
+        leases: dict[bytes, int] = {}
         page = None
         while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
             page = await self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)))
             leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
         page = None
         while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
-            end = end_of_prefix(max(leases))  # no longer than a key may be
+            # Appending a zero byte instead could exceed the maximum key length.
+            end = end_of_prefix(max(leases))
             page = await self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
@@ -198,9 +324,20 @@ class AsyncMethods(ABC):
     async def update(
         self, key: Key, change: Callable[[bytes | None], Key | None], *, tries: int = 100
     ) -> Written:
-        """Replace a value by `change(value)`; None means absent, and the lease stays. If another
-        client was faster, `change` is called again. Raises `ConditionFailed` after `tries`
-        times."""
+        """Read, modify and write a key with compare-and-swap. The key keeps its lease.
+
+        Args:
+            key: The key.
+            change: Maps the old value to the new value, where None means that the key does not
+                exist. It is called again if another client changes the key first.
+            tries: The maximum number of attempts.
+
+        Returns:
+            The revision of the write and of the store.
+
+        Raises:
+            ConditionFailed: Every attempt conflicted with another write.
+        """
         for _ in range(tries):
             item = await self.get(key, consistency=LINEARIZABLE)
             value, lease = (item.value, item.lease) if item else (None, 0)
@@ -212,13 +349,31 @@ class AsyncMethods(ABC):
     # -- history ----------------------------------------------------------------------------------
     @deprecated_keyword("level", "consistency")
     def history(self, key: Key, *, consistency: str | None = None) -> AsyncIterator[Event]:
-        """Yield the puts and deletes of a key, the newest first, as far as they are not
-        compacted."""
+        """Iterate over the changes of a key that have not been compacted.
+
+        Args:
+            key: The key.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+
+        Returns:
+            An iterator of put and delete events, newest first.
+        """
         return self._all_parts(partial(calls.history, key, consistency or self.consistency))
 
     def diff(self, prefix: Key, first: int, second: int = 0) -> AsyncIterator[Difference]:
-        """Yield (`Item` at revision `first`, `Item` at `second`) for each key with a prefix whose
-        value or lease differs. None: the key was absent. `second` 0 is now. Raises `Compacted`."""
+        """Compare the keys under a prefix at two revisions.
+
+        Args:
+            prefix: The prefix.
+            first: The first revision.
+            second: The second revision, or 0 for the latest.
+
+        Returns:
+            An iterator with the old and new item of each key whose value or lease differs.
+
+        Raises:
+            Compacted: One of the revisions has been compacted.
+        """
         return self._diff(prefix, first, second, self.consistency)
 
     async def _diff(
@@ -244,9 +399,20 @@ class AsyncMethods(ABC):
                 yield Difference(old, new)
 
     async def revert(self, key: Key, revision: int) -> Written:
-        """Make a key what it was at a revision, by a new put or delete. Raises `Compacted`, or
-        `Rejected` if the key had a lease then that has ended since, or `ConditionFailed` if the put
-        would take the key from the lease that it has now."""
+        """Restore a key to its state at an earlier revision, with a new put or delete.
+
+        Args:
+            key: The key.
+            revision: The revision to restore.
+
+        Returns:
+            The revision of the new write and of the store.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            ConditionFailed: The key changed concurrently, or would lose its current lease.
+            Rejected: The lease that the key had at that revision no longer exists.
+        """
         calls.check_revision(revision)
         old = await self.get(key, consistency=LINEARIZABLE, revision=revision)
         item = await self.get(key, consistency=LINEARIZABLE)
@@ -258,9 +424,22 @@ class AsyncMethods(ABC):
         raise ConditionFailed(Code.CONDITION_FAILED, "the key has just changed: look at it again")
 
     async def revert_prefix(self, prefix: Key, revision: int) -> int:
-        """Make the keys with a prefix what they were at a revision, and return how many changed.
-        Keys that had or have a lease are left alone. Each step of 128 keys or 256 KiB is atomic.
-        Raises `ConditionFailed` if a key changes meanwhile."""
+        """Restore the keys under a prefix to their state at an earlier revision.
+
+        Keys that had or have a lease are skipped. The keys are written in atomic batches of up to
+        128 keys or 256 KiB.
+
+        Args:
+            prefix: The prefix.
+            revision: The revision to restore.
+
+        Returns:
+            The number of changed keys.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            ConditionFailed: A key changed concurrently. Earlier batches remain applied.
+        """
         pairs = self._diff(prefix, revision, 0, LINEARIZABLE)
         changed = [pair async for pair in pairs if not any(item and item.lease for item in pair)]
         done = 0
@@ -276,28 +455,66 @@ class AsyncMethods(ABC):
 
     # -- leases by their ids ----------------------------------------------------------------------
     async def grant(self, ttl: float) -> int:
-        """Grant a lease for `ttl` seconds (at least 2) that nobody renews, and return its id."""
+        """Grant a lease. Unlike `lease`, this does not renew it automatically.
+
+        Args:
+            ttl: The time to live, in seconds. The cluster raises it to at least 2.
+
+        Returns:
+            The lease id.
+
+        Raises:
+            Invalid: `ttl` is out of range.
+        """
         return await self._call(calls.grant(txn.generate_lease_id(self._rng), ttl))
 
     async def renew(self, lease: HasId | int) -> float:
-        """Renew a lease once. Returns its TTL in seconds, or 0 if it has ended."""
+        """Renew a lease once.
+
+        Args:
+            lease: The lease or its id.
+
+        Returns:
+            The lease's TTL in seconds, or 0 if the lease does not exist.
+        """
         return await self._call(calls.renew(lease))
 
     async def revoke(self, lease: HasId | int) -> int:
-        """End a lease, and return the number of keys that were deleted. Raises `Rejected` with the
-        code `NO_SUCH_LEASE` if it has ended before."""
+        """Revoke a lease and delete its keys.
+
+        Args:
+            lease: The lease or its id.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
+        """
         return await self._call(calls.revoke(lease))
 
     def leases(self) -> AsyncIterator[LeaseInfo]:
-        """Yield all leases, each with its first four keys."""
+        """List all leases.
+
+        Returns:
+            An iterator of leases, each with its first four keys.
+        """
         return self._all_parts(partial(calls.leases, 0, self.consistency))
 
     async def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
-        """Return a lease with all its keys, or None if it has ended."""
+        """Look up one lease.
+
+        Args:
+            lease: The lease or its id.
+
+        Returns:
+            The lease with all its keys, or None if it does not exist.
+        """
         lease = calls.lease_id(lease)
         token = b""
         keys: tuple[bytes, ...] = ()
-        while lease:  # 0 would ask for all leases
+        # Never send the id 0, which would list all leases.
+        while lease:
             found, token = await self._call(calls.leases(lease, self.consistency, token))
             if not found:
                 break
@@ -308,19 +525,38 @@ class AsyncMethods(ABC):
 
     # -- space -----------------------------------------------------------------------------------
     async def compact(self, revision: int | None = None, *, keep: int | None = None) -> int:
-        """Delete history before `revision`, or all but the newest `keep` revisions (default 0).
-        Returns the first revision that can still be read. Needs the role admin."""
+        """Delete old revisions.
+
+        Args:
+            revision: Delete the history before this revision.
+            keep: Instead, keep this many of the newest revisions. Default: 0.
+
+        Returns:
+            The oldest revision that can still be read.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         return await self._call(calls.compact(revision, keep))
 
     @deprecated_keyword("level", "consistency")
     async def space(
         self, prefix: Key = b"", *, depth: int = 1, consistency: str | None = None
     ) -> tuple[SpaceRow, ...]:
-        """Return the number and bytes of keys, by the first `depth` levels of their names after
-        `prefix`."""
+        """Report storage use by key prefix, like `du`.
+
+        Args:
+            prefix: Include only the keys under this prefix.
+            depth: Group keys by this many slash-separated components after `prefix`.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+
+        Returns:
+            One row per group, sorted by name.
+        """
         rows = self._all_parts(partial(calls.space, prefix, depth, consistency or self.consistency))
         totals: dict[bytes, SpaceRow] = {}
-        async for row in rows:  # every part may have the same names again
+        # The same prefix may occur in several pages.
+        async for row in rows:
             before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
             totals[row.name] = SpaceRow(row.name, *map(operator.add, before[1:], row[1:]))
         return tuple(sorted(totals.values()))
@@ -328,16 +564,34 @@ class AsyncMethods(ABC):
     # -- access ----------------------------------------------------------------------------------
     @deprecated_keyword("level", "consistency")
     async def access(self, *, consistency: str | None = None) -> AccessList:
-        """Return the grants and revocations: all for an admin, else those of the own name."""
+        """Read the access control rules.
+
+        Args:
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+
+        Returns:
+            All rules for an admin, and otherwise the rules for the client's own certificate name.
+        """
         return await self._call(calls.access(consistency or self.consistency))
 
     async def access_grant(self, name: str, *, read: Prefixes = (), write: Prefixes = ()) -> bool:
-        """Let a certificate name read, or read and write, the keys with these prefixes ("": all
-        keys). From its first grant on, the name has only its grants. Up to 256 prefixes, or 64 KiB,
-        take effect at the same moment.
+        """Give a principal access to the keys under some prefixes.
 
-        Like all changes of access, it needs the role admin, and returns whether anything changed.
-        Raises `Invalid` without a prefix, or if the cluster's grants would become too large."""
+        From its first grant on, the principal is limited to its grants. Up to 256 prefixes, or
+        64 KiB, take effect atomically.
+
+        Args:
+            name: The principal: a certificate name or a user name.
+            read: One or more prefixes that it may read. An empty prefix covers all keys.
+            write: One or more prefixes that it may read and write.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            Invalid: No prefix was given, or the cluster's grants would become too large.
+        """
         changes = calls.change_grants("access_grant", name, read, write)
         if not changes:
             raise Invalid(Code.BAD_REQUEST, "a grant needs a prefix in `read` or `write`")
@@ -346,90 +600,212 @@ class AsyncMethods(ABC):
     async def access_remove(
         self, name: str, *, read: Prefixes | None = None, write: Prefixes | None = None
     ) -> bool:
-        """Remove exactly these grants of a name; without `read` and `write`, all. A name whose last
-        grant is removed may do nothing."""
+        """Remove some grants of a principal, or all if neither `read` nor `write` is given.
+
+        A principal whose last grant is removed has no access. See also `access_forget`.
+
+        Args:
+            name: The principal.
+            read: The exact prefixes of the read grants to remove.
+            write: The exact prefixes of the write grants to remove.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         if read is None and write is None:
             return await self._call(calls.change_access("access_remove", name))
         read, write = (() if given is None else given for given in (read, write))
         return any(await self._call_batch(calls.change_grants("access_remove", name, read, write)))
 
     async def access_forget(self, name: str) -> bool:
-        """Remove a name and its grants. It has what its role gives again, unless grants are
-        required. Its revocations stay."""
+        """Remove a principal from the list of grants.
+
+        The principal regains the permissions of its role, unless grants are required. Its revoked
+        certificates stay revoked.
+
+        Args:
+            name: The principal.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         return await self._call(calls.change_access("access_forget", name))
 
     async def access_require(self, on: bool) -> bool:
-        """Set whether a name without grants has nothing (True), or what its role gives."""
+        """Set whether principals other than admins need grants.
+
+        Args:
+            on: If true, a principal without grants has no access. Otherwise it has the permissions
+                of its role.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         return await self._call(calls.change_access("access_require", on))
 
     async def access_revoke(
         self, name: str, *, serial: int, until: int, key: bytes | None = None
     ) -> bool:
-        """Revoke the certificates of a name that were made up to `serial` (Unix ms), and all
-        certificates of a public `key` (32 bytes). They must all have ended at `until` (Unix
-        seconds). It needs no session, so after a retry it may return False.
+        """Revoke certificates.
 
-        Prefer `dkvctl certs revoke`: it also keeps the authority from renewing the key."""
+        Prefer `dkvctl certs revoke`, which also stops the authority from renewing the key.
+
+        Args:
+            name: The name in the certificates.
+            serial: Revoke the certificates issued up to this time, in Unix milliseconds.
+            until: A time by which all these certificates have expired, in Unix seconds.
+            key: Also revoke all certificates for this 32-byte public key.
+
+        Returns:
+            Whether anything changed. This call is not deduplicated, so it may return False after
+            an internal retry.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         return await self._call(calls.change_access("access_revoke", name, serial, until, key))
 
     async def access_user(self, name: str, role: str, password_hash: str | None = None) -> bool:
-        """Let a name use the etcd port with a role: admin, writer or reader. The role "" removes
-        the user. `password_hash` is what `nacl.pwhash.argon2id.str` makes; "" takes the password
-        away, and None leaves it as it is."""
+        """Create, change or remove a user of the etcd-compatible port.
+
+        Args:
+            name: The user name.
+            role: "admin", "writer" or "reader". An empty string removes the user.
+            password_hash: A hash from `nacl.pwhash.argon2id.str`. An empty string removes the
+                password, and None leaves it unchanged.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         return await self._call(calls.change_access("access_user", name, role, password_hash))
 
     # -- the cluster -----------------------------------------------------------------------------
     async def members(self) -> ClusterInfo:
-        """Return the members, leader, term and limits, as the node that answers knows them."""
+        """Describe the cluster.
+
+        Returns:
+            The members, leader, term and limits, as the responding node knows them.
+        """
         return await self._call(calls.members())
 
     async def status(self, endpoint: int | None = None) -> NodeStatus:
-        """Return the status of a node: of any node, or of the endpoint with this number (from 0, in
-        the order of `endpoints`)."""
+        """Read one node's diagnostics.
+
+        Args:
+            endpoint: The node's index in the client's `endpoints`. Default: any node.
+
+        Returns:
+            The status of each of the node's components.
+        """
         return await self._call(calls.status(endpoint))
 
     async def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
-        """Send any operation of docs/protocol.md, such as `member_list`, and return its result as
-        that page describes it. Arguments are given in their order or by name:
-        `ask("member_add", "n4", learner=True)`."""
+        """Execute any protocol operation, as in `execute("member_add", "n4", learner=True)`.
+
+        Args:
+            op: The name of an operation in docs/protocol.md.
+            *args: Its arguments, by position.
+            **kwargs: Its arguments, by name.
+
+        Returns:
+            The raw result, as docs/protocol.md describes it.
+
+        Raises:
+            TypeError: The operation or an argument is unknown.
+        """
         return await self._call(calls.execute(op, args, kwargs))
 
     async def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
-        """As `execute`, but return the store's revision too. `timeout` (seconds) replaces the client's
-        for this call. The `body` of a transaction may be a `dkv.protocol.txn.Txn`."""
+        """Execute any protocol operation like `execute`, and also return the store's revision.
+
+        Args:
+            op: The name of an operation in docs/protocol.md.
+            timeout: The timeout for this call, in seconds. Default: the client's.
+            **kwargs: The arguments. A transaction's `body` may be a `dkv.protocol.txn.Txn`.
+
+        Returns:
+            The raw result and the revision.
+
+        Raises:
+            TypeError: The operation or an argument is unknown.
+        """
         return await self._call(txn.request(op, timeout, kwargs))
 
     @deprecated_keyword("level", "consistency")
     async def state_hash(self, index: int = 0, *, consistency: str | None = None) -> StateHash:
-        """Return `index` and `hash`: the state hash of the node that answers, after a log entry (0:
-        the last one applied). It must be the same on all nodes."""
+        """Read the responding node's state hash. All nodes must agree on it for a given index.
+
+        Args:
+            index: One of the last 4,096 applied log indexes, or 0 for the latest.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+
+        Returns:
+            The index, and the hash of the state after that entry.
+        """
         return await self._call(calls.state_hash(index, consistency or self.consistency))
 
     @deprecated_keyword("level", "consistency")
     async def snapshot_part(
         self, *, consistency: str | None = None, **fields: int | bytes
     ) -> SnapshotPart:
-        """Return a part of a backup. Needs the role admin. The fields are those of op `snapshot` in
-        docs/protocol.md.
+        """Read one part of a backup.
 
-        With a linearizable read, any node can give the next part. With a serializable one, a node
-        that has not applied the backup's entry yet refuses."""
+        Args:
+            consistency: With "linearizable", any node can serve the next part. With
+                "serializable", a node that is behind the backup's log index rejects the request.
+            **fields: The arguments of the `snapshot` operation in docs/protocol.md. The first
+                part needs none.
+
+        Returns:
+            Stored key versions, and the position of the next part.
+
+        Raises:
+            Denied: The client is not an admin.
+            Compacted: History that the backup needs has been compacted.
+        """
         return await self._call(calls.snapshot_part(fields, consistency or self.consistency))
 
     async def tail(self, **fields: Any) -> TailPage:
-        """Return entries that the answering node applied last. Needs the role admin. The
-        fields and the result are those of `tail` in docs/protocol.md.
+        """Read the log entries that the responding node has applied most recently.
 
-        To follow one node, use a client with one endpoint and `pin`. `wait_ms` should be at most
-        1,000, because the client asks again after 1.5 s without an answer."""
+        To follow one node, use a client with a single endpoint and `pin`.
+
+        Args:
+            **fields: The arguments of the `tail` operation in docs/protocol.md. Keep `wait_ms` at
+                or below 1,000, because the client retries after 1.5 s without a response.
+
+        Returns:
+            The entries, and the node's log positions.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
         return await self._call(calls.tail(fields))
 
     async def tails(self, **fields: Any) -> AsyncIterator[TailPage]:
-        """Yield the results of `tail` one after the other, each continuing after the last one. If
-        there is nothing new for a second, the result has no items.
+        """Follow the applied log entries by calling `tail` repeatedly.
 
-        Raises `RequestError` if a call fails. To continue, call it again with `after` of the last
-        result."""
+        Args:
+            **fields: As for `tail`.
+
+        Yields:
+            Consecutive pages. After a second without new entries, the page has no items.
+
+        Raises:
+            RequestError: A call failed. To resume, pass the `after` of the last page.
+        """
         fields = {"wait_ms": calls.TAIL_WAIT_MS, **fields}
         while True:
             page = await self.tail(**fields)
@@ -449,7 +825,7 @@ class AsyncMethods(ABC):
                 return
 
     async def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
-        """Make several calls, and return their results. A subclass lets them share a message."""
+        """Execute several calls and return their results. Subclasses batch them into a message."""
         return [await self._call(request) for request in requests]
 
     @abstractmethod

@@ -1,8 +1,8 @@
-"""The thread on which a `Client` runs its leases, watches and locks.
+"""The background thread on which a synchronous `Client` runs its leases, watches and locks.
 
-They are written once, as coroutines. The thread has its own event loop and `AsyncClient`, so leases
-are renewed while the application computes or waits. It starts at first use. It is a real
-thread also with gevent (`gevent_compat.py`).
+These features are implemented only as coroutines. The thread has its own event loop and its own
+`AsyncClient`, so leases are renewed even while the application computes or blocks. It starts on
+first use, and is a real OS thread even under gevent (`gevent_compat.py`).
 """
 
 import asyncio
@@ -31,37 +31,52 @@ from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 
 T = TypeVar("T")
-_CLEANUP_GRACE_S = (
-    0.25  # an interrupted release is waited for so long, in case the program then ends
-)
+# How long to keep waiting for a cleanup after Ctrl-C, because the program may exit next.
+_CLEANUP_GRACE_S = 0.25
 _IN_FINALISER = "a finaliser cannot wait for a lease, lock or watch: use it outside of `__del__`"
 
 
 class BackgroundRunner:
+    """Runs coroutines on the background thread for blocking callers.
+
+    Attributes:
+        kv: The client that the coroutines use.
+    """
+
     def __init__(self, kv: AsyncClient) -> None:
         self.kv = kv
-        # a signal handler may enter it again
+        # The lock is reentrant, because a signal handler may use the client too.
         self._mutex = RLock()
         self._is_closed = False
         self._thread: _LoopThread | None = None
         register_fork_handler(self)
 
     def after_fork(self) -> None:
+        """Forget the parent's thread, which does not exist in a forked child."""
         if self._thread is not None:
             self._thread.finalizer.detach()
-            self._thread.finished.set()  # greenlets that wait for it outlive the fork
+            # Greenlets survive the fork, and some may be waiting for the thread.
+            self._thread.finished.set()
             keep_for_parent(self._thread)
         self._mutex = RLock()
         self._thread = None
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run a coroutine function and wait for its result. An interruption cancels it, and waits
-        until it has cleaned up."""
+        """Run a coroutine function and return its result.
+
+        If the caller is interrupted, this cancels the coroutine and waits for it to clean up.
+
+        Raises:
+            Rejected: The client is closed, or the caller is a finalizer on the background thread.
+        """
         with self._mutex:
-            if self._is_closed or sys.is_finalizing():  # then Python has stopped the thread
+            # During interpreter shutdown, the background thread no longer runs.
+            if self._is_closed or sys.is_finalizing():
                 raise closed_error()
-            thread = self._thread = self._thread or _LoopThread(self)
-        if self._is_closed:  # by a signal handler, perhaps before the thread was known
+            thread = self._thread or _LoopThread(self)
+            self._thread = thread
+        # A signal handler may have called `close` before the new thread was stored.
+        if self._is_closed:
             self.close()  # type: ignore[unreachable]
         if thread.id == thread_id():
             raise Rejected(Code.LOST, _IN_FINALISER)
@@ -76,27 +91,33 @@ class BackgroundRunner:
         return job.result()
 
     def run_cleanup(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a coroutine function that releases something, unless the client is closed. An
-        interruption ends only the wait for it. It may run twice.
+        """Run a coroutine function that releases a resource, unless the client is closed.
 
-        The garbage collector may leave a `with` block on the loop's thread, which cannot wait."""
+        If the caller is interrupted, the cleanup continues in the background. It must be
+        idempotent, because it may then run twice.
+        """
         try:
             if (thread := self._thread) and thread.id == thread_id():
+                # Garbage collection can exit a `with` block on the background thread, which cannot
+                # wait for itself.
                 thread.call_soon(_Job(thread, work).begin)
             else:
                 self.run(work)
         except Rejected:
             pass
         except BaseException:
-            if thread := self._thread:  # it may not have got the work yet
+            # The interruption may have come before the job was submitted.
+            if thread := self._thread:
                 job = _Job(thread, work)
                 thread.call_soon(job.begin)
                 job.finished.wait(_CLEANUP_GRACE_S)
             raise
 
     def close(self) -> None:
+        """Close the background client, and wait for the thread to exit."""
         with self._mutex:
-            self._is_closed, thread = True, self._thread
+            self._is_closed = True
+            thread = self._thread
         if thread is not None and not sys.is_finalizing():
             thread.call_soon(thread.stopping.set)
             thread.finalizer.detach()
@@ -105,11 +126,13 @@ class BackgroundRunner:
 
 
 class _Selector(selectors.PollSelector):
+    """A selector that bypasses gevent's monkey patching."""
+
     _selector_cls = unpatched("select", "poll")
 
 
 class _LoopThread:
-    """Runs a loop until `stopping` is set, or its owner is collected."""
+    """Runs an event loop until `stopping` is set or the owner is garbage collected."""
 
     def __init__(self, owner: BackgroundRunner) -> None:
         self._kv = owner.kv
@@ -118,9 +141,10 @@ class _LoopThread:
         self.id = 0
         self.loop = asyncio.SelectorEventLoop(_Selector())
         self._callbacks: deque[Callable[[], None]] = deque()
-        pipe = WakePipe()  # it is closed when the loop gives it up
+        # Only the loop holds a strong reference to the pipe, so the pipe is closed with the loop.
+        pipe = WakePipe()
         self._pipe = weakref.ref(pipe)
-        self.loop.add_reader(pipe.descriptor, self._work, pipe)
+        self.loop.add_reader(pipe.descriptor, self._run_callbacks, pipe)
         self.finalizer = weakref.finalize(owner, self.call_soon, self.stopping.set)
         self.finalizer.atexit = False
         start_thread(self._run)
@@ -129,7 +153,7 @@ class _LoopThread:
     def _run(self) -> None:
         self.id = thread_id()
         try:
-            # Not the runner's `run`: it would leave this thread in `threading.enumerate` for ever.
+            # `Runner.run` would leave this thread listed in `threading.enumerate` forever.
             with asyncio.Runner(loop_factory=lambda: self.loop):
                 self.loop.run_until_complete(self.stopping.wait())
                 self.loop.run_until_complete(self._kv.close())
@@ -137,28 +161,33 @@ class _LoopThread:
             self.finished.set()
 
     def call_soon(self, function: Callable[[], None]) -> None:
-        """Have the loop call a function, unless it has ended. Any thread may do this.
+        """Schedule a function on the loop from any thread. Do nothing if the loop is closed.
 
-        The loop's own `call_soon_threadsafe` would swallow the `TimeoutError` of an alarm."""
+        asyncio's `call_soon_threadsafe` would swallow a `TimeoutError` from a SIGALRM handler.
+        """
         if pipe := self._pipe():
             self._callbacks.append(function)
             pipe.wake()
 
-    def _work(self, pipe: WakePipe) -> None:
+    def _run_callbacks(self, pipe: WakePipe) -> None:
         pipe.clear()
         while self._callbacks:
             self._callbacks.popleft()()
 
 
 class _Job(Generic[T]):
-    """A coroutine that runs on the loop's thread, and for which another thread waits. Unlike with
-    `concurrent.futures`, the two share no lock."""
+    """A coroutine that runs on the background thread while another thread waits for it.
+
+    Unlike with `concurrent.futures`, the threads share no lock that an interrupted waiter could
+    leave locked.
+    """
 
     def __init__(self, thread: _LoopThread, work: Callable[[], Awaitable[T]]) -> None:
         self._thread = thread
         self._work = work
         self._task: asyncio.Task[T] | None = None
         self.finished = SharedEvent()
+        # The list holds at most one result, which may be None.
         self._results: list[T] = []
         self._error: BaseException | None = None
 
@@ -180,16 +209,17 @@ class _Job(Generic[T]):
             self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:
-        """Cancel the task after its first step, in which a release begins its revoke."""
+        """Cancel the task, but only after its first step, in which a cleanup starts its request."""
         if self._task is None:
             self._finish()
         else:
             self._thread.loop.call_soon(self._task.cancel)
 
     def _finish(self, task: asyncio.Task[T] | None = None) -> None:
-        """Keep only the outcome. Freeing a task runs a finaliser, which would swallow a Ctrl-C."""
+        """Store the task's outcome, and wake the waiting thread."""
         if task is not None and not task.cancelled():
             self._error = task.exception()
             self._results = [] if self._error else [task.result()]
+        # Free the task on this thread. On the main thread, its finalizer could swallow a Ctrl-C.
         self._task = None
         self.finished.set()

@@ -1,10 +1,12 @@
-"""The bundle: one secret file with all that a client needs to connect. Nodes do not use it.
+"""Credential bundles: one secret file with everything that a client needs to connect.
 
-    # comment lines
-    endpoints: HOST:PORT,HOST:PORT      may be absent
-    the text of NAME.cert, then of NAME.key, then of the trust file
+A bundle contains, in this order:
 
-So the first certificate is the client's, and the others are those of the servers.
+- comment lines that start with `#`;
+- optionally, a line `endpoints: HOST:PORT,HOST:PORT`;
+- the client's certificate;
+- the client's secret key;
+- the trust file, which holds the certificate authority's public key and the server certificates.
 """
 
 import os
@@ -29,9 +31,9 @@ _LABELS = (LABEL, KEY_LABEL, AUTHORITY_LABEL)
 
 
 class BundleText:
-    """A bundle that was given as text. Unlike a string, it never shows its key when printed."""
+    """A bundle's contents, passed instead of a path. Printing it never reveals the key."""
 
-    # Not a dataclass: importing that module would slow down the start of every dkvctl command.
+    # Importing `dataclasses` would slow down the start of every dkvctl command.
     def __init__(self, content: bytes) -> None:
         self.content = content
 
@@ -46,7 +48,7 @@ class BundleText:
 
 
 def text_or_path(bundle: str | bytes | Path | BundleText) -> BundleText | str:
-    """Return a bundle's text as `BundleText`, and its path as a string."""
+    """Classify a bundle argument: return contents as `BundleText`, and a path as a string."""
     if isinstance(bundle, str) and "-----BEGIN " in bundle:
         return BundleText(bundle.encode(errors="replace"))
     if isinstance(bundle, bytes):
@@ -55,7 +57,15 @@ def text_or_path(bundle: str | bytes | Path | BundleText) -> BundleText | str:
 
 
 class Bundle(NamedTuple):
-    """A bundle whose signatures are verified. `text` is the whole file, with the secret key."""
+    """A parsed bundle with verified signatures.
+
+    Attributes:
+        path: The bundle's source, for error messages.
+        endpoints: The node addresses, if the bundle lists any.
+        certificate: The client's certificate.
+        trust: The parsed trust file.
+        text: The entire contents, including the secret key. It is omitted from `repr`.
+    """
 
     path: Path | BundleText
     endpoints: tuple[str, ...]
@@ -64,12 +74,24 @@ class Bundle(NamedTuple):
     text: bytes
 
     def __repr__(self) -> str:
-        return f"<bundle {self.path}>"  # without the key
+        return f"<bundle {self.path}>"
 
     def identity(
         self, now_s: int, passphrase: str | None = None, roles: tuple[str, ...] = CLIENT_ROLES
     ) -> Identity:
-        """Open the key. Raises `CertificateError` as `load_identity` does."""
+        """Validate the certificate and load its secret key.
+
+        Args:
+            now_s: The current time, in Unix seconds.
+            passphrase: The passphrase, if the key is encrypted.
+            roles: The roles that the certificate may have.
+
+        Returns:
+            The certificate with its key pair and trust file.
+
+        Raises:
+            CertificateError: The certificate is invalid, or the key is unreadable or mismatched.
+        """
         self.check(now_s, roles)
         pair = curve_pair(open_secret(self.text, str(self.path), KIND, passphrase))
         if pair.public != self.certificate.curve_key:
@@ -92,15 +114,25 @@ class Bundle(NamedTuple):
 
 
 def is_bundle(text: bytes) -> bool:
-    """Whether the text of a file has all parts of a bundle, valid or not."""
+    """Return whether a file's contents have all sections of a bundle, without validating them."""
     return all(f"-----BEGIN {label}-----".encode() in text for label in _LABELS)
 
 
 def load_bundle(source: str | Path | BundleText) -> Bundle:
-    """Read a bundle, but not its key, and check no dates. Raises `CertificateError`, also if other
-    users may read the file, and `Misconfigured` for an invalid endpoint."""
+    """Read a bundle, without decrypting its key or checking expiry dates.
+
+    Args:
+        source: The bundle's path or contents.
+
+    Returns:
+        The parsed bundle.
+
+    Raises:
+        CertificateError: The bundle is unreadable or invalid, or other users may read its file.
+        Misconfigured: An endpoint is invalid.
+    """
     path = Path(source) if isinstance(source, str) else source
-    where = str(path)
+    label = str(path)
     if isinstance(path, BundleText):
         text = path.content
     else:
@@ -110,21 +142,34 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
             f"{path} is not a bundle, which has a certificate, its key and the trust file: "
             "`dkvctl certs client NAME --bundle FILE` makes one"
         )
-    lines = [n for n in text.decode(errors="replace").splitlines() if n.startswith(_ENDPOINTS)]
+    lines = [
+        line for line in text.decode(errors="replace").splitlines() if line.startswith(_ENDPOINTS)
+    ]
     if len(lines) > 1:
         raise Damaged(f"{path} has {len(lines)} lines of endpoints: join them with commas")
-    named = split_addresses("".join(lines).removeprefix(_ENDPOINTS), f"{path}: endpoint")
-    endpoints = [str(parse_address(e.strip(), f"{path}: endpoint")) for e in named if e.strip()]
-    trust = read_trust(text, where)
-    certificate = open_certificate(unarmored(LABEL, text, where)[0], trust.authority, where)
+    addresses = split_addresses("".join(lines).removeprefix(_ENDPOINTS), f"{path}: endpoint")
+    endpoints = [
+        str(parse_address(address.strip(), f"{path}: endpoint"))
+        for address in addresses
+        if address.strip()
+    ]
+    trust = read_trust(text, label)
+    certificate = open_certificate(unarmored(LABEL, text, label)[0], trust.authority, label)
     return Bundle(path, tuple(endpoints), certificate, trust, text)
 
 
 def format_bundle(
     certificate: Certificate, key_text: bytes, trust: Trust, endpoints: Sequence[str]
 ) -> bytes:
-    """Return the text of a bundle. `key_text` is that of the key's file, locked or not."""
-    head = f"# dkv bundle of the {certificate.role} {certificate.name}: keep it secret\n"
+    """Return the contents of a new bundle.
+
+    Args:
+        certificate: The client's certificate.
+        key_text: The contents of its key file, which may be encrypted.
+        trust: The cluster's trust file.
+        endpoints: The node addresses to include, if any.
+    """
+    header = f"# dkv bundle of the {certificate.role} {certificate.name}: keep it secret\n"
     if endpoints:
-        head += f"{_ENDPOINTS} {','.join(endpoints)}\n"
-    return b"\n".join((head.encode(), certificate.text, key_text, trust.text))
+        header += f"{_ENDPOINTS} {','.join(endpoints)}\n"
+    return b"\n".join((header.encode(), certificate.text, key_text, trust.text))

@@ -1,6 +1,7 @@
-"""All connections of one client, in a ZeroMQ context of their own.
+"""All connections of one client, in their own ZeroMQ context.
 
-They end with `close`, in a forked child, or when the garbage collector removes the client.
+The connections are closed explicitly, or when the client is garbage collected. A forked child
+abandons them without closing them.
 """
 
 import errno
@@ -24,9 +25,15 @@ _FILES_PER_CONNECTION = 4
 
 
 class NodeSockets(dict[int, NodeSocket]):
-    """The connections by the number of their endpoint; empty before `open` and after `close`.
+    """A client's connections by endpoint id. It is empty before `open` and after `close`.
 
-    Nothing here refers back to the client, so that an unused client is collected at once."""
+    It holds no reference to the client, so an unused client is freed immediately.
+
+    Args:
+        credentials: The CurveZMQ keys, or None for an insecure cluster.
+        max_reply_bytes: The size limit for incoming frames.
+        files: The files from which renewed credentials can be loaded.
+    """
 
     def __init__(
         self,
@@ -42,15 +49,22 @@ class NodeSockets(dict[int, NodeSocket]):
         self._finalizer: weakref.finalize[[Context, NodeSockets], object] | None = None
 
     def open(self, client: object, count: int) -> None:
-        """Make the ZeroMQ context. `count` is the number of connections that will be made at first.
-        The context is closed when `client` is collected, at the latest."""
+        """Create the ZeroMQ context.
+
+        Args:
+            client: The context is closed when this object is garbage collected, at the latest.
+            count: The number of connections that will be created initially.
+
+        Raises:
+            zmq.ZMQError: The process cannot open enough files for that many connections.
+        """
         _check_open_files(_FILES_PER_CONTEXT + _FILES_PER_CONNECTION * count)
         self._context: Context = zmq.Context()
         self._finalizer = weakref.finalize(client, _close_leaked, self._context, self)
         self._finalizer.atexit = False
 
     def connect(self, endpoint_id: int, address: str) -> NodeSocket:
-        """Make the connection with this number, and close an old one that had it."""
+        """Create and return an endpoint's connection, closing any previous connection."""
         connection = NodeSocket(
             self._context, self._resolver, address, self._credentials, self._max_reply_bytes
         )
@@ -60,32 +74,36 @@ class NodeSockets(dict[int, NodeSocket]):
         return connection
 
     def send(self, endpoint: int, frame: bytes) -> bool:
+        """Send a message. Return False if the connection cannot accept it now."""
         return self[endpoint].send(frame)
 
     def reload_credentials(self) -> bytes | None:
-        """Read the certificate files again. Returns the certificate to present if they have
-        changed, else None. If the key has changed too, the connections are made anew."""
-        found = self._files and self._files.reload_if_changed(int(time.time()))
-        if not found:
+        """Reload the credential files, and reconnect if the client key has changed.
+
+        Returns:
+            The new certificate, or None if the files are unchanged or invalid.
+        """
+        credentials = self._files and self._files.reload_if_changed(int(time.time()))
+        if not credentials:
             return None
-        self._credentials = found.keys
+        self._credentials = credentials.keys
         for connection in self.values():
-            connection.set_keys(found.keys)
-        return found.certificate
+            connection.set_keys(credentials.keys)
+        return credentials.certificate
 
     def close(self, linger_ms: int | None = None) -> None:
+        """Close the connections and the context, allowing `linger_ms` for unsent messages."""
         if self._finalizer is not None and self._finalizer.detach():
             _close(self._context, self, linger_ms)
 
     def leave_to_parent(self) -> None:
-        """Give up the connections in a forked child: they belong to the parent. They must not be
-        closed, as Python would do with objects that are not referenced, so they are kept."""
+        """Abandon the connections in a forked child, without closing the parent's sockets."""
         if self._finalizer is not None and self._finalizer.detach():
             keep_for_parent(self._context, self)
 
 
 def describe_socket_error(error: zmq.ZMQError) -> str:
-    """Return the message for an error that arose while sockets were opened."""
+    """Return the error message for a failure to open sockets."""
     return (
         f"no sockets can be opened ({error}). If too many files are open: close some, or "
         "raise the limit (ulimit -n)"
@@ -93,8 +111,12 @@ def describe_socket_error(error: zmq.ZMQError) -> str:
 
 
 def open_pipe() -> tuple[int, int]:
-    """Open a pipe. Raises `ZMQError` if too many files are open, as making a socket does. So
-    callers need not catch `OSError`, which includes the `TimeoutError` of an alarm."""
+    """Open a pipe, and return its read and write descriptors.
+
+    Raises:
+        zmq.ZMQError: Too many files are open. Callers thus need not catch `OSError`, which would
+            also swallow a `TimeoutError` from the application's SIGALRM handler.
+    """
     try:
         return os.pipe()
     except OSError as error:
@@ -104,14 +126,16 @@ def open_pipe() -> tuple[int, int]:
 
 
 def _check_open_files(count: int) -> None:
-    """Raise `ZMQError` if this process cannot open `count` more files. Making a ZeroMQ context
-    would then abort the process."""
-    found: list[int] = []
+    """Raise `ZMQError` unless the process can open `count` more files.
+
+    libzmq aborts the process if it runs out of descriptors while creating a context.
+    """
+    descriptors: list[int] = []
     try:
-        while len(found) < count:
-            found += open_pipe()
+        while len(descriptors) < count:
+            descriptors += open_pipe()
     finally:
-        for descriptor in found:
+        for descriptor in descriptors:
             os.close(descriptor)
 
 
@@ -119,13 +143,15 @@ def _close(context: Context, connections: NodeSockets, linger_ms: int | None) ->
     for connection in connections.values():
         connection.close(linger_ms)
     connections.clear()
-    context.destroy(linger_ms)  # also closes the sockets of a connection that could not be made
+    # `destroy` also closes the sockets of a connection whose construction failed.
+    context.destroy(linger_ms)
 
 
 def _close_leaked(context: Context, connections: NodeSockets) -> None:
-    """Close the connections of a client that was collected without `close`.
+    """Close the connections of a client that was garbage collected without being closed.
 
-    The finaliser's arguments keep context and sockets alive until here. If they were collected
-    together, the context would wait for its sockets for ever, and the program with it."""
+    The finalizer's arguments keep the context and the sockets alive until now. If they were
+    collected together, the context would wait for its sockets forever and hang the program.
+    """
     _close(context, connections, linger_ms=0)
     warnings.warn("a client of dkv was not closed: use `with`, or close()", ResourceWarning, 3)

@@ -1,10 +1,10 @@
-"""Read saved contexts. A context is a name for a cluster's endpoints and the credentials for it.
+"""Read saved contexts. As in kubectl, a context is a named set of endpoints and credentials.
 
-`dkvctl context` writes the files, in $XDG_CONFIG_HOME/dkv or ~/.config/dkv. They hold the paths of
-key files, never keys.
+`dkvctl context` writes these files under $XDG_CONFIG_HOME/dkv or ~/.config/dkv. They contain the
+paths of key files, never the keys themselves.
 
-    contexts/NAME.json    a context
-    current               the name of the current one
+    contexts/NAME.json    one context
+    current               the name of the current context
 """
 
 import json
@@ -21,8 +21,19 @@ _REMEDY = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to a
 
 
 class Context(NamedTuple):
-    """A cluster's endpoints, and the credentials to use there: three files, a bundle, or
-    `insecure`. Paths are absolute, or empty. Without endpoints, those of the bundle count."""
+    """A cluster's endpoints and the credentials for it.
+
+    The credentials are three files, a bundle, or `insecure`. Paths are absolute, or empty if unset.
+
+    Attributes:
+        name: The name under which the context is saved, or an empty string.
+        endpoints: The node addresses. If empty, the bundle's endpoints are used.
+        cert: The path of the client certificate.
+        key: The path of its secret key.
+        cacert: The path of the trust file.
+        insecure: Whether to connect without certificates.
+        bundle: The path or contents of a credential bundle (`bundle.py`). Only a path is saved.
+    """
 
     name: str
     endpoints: tuple[str, ...]
@@ -30,15 +41,20 @@ class Context(NamedTuple):
     key: str = ""
     cacert: str = ""
     insecure: bool = False
-    bundle: str | BundleText = ""  # text is never saved
+    bundle: str | BundleText = ""
 
     @property
     def has_credentials(self) -> bool:
+        """Whether the context has a complete set of credentials, or needs none."""
         return bool(self.insecure or self.bundle or (self.cert and self.key and self.cacert))
 
 
 def config_directory() -> Path:
-    """The folder for contexts. Raises `Misconfigured` if there is no home directory."""
+    """Return the directory for saved contexts.
+
+    Raises:
+        Misconfigured: The user has no home directory.
+    """
     home = read_variable("XDG_CONFIG_HOME") or ""
     if os.path.isabs(home):
         return Path(home, "dkv")
@@ -50,7 +66,11 @@ def config_directory() -> Path:
 
 
 def find_context(name: str) -> Context:
-    """The context of that name. If there is none, `Misconfigured` lists the known ones."""
+    """Load the saved context with this name.
+
+    Raises:
+        Misconfigured: The context does not exist, or its file is unreadable or corrupt.
+    """
     path = context_path(name)
     context = parse_context(name, read_context_file(name))
     if context is None:
@@ -60,17 +80,18 @@ def find_context(name: str) -> Context:
 
 
 def current_name() -> str:
-    """The name of the current context, or an empty string."""
+    """Return the name of the current context, or an empty string if there is none."""
     return (read_if_exists(config_directory() / "current") or b"").decode(errors="replace").strip()
 
 
 def current_context() -> Context | None:
+    """Load the current context, or return None if there is none."""
     name = current_name()
     return find_context(name) if name else None
 
 
 def all_contexts() -> tuple[list[Context], str]:
-    """All of them by name, and the name of the current one."""
+    """Return all saved contexts, sorted by name, and the name of the current context."""
     return [find_context(name) for name in _list_names()], current_name()
 
 
@@ -81,24 +102,37 @@ def _list_names() -> list[str]:
         return []
     except OSError as error:
         raise _read_error(error) from None
-    return sorted(f.removesuffix(".json") for f in file_names if f.endswith(".json"))
+    return sorted(name.removesuffix(".json") for name in file_names if name.endswith(".json"))
 
 
 def context_path(name: str) -> Path:
+    """Return the path of a context's file.
+
+    Raises:
+        Misconfigured: The name is invalid.
+    """
     return config_directory() / "contexts" / f"{check_name(name, 'context')}.json"
 
 
 def read_context_file(name: str) -> bytes:
-    """The content of a context's file. If there is none, `Misconfigured` lists the known ones."""
+    """Return the contents of a context's file.
+
+    Raises:
+        Misconfigured: The file is unreadable or does not exist.
+    """
     text = read_if_exists(context_path(name))
     if text is None:
-        known = ", ".join(_list_names()) or "none"
-        raise Misconfigured(f"there is no context {name!r}; saved contexts: {known}")
+        names = ", ".join(_list_names()) or "none"
+        raise Misconfigured(f"there is no context {name!r}; saved contexts: {names}")
     return text
 
 
 def read_if_exists(path: Path) -> bytes | None:
-    """The file's content; None if it does not exist."""
+    """Return a file's contents, or None if it does not exist.
+
+    Raises:
+        Misconfigured: The file is unreadable.
+    """
     try:
         return path.read_bytes()
     except FileNotFoundError:
@@ -112,14 +146,18 @@ def _read_error(error: OSError) -> Misconfigured:
 
 
 def parse_context(name: str, text: bytes) -> Context | None:
-    """The context in a file's text; None if it is damaged. Fields of a newer version are
-    ignored."""
+    """Parse a context's file, ignoring unknown fields. Return None if the file is corrupt."""
+    defaults = Context._field_defaults
     try:
         fields = json.loads(text)
         endpoints = tuple(fields["endpoints"])
-        options = {f: fields.get(f, default) for f, default in Context._field_defaults.items()}
+        options = {field: fields.get(field, default) for field, default in defaults.items()}
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
-    has_types = all(type(value) is type(Context._field_defaults[f]) for f, value in options.items())
-    is_valid = has_types and set(map(type, endpoints)) <= {str} and (endpoints or options["bundle"])
-    return Context(name, endpoints, **options) if is_valid else None
+    if any(type(value) is not type(defaults[field]) for field, value in options.items()):
+        return None
+    if not all(isinstance(endpoint, str) for endpoint in endpoints):
+        return None
+    if not endpoints and not options["bundle"]:
+        return None
+    return Context(name, endpoints, **options)

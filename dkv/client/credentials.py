@@ -1,7 +1,7 @@
-"""Load a client's certificate, key and trust file, or its bundle, and again after a renewal.
+"""Load a client's credentials, and reload them after the certificate has been renewed.
 
-A program may run for longer than its certificate is valid. When a node refuses the old certificate,
-the client reads the files again.
+A program may outlive its certificate. When a node rejects the old certificate, the client reads the
+files again.
 """
 
 import os
@@ -21,14 +21,19 @@ FilePath = str | Path
 
 
 class Credentials(NamedTuple):
-    """The Curve keys, and the certificate to present. They are None and b"" without security."""
+    """What a client needs to connect and authenticate.
+
+    Attributes:
+        keys: The CurveZMQ keys, or None for an insecure cluster.
+        certificate: The certificate to send to nodes, or empty bytes for an insecure cluster.
+    """
 
     keys: CurveKeys | None
     certificate: bytes
 
 
 class _FileVersion(NamedTuple):
-    """What changes with a file. Unlike the modification time, `changed_ns` cannot be set."""
+    """File metadata for detecting changes. It uses ctime, which unlike mtime cannot be set."""
 
     inode: int
     size: int
@@ -36,6 +41,25 @@ class _FileVersion(NamedTuple):
 
 
 class CredentialFiles:
+    """The source of a client's credentials: three files, a bundle, or nothing.
+
+    Args:
+        cert: The path of the client certificate.
+        key: The path of its secret key.
+        cacert: The path of the trust file, which identifies the cluster's servers.
+        insecure: Whether to connect without credentials.
+        passphrase: The passphrase, if the key is encrypted.
+        roles: The roles that the certificate may have.
+        bundle: The path or contents of a bundle, which combines the three files (`bundle.py`).
+
+    Attributes:
+        endpoints: The bundle's endpoints, once it has been loaded.
+        loaded: The most recent valid credentials.
+
+    Raises:
+        Misconfigured: The arguments are incomplete or contradict each other.
+    """
+
     def __init__(
         self,
         cert: FilePath | None,
@@ -59,16 +83,25 @@ class CredentialFiles:
         self._text = source if isinstance(source, BundleText) else None
         files = (source,) if isinstance(source, str) else (cert, key, cacert)
         self._paths = (
-            () if insecure or self._text else tuple(Path(p) for p in files if p is not None)
+            ()
+            if insecure or self._text
+            else tuple(Path(path) for path in files if path is not None)
         )
-        self.endpoints: tuple[str, ...] = ()  # those of the bundle
+        self.endpoints: tuple[str, ...] = ()
         self._passphrase = passphrase
         self._roles = roles
-        self._loaded_versions: list[_FileVersion] = []  # of the files in `loaded`
-        self.loaded = Credentials(None, b"")  # the last valid content
+        self._loaded_versions: list[_FileVersion] = []
+        self.loaded = Credentials(None, b"")
 
     def load(self, now_s: int) -> Credentials:
-        """Read the files. Raises `Misconfigured` if they are not valid at `now_s`."""
+        """Read the files, and return the credentials.
+
+        Args:
+            now_s: The current time, in Unix seconds.
+
+        Raises:
+            Misconfigured: The files are unreadable, or not valid at that time.
+        """
         if not self._paths and self._text is None:
             return Credentials(None, b"")
         versions = self._stat_files()
@@ -82,7 +115,7 @@ class CredentialFiles:
             identity = load_identity(
                 cert, key, cacert, now_s, passphrase=self._passphrase, roles=self._roles
             )
-        servers = tuple(z85.encode(entry.curve_key) for entry in identity.trust.servers(now_s))
+        servers = tuple(z85.encode(server.curve_key) for server in identity.trust.servers(now_s))
         if not servers:
             raise Misconfigured(
                 f"{cacert}: it names no server certificate that is valid now: where authority.key "
@@ -94,13 +127,13 @@ class CredentialFiles:
         self.loaded = Credentials(keys, identity.text)
         # The program may change its directory before the files are read again.
         self._paths = tuple(path.absolute() for path in self._paths)
-        self._loaded_versions = (
-            versions  # last, because another thread may copy this object at any time
-        )
+        # Update the versions last. Another thread may copy this object at any time, and must not
+        # see new versions with old credentials.
+        self._loaded_versions = versions
         return self.loaded
 
     def reload_if_changed(self, now_s: int) -> Credentials | None:
-        """Read the files if they have changed. Returns None if they have not, or are not valid."""
+        """Return new credentials if the files have changed and are valid, otherwise None."""
         versions = self._stat_files()
         try:
             return self.load(now_s) if versions and versions != self._loaded_versions else None
@@ -108,7 +141,10 @@ class CredentialFiles:
             return None
 
     def _stat_files(self) -> list[_FileVersion]:
-        """Return the files' versions; none if a file is missing, or is a pipe that would block."""
+        """Return the files' versions, or an empty list if any file is missing or not regular.
+
+        Reading a pipe for a second time would block.
+        """
         try:
             statuses = [os.stat(path) for path in self._paths]
         except OSError:

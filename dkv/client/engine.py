@@ -1,16 +1,17 @@
-"""The core, its connections and a clock together, driven by `Client` or `AsyncClient`.
+"""Connect the client's retry logic to real sockets and a real clock.
 
-An engine never waits: the driver (`shared_engine.py`, `loop_client.py`) decides how to wait.
+An engine never blocks. A driver waits for its sockets and timers: `shared_engine.py` for `Client`,
+and `loop_client.py` for `AsyncClient`.
 
-The first call opens the sockets. The client gives up its sockets and its session, and the next call
-makes new ones,
+The first call opens the sockets. The engine discards its sockets and its session, so that the next
+call starts from scratch:
 
-- in a forked child, because the old ones belong to the parent;
-- after an exception has interrupted the engine at work;
-- if no sockets could be opened.
+- in a forked child, because they belong to the parent;
+- after an exception has interrupted the engine and left its state unknown;
+- if sockets could not be opened.
 
-Endpoints that the application has named are kept for ever. Addresses learned from a node are
-removed when no member has them any more and connecting to them fails.
+Endpoints that the application has configured are never removed. A discovered endpoint is removed
+when its address is no longer in the member list and connecting to it fails.
 """
 
 import time
@@ -37,10 +38,10 @@ from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
 _MAX_REPLY_BYTES = 32 * MIB
-_MAX_DISCOVERED_ENDPOINTS = (
-    2 * MAX_MEMBERS
-)  # addresses learned from nodes, of members and former members
-_CLOSE_TIMEOUT_US = 500 * MS  # the time allowed for closing the session
+# This allows for the addresses of both current and former members.
+_MAX_DISCOVERED_ENDPOINTS = 2 * MAX_MEMBERS
+# How long closing the session may take.
+_CLOSE_TIMEOUT_US = 500 * MS
 _CLOSED = "the client is closed: make a new one"
 
 
@@ -49,7 +50,7 @@ def _now_us() -> int:
 
 
 def closed_error() -> Rejected:
-    """Return the error of a call after `close`."""
+    """Return the exception for a call on a closed client."""
     error = Rejected(Code.LOST, _CLOSED)
     error.retry = "never"
     return error
@@ -61,8 +62,20 @@ def lease_clock() -> float:
 
 
 class Engine:
-    """`endpoints` are addresses as host:port: a list, or one string with commas between them. The
-    other parameters are those of `Client`."""
+    """A client's connections, credentials and pending calls.
+
+    The arguments are those of `Client`, except for `roles`: the roles that the certificate may
+    have.
+
+    Attributes:
+        connections: The sockets. Empty until the first call.
+        retries: The retry logic, which holds the pending calls.
+        sockets_changed: Whether the driver must register the sockets for polling again.
+        is_closed: Whether new calls are rejected.
+
+    Raises:
+        Misconfigured: The endpoints or credentials are missing or invalid.
+    """
 
     def __init__(
         self,
@@ -80,19 +93,22 @@ class Engine:
         if not insecure and all(
             argument is None for argument in (endpoints, cert, key, cacert, bundle)
         ):
-            from dkv.client.target import find_for_client  # most programs name their cluster
+            # Import lazily, because most programs pass their endpoints explicitly.
+            from dkv.client.target import find_for_client
 
-            found = find_for_client()
-            endpoints = found.endpoints
-            insecure = found.insecure
-            bundle = found.bundle or None
-            cert = found.cert
-            key = found.key
-            cacert = found.cacert
+            target = find_for_client()
+            endpoints = target.endpoints
+            insecure = target.insecure
+            bundle = target.bundle or None
+            cert = target.cert
+            key = target.key
+            cacert = target.cacert
             passphrase = passphrase or read_variable("DKVCTL_PASSPHRASE")
         if isinstance(endpoints, str):
             endpoints = split_addresses(endpoints, "endpoint")
-        addresses = [str(parse_address(e, "endpoint")) for e in endpoints or () if e.strip()]
+        addresses = [
+            str(parse_address(text, "endpoint")) for text in endpoints or () if text.strip()
+        ]
         bundle = None if bundle is None else text_or_path(bundle)
         if not addresses and bundle is None:
             raise Misconfigured("no endpoint: name at least one node as host:port")
@@ -107,26 +123,28 @@ class Engine:
         self._pin = pin
         self._pipeline = pipeline
         self.is_closed = False
-        self._user = b""  # see `CallGroup.frame`
-        self._last_call_us = 0  # when the last call was made
+        self._user = b""  # Set by `act_for`.
+        self._last_call_us = 0
         self._reset_state()
 
     def __copy__(self) -> "Engine":
         """Return an engine for the same nodes with its own sockets."""
         other = object.__new__(Engine)
         other.__dict__ |= self.__dict__
-        other._files = copy(self._files)  # each engine must notice a renewal by itself
+        # Each engine must detect a renewed certificate independently.
+        other._files = copy(self._files)
         other.is_closed = False
         other._reset_state()
         return other
 
     def use_keys(self, keys: CurveKeys) -> None:
-        """Before the first call: use a key that a node admits without a certificate."""
+        """Use keys that the node accepts without a certificate. Call this before any request."""
+        # The placeholder certificate makes the client go through the usual authentication step.
         self._files.loaded = Credentials(keys, b"-")
         self._reset_state()
 
     def act_for(self, name: str, serial: int, password_id: bytes) -> None:
-        """Before the first call: name this user in every message."""
+        """Send every message on behalf of a user. Call this before any request."""
         self._user = pack(name) + pack(serial) + pack(password_id)
         self._reset_state()
 
@@ -136,12 +154,12 @@ class Engine:
             "(a forked process may use the one that it inherits)"
         )
 
-    # -- from the first call to the end ----------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
     def _reset_state(self) -> None:
-        """Start without sockets, session and calls."""
+        """Start over with no sockets, no session and no calls."""
         keys, certificate = self._files.loaded
         self.connections = NodeSockets(keys, _MAX_REPLY_BYTES, self._files)
-        self.sockets_changed = True  # the driver must register the sockets again
+        self.sockets_changed = True
         self.retries = RetryEngine(
             self._addresses,
             self.connections,
@@ -153,7 +171,7 @@ class Engine:
         )
 
     def open(self) -> None:
-        """Connect to the endpoints that the application has named."""
+        """Connect to the configured endpoints."""
         self.connections.open(self, len(self._addresses))
         for endpoint_id, address in enumerate(self._addresses):
             self._connect(endpoint_id, address)
@@ -163,23 +181,23 @@ class Engine:
         self.sockets_changed = True
 
     def fail(self, reason: str) -> None:
-        """End all calls with this error, and close the sockets. The next call opens new ones."""
+        """Fail all pending calls and close the sockets. The next call reconnects."""
         self.retries.fail_all(reason)
         self.connections.close(linger_ms=0)
         self._reset_state()
 
     def after_fork(self) -> None:
-        """Begin anew in a forked child process."""
+        """Discard the parent's sockets, session and calls in a forked child."""
         self.connections.leave_to_parent()
         self._reset_state()
 
     def shut_down(self) -> None:
-        """Close the client: present and later calls end with an error that says so."""
+        """Fail all pending calls, and reject all future calls."""
         self.is_closed = True
         self.retries.fail_all(_CLOSED, permanent=True)
 
     def close_session(self, done: DoneCallback) -> None:
-        """Close the session. `done` is called within half a second; call `release` then."""
+        """Start closing the session. `done` is called within half a second; then call `release`."""
         self.retries.now_us = _now_us()
         if not self.connections or not self.retries.close_session(done, _CLOSE_TIMEOUT_US):
             done(None, None)
@@ -191,23 +209,21 @@ class Engine:
 
     # -- calls -----------------------------------------------------------------------------------
     def call(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> Call:
-        """Make a call without beginning it. Any thread may do this at any time."""
-        self._last_call_us = now_us = _now_us()
-        return Call(
-            request.op,
-            done,
-            now_us + int((request.timeout or timeout_s) * 1_000_000),
-            *request[2:5],
-        )
+        """Create a call to pass to `begin`. Unlike the other methods, this one is thread-safe."""
+        now_us = _now_us()
+        self._last_call_us = now_us
+        deadline_us = now_us + int((request.timeout or timeout_s) * 1_000_000)
+        return Call(request.op, done, deadline_us, request.endpoint, request.kind, request.wait_us)
 
     def begin(self, call: Call) -> None:
-        """Begin a call. The next `flush` sends it."""
+        """Queue a call for the next `flush`, and open the sockets if necessary."""
         if self.is_closed:
             if call.done is not None:
                 call.done(None, closed_error())
             return
         if not self.connections:
-            # The garbage collector may have closed them before a finaliser makes this call.
+            # If this call comes from a finalizer, garbage collection may already have closed the
+            # connections.
             self._reset_state()
         self.retries.now_us = self._last_call_us
         self.retries.begin(call)
@@ -218,15 +234,15 @@ class Engine:
                 self.fail(describe_socket_error(error))
 
     def cancel(self, call: Call) -> None:
-        """Forget a call. If it was sent it may still be executed."""
+        """Cancel a call. If it was already sent, it may still be executed."""
         self.retries.now_us = _now_us()
         self.retries.cancel(call)
 
     # -- for the driver --------------------------------------------------------------------------
     def flush(self) -> None:
-        """Send what is ready. Sending may clear the signal that a socket has replies, so the
-        sockets used are read too."""
+        """Send the calls that are ready."""
         for endpoint_id in self.retries.flush():
+            # Sending may clear the socket's edge-triggered read signal, so check for replies.
             self.read(endpoint_id)
 
     def read(self, endpoint_id: int) -> None:
@@ -239,22 +255,23 @@ class Engine:
                 retries.received(endpoint_id, frame)
 
     def read_monitor(self, endpoint_id: int) -> None:
-        """Read the events of this connection's monitor, after the replies that came before them."""
+        """Handle an endpoint's connection events, after the replies that preceded them."""
         self.read(endpoint_id)
         connection = self.connections.get(endpoint_id)
-        for up, reason in (
-            connection.poll_events(self.retries.now_us) if connection is not None else ()
-        ):
-            if up:
+        if connection is None:
+            return
+        for event in connection.poll_events(self.retries.now_us):
+            if event.is_connected:
                 self.retries.connected(endpoint_id)
             else:
-                self.retries.disconnected(endpoint_id, reason)
-                if reason in (SERVER_KEY_MISMATCH, KEY_REFUSED):
+                self.retries.disconnected(endpoint_id, event.reason)
+                if event.reason in (SERVER_KEY_MISMATCH, KEY_REFUSED):
                     self.retries.reload_certificate()
 
     def run_timers(self) -> None:
-        """Do what is due by now: timers of calls, and reconnecting."""
-        now_us = self.retries.now_us = _now_us()
+        """Handle the call timers and reconnects that are due, and update the endpoints."""
+        now_us = _now_us()
+        self.retries.now_us = now_us
         self.retries.run_timers()
         for endpoint_id, connection in self.connections.items():
             if connection.reconnect_at_us is not None and connection.reconnect_at_us <= now_us:
@@ -263,12 +280,12 @@ class Engine:
         self.discover()
 
     def discover(self) -> None:
-        """Connect to new members that a node has told of, and drop former members that fail."""
-        found = self.retries.discovered_addresses
+        """Connect to newly discovered members, and remove unreachable former members."""
+        addresses = self.retries.discovered_addresses
         self.retries.discovered_addresses = []
-        if not found or self._pin:
+        if not addresses or self._pin:
             return
-        members = dict.fromkeys(_valid_addresses(found))
+        members = dict.fromkeys(_valid_addresses(addresses))
         stale_ids = [
             endpoint_id
             for endpoint_id, connection in self.connections.items()
@@ -282,19 +299,17 @@ class Engine:
             self.sockets_changed = True
         known_addresses = {connection.address for connection in self.connections.values()}
         new_addresses = [address for address in members if address not in known_addresses]
-        for address in new_addresses[
-            : len(self._addresses) + _MAX_DISCOVERED_ENDPOINTS - len(self.connections)
-        ]:
+        capacity = len(self._addresses) + _MAX_DISCOVERED_ENDPOINTS - len(self.connections)
+        for address in new_addresses[:capacity]:
             endpoint_id = self.retries.add_endpoint(address)
             try:
                 self._connect(endpoint_id, address)
             except zmq.ZMQError:
-                self.retries.remove_endpoint(
-                    endpoint_id
-                )  # the next list of members will bring it back
+                # The next member list triggers another attempt.
+                self.retries.remove_endpoint(endpoint_id)
 
     def wake_us(self) -> int | None:
-        """Return when `run_timers` must be called at the latest, or None if nothing is under way."""
+        """Return the latest time to call `run_timers`, or None if no timer is pending."""
         wake_us = self.retries.wake_us
         for connection in self.connections.values():
             if connection.reconnect_at_us is not None and (
@@ -309,8 +324,7 @@ class Engine:
 
 
 def _valid_addresses(addresses: Iterable[str]) -> Iterator[str]:
-    """Yield the valid addresses. A cluster may have invalid ones, which an earlier version
-    accepted. The client then uses other nodes than that member."""
+    """Yield normalized addresses, skipping invalid ones that an older cluster may have accepted."""
     for text in addresses:
         with suppress(Misconfigured):
             yield str(parse_address(text))

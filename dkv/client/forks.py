@@ -1,4 +1,4 @@
-"""Tell the clients of a process when they are in a forked child, so that they can begin anew."""
+"""Notify a process's clients after a fork, so that they can reset their state in the child."""
 
 import os
 import weakref
@@ -6,28 +6,29 @@ from typing import Protocol
 
 
 class ForkHandler(Protocol):
+    """An object with state that a forked child must not use."""
+
     def after_fork(self) -> None:
-        """Called in the child before anything else runs there. Locks, threads and sockets are
-        copies of the parent's, and must not be used."""
+        """Discard inherited locks, threads and sockets. This runs before the child's own code."""
 
 
-_alive: "weakref.WeakSet[ForkHandler]" = weakref.WeakSet()
-_of_parents: list[object] = []
+_handlers: weakref.WeakSet[ForkHandler] = weakref.WeakSet()
+_inherited_objects: list[object] = []
 
 
-def keep_for_parent(*inherited: object) -> None:
-    """Keep a forked child from collecting these objects, which would close or finish them."""
-    _of_parents.append(inherited)
+def keep_for_parent(*objects: object) -> None:
+    """Keep inherited objects alive in the child, whose finalizers would disturb the parent."""
+    _inherited_objects.append(objects)
 
 
-def register_fork_handler(client: ForkHandler) -> None:
-    """Call `client.forked()` in every forked child, as long as the client exists."""
-    _alive.add(client)
+def register_fork_handler(handler: ForkHandler) -> None:
+    """Call `handler.after_fork()` in every forked child, for as long as the handler exists."""
+    _handlers.add(handler)
 
 
-def _tell() -> None:
-    for client in list(_alive):
-        client.after_fork()
+def _run_handlers() -> None:
+    for handler in list(_handlers):
+        handler.after_fork()
 
 
-os.register_at_fork(after_in_child=_tell)
+os.register_at_fork(after_in_child=_run_handlers)

@@ -1,12 +1,13 @@
 """Start threads and wait for them, whether or not gevent has patched the standard library.
 
-With gevent, a `threading.Thread` is a greenlet. The client's event loop needs a real thread: as a
-greenlet it would be the running loop of the whole application, and would renew no lease while the
-application computes. That thread must not wait by means of gevent, because a second hub can crash
-the interpreter at its end. A greenlet that waits must let the others run, but another thread
-cannot use gevent's locks and events to wake it.
+Under gevent, a `threading.Thread` is a greenlet. The client's background event loop needs a real
+thread: as a greenlet it would become the running loop of the entire application, and could not
+renew leases while the application computes. That thread must not use gevent to wait, because a
+second hub (gevent's event loop) can crash the interpreter at exit. A waiting greenlet must yield to
+other greenlets, but a real thread cannot use gevent's locks and events to wake it.
 
-A program may patch after it has imported dkv, or has made a client. So each function looks anew.
+A program may apply the patches after importing dkv or creating a client, so every function checks
+for gevent again.
 """
 
 import _queue
@@ -20,7 +21,8 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-MAX_SLEEP_S = 1.0  # a waiting thread checks its state this often, even if no other thread wakes it
+# A waiting thread rechecks its condition at least this often, even without a wakeup.
+MAX_SLEEP_S = 1.0
 
 
 def _gevent() -> Any:
@@ -30,7 +32,7 @@ def _gevent() -> Any:
 
 
 def unpatched(module: str, name: str) -> Any:
-    """Return something of the standard library as it is without gevent."""
+    """Return an attribute of a standard library module, bypassing gevent's patches."""
     gevent = _gevent()
     if gevent is None:
         return getattr(import_module(module), name)
@@ -41,13 +43,16 @@ thread_id: Callable[[], int] = unpatched("_thread", "get_ident")
 
 
 def current_thread_or_greenlet() -> object:
-    """Return what identifies the present greenlet, or without gevent the present thread."""
+    """Return the current greenlet under gevent, and otherwise the current thread's id."""
     gevent = _gevent()
     return gevent.getcurrent() if gevent else thread_id()
 
 
 def is_hub() -> bool:
-    """Whether gevent's hub is the caller, as in a signal handler. It can wait for no greenlet."""
+    """Return whether the caller runs in gevent's hub, where it cannot wait for a greenlet.
+
+    Signal handlers may run there.
+    """
     gevent = _gevent()
     return gevent is not None and gevent.getcurrent() is gevent.get_hub()
 
@@ -64,23 +69,29 @@ def get_poll_factory() -> "Callable[[], select.poll]":
 
 # -- starting ------------------------------------------------------------------------------------
 def start_thread(work: Callable[[], object]) -> None:
-    """Call a function on a new real thread, for which the program's end does not wait."""
+    """Call a function on a new OS thread, which does not keep the program from exiting."""
     unpatched("_thread", "start_new_thread")(work, ())
 
 
 def keep_hub_alive_until(event: "SharedEvent") -> None:
-    """Tell gevent that a real thread may start a callback until then. Otherwise a program that
-    waits only for that callback would get a `LoopExit`."""
+    """Keep gevent's hub running until the event is set.
+
+    Otherwise a program that waits only for a callback from a real thread would get `LoopExit`.
+    """
     gevent = _gevent()
     if gevent and gevent.get_hub().main_hub:
         gevent.spawn(event.wait)
 
 
 def callback_starter() -> Callable[[Callable[[], object]], object]:
-    """Return a function with which any thread starts a callback of the caller's application: in a
-    greenlet beside the caller if gevent runs that, else on a thread of its own."""
+    """Return a thread-safe function that starts an application callback.
+
+    The callback runs in a new greenlet if the caller of `callback_starter` runs on gevent's main
+    hub, and otherwise on a new thread.
+    """
     gevent = _gevent()
-    if gevent and (hub := gevent.get_hub()).main_hub:  # the hub of another thread may never run
+    # Use only the main hub, because another thread's hub may never run again.
+    if gevent and (hub := gevent.get_hub()).main_hub:
         return partial(hub.loop.run_callback_threadsafe, gevent.spawn)
     return _start_callback
 
@@ -94,10 +105,11 @@ def _start_callback(work: Callable[[], object]) -> None:
 
 # -- waiting -------------------------------------------------------------------------------------
 class Wakeup:
-    """The thread or greenlet that has made it sleeps on it, and any other one wakes it.
+    """Lets the thread or greenlet that created it sleep until another thread or greenlet wakes it.
 
-    They share no lock. A signal handler may interrupt the sleeper anywhere, and a lock that it held
-    then would block the client's event loop and all renewals."""
+    The two sides share no lock. A signal handler may interrupt the sleeper anywhere, and a lock
+    held at that moment would block the client's event loop, and with it all lease renewals.
+    """
 
     __slots__ = ("_hub", "_notifications")
 
@@ -111,13 +123,14 @@ class Wakeup:
             self._notifications = import_module("gevent.queue").Queue()
 
     def notify(self) -> None:
+        """Wake the sleeper, or make its next `sleep` return immediately."""
         if self._hub is None:
             self._notifications.put(None)
-        elif loop := self._hub.loop:  # else its thread has ended
+        elif loop := self._hub.loop:  # The hub has no loop once its thread has exited.
             loop.run_callback_threadsafe(self._notifications.put, None)
 
     def sleep(self, seconds: float = MAX_SLEEP_S) -> None:
-        """Sleep until it is rung, unless it was rung before."""
+        """Sleep until `notify` is called or the timeout expires."""
         with suppress(_queue.Empty):
             self._notifications.get(timeout=seconds)
 
@@ -133,22 +146,27 @@ class SharedEvent(_Event):
 
     def __init__(self) -> None:
         self._flag = False
-        self._set_count = 0  # a waiter also returns if the event is cleared before it wakes
+        # Counting `set` calls lets a waiter return even if the event is cleared before it wakes.
+        self._set_count = 0
         self._waiters: list[Wakeup] = []
 
     def is_set(self) -> bool:
+        """Return whether the event is set."""
         return self._flag
 
     def set(self) -> None:
+        """Set the event and wake all waiters."""
         self._flag = True
         self._set_count += 1
         for wakeup in self._waiters.copy():
             wakeup.notify()
 
     def clear(self) -> None:
+        """Reset the event."""
         self._flag = False
 
     def wait(self, timeout: float | None = None) -> bool:
+        """Block until the event is set. Return False if `timeout` seconds pass first."""
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         set_count = self._set_count
         wakeup = Wakeup()

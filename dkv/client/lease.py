@@ -1,8 +1,8 @@
 """`AsyncLease`: a lease that is renewed until it is revoked or lost.
 
-The holder must give up before the cluster lets the lease expire. The cluster counts the TTL from
-the moment at which the leader took a renewal. So the holder counts from the moment at which it sent
-the last confirmed one, and trusts only 90 % of the TTL, because clocks run at different speeds.
+The holder must consider the lease lost before the cluster expires it. The cluster counts the TTL
+from when the leader received a renewal. The holder therefore counts from when it sent the last
+acknowledged renewal, and relies on only 90 % of the TTL, to allow for clock drift.
 """
 
 import asyncio
@@ -19,55 +19,74 @@ from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError
 
 _SAFE_TTL_FRACTION = 0.9
-_RENEWALS_PER_TTL = 3  # per TTL
-_LOST_REVOKE_TIMEOUT_S = 0.5  # a lost lease expires soon anyway, and probably no node answers
-_MAX_SLEEP_S = 1.0  # the loop's timers stand still while the machine is suspended
+_RENEWALS_PER_TTL = 3
+# Do not wait long to revoke a lost lease. It expires soon anyway, and the cluster is probably
+# unreachable.
+_LOST_REVOKE_TIMEOUT_S = 0.5
+# Sleep in short steps, because asyncio's timers stop while the machine is suspended.
+_MAX_SLEEP_S = 1.0
 
-HeldLeases = dict["AsyncLease", None]  # those that a client renews, and loses when it is closed
+# An ordered set of the leases that a client renews. Closing the client marks them as lost.
+HeldLeases = dict["AsyncLease", None]
 
 
 class AsyncLease:
-    """Made by `AsyncClient.lease`; see `Lease`. It is granted when it is awaited, or entered by
-    `async with`. It is lost if the event loop is blocked for most of its TTL, or ends."""
+    """The asynchronous version of `Lease`, returned by `AsyncClient.lease`.
+
+    The lease is granted when it is awaited or entered with `async with`. It is lost if the event
+    loop stops, or is blocked for most of the TTL.
+
+    Attributes:
+        id: The lease id.
+        ttl: The time to live, in seconds.
+        lost: An `asyncio.Event` that is set when the lease is lost.
+    """
 
     def __init__(
         self,
         kv: LoopClient,
-        held: HeldLeases,
+        held_leases: HeldLeases,
         ttl: float,
         on_lost: Callable[["AsyncLease"], object] | None,
         lease: int = 0,
     ) -> None:
-        calls.ttl_ms(ttl)
+        calls.ttl_ms(ttl)  # Raises if the TTL is invalid.
         calls.check_on_lost(on_lost)
         self.id = lease or generate_lease_id(kv._rng)
         self.ttl = ttl
         self.lost = asyncio.Event()
         self._kv = kv
-        self._held_leases = held
+        self._held_leases = held_leases
         self._on_lost = on_lost
         self._exists = bool(lease)
         self._is_owner = not lease
         self._pid = os.getpid()
-        self._renewed_at = 0.0  # when the last confirmed renewal was sent
-        self._tasks: list[asyncio.Task[None]] = []  # while it is held
+        # When the last acknowledged renewal was sent.
+        self._renewed_at = 0.0
+        # The background tasks. The list is empty unless the lease is held.
+        self._tasks: list[asyncio.Task[None]] = []
         self._not_held_reason = "it was not granted yet: await it"
-        self._lock_key = (
-            b""  # a lock's: it is deleted at the end, even if a put has taken its lease
-        )
-        self._cleanups: list[asyncio.Future[Any]] = []  # the calls that end it
+        # If the lease backs a lock, this key is deleted explicitly when the lease is revoked,
+        # because a put may have detached it from the lease.
+        self._lock_key = b""
+        # The calls that `_start_revoke` has started.
+        self._cleanups: list[asyncio.Future[Any]] = []
 
     left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:
-        """Seconds for which the lease certainly does not expire; 0 if it is not held."""
+        """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
         if not self._tasks or self._pid != os.getpid():
             return 0.0
         return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._kv._clock(), 0.0)
 
     def check(self) -> None:
-        """Raise `LeaseLost` unless the lease is held."""
+        """Check that the lease is held, without contacting the cluster.
+
+        Raises:
+            LeaseLost: The lease is not held.
+        """
         if not self.remaining:
             reason = (
                 self._not_held_reason if self._pid == os.getpid() else "it is the parent process's"
@@ -83,7 +102,8 @@ class AsyncLease:
                 await self._grant()
             except asyncio.CancelledError:
                 self._start_revoke()
-                self.id = generate_lease_id(self._kv._rng)  # an id is never used again
+                # A later grant must not reuse the id that is being revoked.
+                self.id = generate_lease_id(self._kv._rng)
                 raise
         elif not self._tasks and not self.lost.is_set():
             await self._start_renewing(float("-inf"))
@@ -94,8 +114,11 @@ class AsyncLease:
         await self.revoke()
 
     async def revoke(self) -> None:
-        """End the lease and delete its keys. If no node answers, it expires after its TTL. The
-        client goes on with this if the caller is cancelled."""
+        """Revoke the lease and delete its keys.
+
+        The revocation continues if the caller is cancelled. If the cluster is unreachable, nothing
+        is raised, and the lease expires after its TTL.
+        """
         self._start_revoke()
         await self._wait_for_revoke()
 
@@ -107,7 +130,7 @@ class AsyncLease:
             self._stop("it was given up")
 
     def _start_revoke(self) -> None:
-        """Stop the renewals, and have the client revoke the lease, unless it is doing so."""
+        """Stop renewing and start to revoke the lease, unless a revocation is in flight."""
         if self._pid != os.getpid():
             return
         self._stop("it was revoked")
@@ -121,14 +144,16 @@ class AsyncLease:
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
-        begun = self._kv._cleanups
-        return [each for each in self._cleanups if each in begun and each.get_loop() is loop]
+        in_flight = self._kv._cleanups
+        return [
+            future for future in self._cleanups if future in in_flight and future.get_loop() is loop
+        ]
 
     async def _wait_for_revoke(self, timeout: float | None = None) -> None:
-        """Wait for what `_start_revoke` has begun."""
-        if ending := self._pending_cleanups():
+        """Wait for the calls that `_start_revoke` has started."""
+        if futures := self._pending_cleanups():
             await asyncio.wait(
-                ending, timeout=_LOST_REVOKE_TIMEOUT_S if self.lost.is_set() else timeout
+                futures, timeout=_LOST_REVOKE_TIMEOUT_S if self.lost.is_set() else timeout
             )
 
     async def _grant(self, *then: Do) -> Outcome:
@@ -141,7 +166,7 @@ class AsyncLease:
         return outcome
 
     async def _start_renewing(self, sent_at: float) -> None:
-        """Begin to renew. If the grant took long, renew first, so that the holder has time."""
+        """Start the background tasks. First renew the lease if over half of its TTL has passed."""
         clock = self._kv._clock
         while clock() - sent_at > self.ttl / 2:
             sent_at = clock()
@@ -155,28 +180,29 @@ class AsyncLease:
         self._run_while_held(self._renew())
         self._run_while_held(self._wait_for_expiry())
 
-    def _run_while_held(self, work: Any) -> None:
-        """Start a task. When it ends, for whatever reason, the lease is lost."""
-        task = asyncio.create_task(work)
+    def _run_while_held(self, coroutine: Any) -> None:
+        """Run a coroutine in a task. If the task finishes for any reason, the lease is lost."""
+        task = asyncio.create_task(coroutine)
         task.add_done_callback(lambda _task: self._mark_lost(self._not_held_reason))
         self._tasks.append(task)
 
     async def _renew(self) -> None:
         clock = self._kv._clock
         while True:
-            # At multiples of the period, so that the leases of a client share a message.
+            # Renew at multiples of the period, so that a client's renewals share a message.
             period = self.ttl / _RENEWALS_PER_TTL
-            due = ((self._renewed_at + RETRY_DELAY_S) // period + 1) * period
-            await asyncio.sleep(min(max(due - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))
+            due_at = ((self._renewed_at + RETRY_DELAY_S) // period + 1) * period
+            await asyncio.sleep(min(max(due_at - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))
             sent_at = clock()
             if not self.remaining:
                 return
-            if sent_at < due - RETRY_DELAY_S:
+            if sent_at < due_at - RETRY_DELAY_S:
                 continue
             try:
                 if not await self._kv.renew(self.id):
                     self._mark_lost("it was revoked, or has expired")
-                elif self.remaining:  # once `remaining` was 0, it stays 0
+                elif self.remaining:
+                    # A late acknowledgement must not revive a lease that already counted as lost.
                     self._renewed_at = sent_at
             except RequestError as error:
                 self._not_held_reason = f"it was not renewed in time ({error})"

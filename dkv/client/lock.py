@@ -1,15 +1,15 @@
-"""`AsyncLock` and `AsyncElection`: one holder at a time, with a fencing token.
+"""Distributed locks and leader elections with fencing tokens.
 
-Each contender puts a key with a lease of its own; `lock_contenders.py` says which keys count. The
-oldest one holds the lock, and its creation revision is the token. Every other contender watches
-only the key before its own, so a release wakes one client (Hunt et al., "ZooKeeper", §2.4).
+Each contender puts a key with its own lease under the lock's prefix (`lock_contenders.py`). The
+oldest key holds the lock, and its creation revision is the fencing token. Each waiter watches only
+its predecessor's key, so a release wakes a single client (Hunt et al., "ZooKeeper", §2.4).
 """
 
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.client import calls
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
@@ -30,16 +30,26 @@ from dkv.errors import (
     Uncertain,
 )
 
-_REVOKE_TIMEOUT_S = 1.0  # a failed attempt waits so long for its revoke
-_QUEUE_REFRESH_S = 600.0  # a waiter reads the queue again after this time at the latest
-_GUARD_DELAY_S = 0.25  # a lock that is held for longer watches its own key
+# How long a failed attempt waits for its lease to be revoked.
+_REVOKE_TIMEOUT_S = 1.0
+# A waiter reads the queue again at least this often.
+_QUEUE_REFRESH_S = 600.0
+# A holder starts to watch its own key after this delay, so briefly held locks need no watch.
+_GUARD_DELAY_S = 0.25
 _OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
 _OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
 _NOT_FIRST = "an older contender is back in the queue, as after a restore"
 
 
+class _Queue(NamedTuple):
+    """A lock's contenders, oldest first, and the revision at which they were read."""
+
+    contenders: list[Item]
+    revision: int
+
+
 class _Contender:
-    """What a lock and an election have in common."""
+    """The common implementation of locks and elections."""
 
     def __init__(
         self,
@@ -50,7 +60,7 @@ class _Contender:
         ttl: float,
         on_lost: Callable[[Any], object] | None,
     ) -> None:
-        calls.ttl_ms(ttl)
+        calls.ttl_ms(ttl)  # Raises if the TTL is invalid.
         calls.check_on_lost(on_lost)
         if not name:
             raise Invalid(Code.BAD_REQUEST, "a lock or an election needs a name")
@@ -59,41 +69,53 @@ class _Contender:
         self._name = as_bytes(name)
         self._ttl = ttl
         self._on_lost = on_lost
-        # of the client
         self._leases = leases
         self._polls = polls
         self._prefix = self._name + b"/"
-        self._lease: AsyncLease | None = None  # from acquiring to releasing
-        self._released_lease: AsyncLease | None = None  # its revoke may still be under way
-        self._position: QueuePosition | None = None  # with which it was last held
-        self._loop: asyncio.AbstractEventLoop | None = None  # in which it was last acquired
-        self._waiting_pid = 0  # the process that waits to acquire it
-        # One `proclaim` or read of the own key at a time: the fence allows only one unknown put.
+        # The lease is set from acquisition until release.
+        self._lease: AsyncLease | None = None
+        # The previous lease, whose revocation may still be in flight.
+        self._released_lease: AsyncLease | None = None
+        # The queue position and the event loop of the most recent acquisition.
+        self._position: QueuePosition | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        # The id of the process that is waiting in `_acquire`, or 0. A plain flag would stay set in
+        # a forked child.
+        self._waiting_pid = 0
+        # Serializes `proclaim` and reads of this contender's key, because `QueuePosition` tolerates
+        # only one unconfirmed put.
         self._version_lock = asyncio.Lock()
 
     left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:
-        """Seconds for which it certainly does not expire; 0 if it is not held."""
+        """Seconds for which the lock is guaranteed not to expire, or 0 if it is not held."""
         lease = self._lease
         return lease.remaining if lease else 0.0
 
     @property
     def token(self) -> int:
-        """The fencing token; 0 if it is not held."""
+        """The fencing token, or 0 if the lock is not held."""
         return self._position.token if self.remaining and self._position is not None else 0
 
     @property
     def held(self) -> Compare:
-        """The compare that holds while this holder has it. Raises `LeaseLost` if it is not
-        acquired."""
+        """A transaction condition that is true only while this object holds the lock.
+
+        Raises:
+            LeaseLost: The lock was not acquired, or was released.
+        """
         self._require_lease()
         assert self._position is not None
         return self._position
 
     def check(self) -> None:
-        """Raise `LeaseLost` unless it is held."""
+        """Check that the lock is held, without contacting the cluster.
+
+        Raises:
+            LeaseLost: The lock is not held.
+        """
         self._require_lease().check()
 
     def _require_lease(self) -> AsyncLease:
@@ -103,9 +125,16 @@ class _Contender:
 
     async def _read_queue(
         self, page: Page | None = None, own_position: QueuePosition | None = None
-    ) -> tuple[list[Item], int]:
-        """Return the contenders and the revision. `page` is the first one, if it was read. With
-        `own_position`, confirm that place, or raise `LeaseLost`."""
+    ) -> _Queue:
+        """Read the lock's queue.
+
+        Args:
+            page: The first page of the lock's keys, if the caller has already read it.
+            own_position: A position to verify and to update.
+
+        Raises:
+            LeaseLost: `own_position` is no longer in the queue.
+        """
         kv = self._kv
         prefix = self._prefix
         if page is None:
@@ -116,18 +145,15 @@ class _Contender:
             page = outcome.results[0]
         items = [*page.items]
         if page.token:
-            items += [
-                item
-                async for item in kv.list(
-                    prefix, full=True, token=page.token, consistency=LINEARIZABLE
-                )
-            ]
-        if own_position is not None:  # after a restore, the version may be lower than the known one
+            rest = kv.list(prefix, full=True, token=page.token, consistency=LINEARIZABLE)
+            items += [item async for item in rest]
+        if own_position is not None:
+            # Do not use `confirm`: after a restore, the version may have gone backwards.
             own_position.version = next(
                 item.version for item in items if item.key == own_position.key
             )
             own_position.revision = page.revision
-        return sort_contenders(self._name, items), page.revision
+        return _Queue(sort_contenders(self._name, items), page.revision)
 
     async def _wait_until_dequeued(self, position: QueuePosition) -> None:
         """Return when a contender has left the queue."""
@@ -141,11 +167,10 @@ class _Contender:
     # -- acquiring -------------------------------------------------------------------------------
     async def _acquire(self, value: Key, timeout: float | None) -> int:
         seconds = float("inf") if timeout is None else as_seconds("timeout", timeout)
+        # Reject True and -1, which would mean "wait forever" to `threading.Lock.acquire`.
         if isinstance(timeout, bool) or not seconds >= 0:
             message = f"`timeout` is 0 or more seconds, or None to wait for ever; not {timeout!r}"
-            raise Invalid(
-                Code.BAD_REQUEST, message
-            )  # `threading.Lock` waits for ever with True, -1
+            raise Invalid(Code.BAD_REQUEST, message)
         if self.remaining or self._waiting_pid == os.getpid():
             message = (
                 "this object is in use: release it first, and make one for each thread or task"
@@ -156,12 +181,13 @@ class _Contender:
         deadline = clock() + seconds
         self._waiting_pid = os.getpid()
         try:
-            await self._release()  # one that was lost may still be first in the queue
+            # The key of a previously lost lock may still be at the head of the queue.
+            await self._release()
             self._clear_lost()
-            if timeout == 0 and (await self._read_queue())[0]:
+            if timeout == 0 and (await self._read_queue()).contenders:
                 return 0
-            # A cluster that this object has never reached is an error. Later outages are waited
-            # out, also the one in which it has just lost the lock.
+            # Raise `Unavailable` only if this object has never reached the cluster. Retry through
+            # later outages, including an outage that has just cost it the lock.
             transient_errors = (LeaseLost, Uncertain) if self._position is None else _OUTAGE_ERRORS
             while True:
                 with suppress(*transient_errors):
@@ -174,28 +200,32 @@ class _Contender:
             self._waiting_pid = 0
 
     def _clear_lost(self) -> None:
-        before = self._loop
+        previous_loop = self._loop
         self._loop = asyncio.get_running_loop()
-        if before not in (None, self._loop):  # these belong to one loop
+        # asyncio's events and locks are bound to one event loop.
+        if previous_loop not in (None, self._loop):
             self.lost = asyncio.Event()
             self._version_lock = asyncio.Lock()
         self.lost.clear()
 
     async def _attempt(self, value: Key, deadline: float) -> int:
-        """Queue with a new lease. If that fails in any way, the lease is not renewed any more, so
-        no key stays in the queue."""
+        """Join the queue with a new lease, and return the fencing token, or 0 at the deadline.
+
+        On any failure the lease is revoked or left to expire, so that no key stays in the queue.
+        """
         lease = AsyncLease(self._kv, self._leases, self._ttl, self._mark_lost)
-        lease._lock_key = key = contender_key(self._name, lease.id)
+        key = contender_key(self._name, lease.id)
+        lease._lock_key = key
         try:
             put = Do.put(key, value, lease=lease)
             outcome = await lease._grant(put, Do.list(self._prefix, full=True))
             token = outcome.revision
-            position = QueuePosition(
-                Item(key, None, token, token, version=1, lease=lease.id), token
-            )
-            if not await self._wait_for_turn(lease, position, outcome.results[2], deadline):
+            _ttl, _put_count, first_page = outcome.results
+            item = Item(key, None, key_revision=token, created=token, version=1, lease=lease.id)
+            position = QueuePosition(item, token)
+            if not await self._wait_for_turn(lease, position, first_page, deadline):
                 return 0
-            # in this order for other threads
+            # Set the position first: another thread that sees the lease reads the position next.
             self._position = position
             self._lease = lease
             lease._run_while_held(self._guard(lease, position))
@@ -208,7 +238,11 @@ class _Contender:
     async def _wait_for_turn(
         self, lease: AsyncLease, position: QueuePosition, page: Page | None, deadline: float
     ) -> bool:
-        """Return whether this place became the first in time. Raises `LeaseLost`."""
+        """Return whether `position` reaches the head of the queue before the deadline.
+
+        Raises:
+            LeaseLost: The lease or the position was lost while waiting.
+        """
         clock = self._kv._clock
         while True:
             try:
@@ -217,11 +251,14 @@ class _Contender:
                 ahead = [item for item in queue if item.created < position.token]
                 if not ahead:
                     return True
-                # That it leaves proves nothing: it may have been a waiter that gave up.
-                before = QueuePosition(ahead[-1], revision)
+                # The predecessor may be a waiter that gives up, so the queue must be read again
+                # after it leaves.
+                predecessor = QueuePosition(ahead[-1], revision)
                 if clock() < deadline:
                     await _wait_for_first(
-                        deadline - clock(), self._wait_until_dequeued(before), lease.lost.wait()
+                        deadline - clock(),
+                        self._wait_until_dequeued(predecessor),
+                        lease.lost.wait(),
                     )
             except (Unavailable, Compacted):
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -231,8 +268,11 @@ class _Contender:
 
     # -- holding ---------------------------------------------------------------------------------
     async def _guard(self, lease: AsyncLease, position: QueuePosition) -> None:
-        """Give up when the key leaves the queue, for example by an operator's delete or put; or
-        when this client may no longer read the key, because it would not notice that."""
+        """Watch the holder's key, and mark the lock as lost if the key leaves the queue.
+
+        An operator may delete or overwrite the key, for example. The lock is also lost if the
+        client may no longer read the key, because it could not detect such a change.
+        """
         await asyncio.sleep(_GUARD_DELAY_S)
         reason = _OUT_OF_QUEUE
         with suppress(LeaseLost):
@@ -241,6 +281,7 @@ class _Contender:
                     with suppress(Compacted):
                         await self._wait_until_dequeued(position)
                         break
+                    # Compaction has removed some events, so verify the position directly.
                     async with self._version_lock:
                         queue, _revision = await self._read_queue(own_position=position)
                     if any(item.created < position.token for item in queue):
@@ -252,11 +293,14 @@ class _Contender:
                         break
                     await asyncio.sleep(_GUARD_DELAY_S)
         lease._mark_lost(reason)
-        lease._start_revoke()  # so that no put brings the key back into the queue
+        # Without the lease, no later put can bring the key back into the queue.
+        lease._start_revoke()
 
     def _mark_lost(self, lease: AsyncLease) -> None:
         if lease is not self._lease:
-            lease._start_revoke()  # a waiter leaves the queue, also if its client is being closed
+            # The lease belongs to a waiter, which must leave the queue even if the client is
+            # closing.
+            lease._start_revoke()
             return
         self.lost.set()
         if self._on_lost is not None:
@@ -272,7 +316,7 @@ class _Contender:
 
 
 async def _wait_for_first(seconds: float, *coroutines: Any) -> None:
-    """Wait until one of some coroutines ends, or the time is over."""
+    """Wait until any of the coroutines finishes or the timeout expires, and cancel the rest."""
     tasks = [start_task(coroutine) for coroutine in coroutines]
     try:
         done, _pending = await asyncio.wait(
@@ -286,17 +330,34 @@ async def _wait_for_first(seconds: float, *coroutines: Any) -> None:
 
 
 class AsyncLock(_Contender):
-    """Made by `AsyncClient.lock`; see `Lock`."""
+    """The asynchronous version of `Lock`, returned by `AsyncClient.lock`.
+
+    Attributes:
+        lost: An `asyncio.Event` that is set when the lock is lost.
+    """
 
     async def acquire(self, timeout: float | None = None) -> int:
-        """Wait for the lock. Returns the fencing token, or 0 after `timeout` seconds (0: only try).
-        Raises `Unavailable` if no node answers and this object has never held the lock; all other
-        outages are waited out."""
+        """Wait for the lock.
+
+        Args:
+            timeout: Seconds to wait. None waits forever, and 0 tries once.
+
+        Returns:
+            The fencing token, or 0 if the timeout expired.
+
+        Raises:
+            Unavailable: No node responded to the first attempt, and this object has never held the
+                lock. In all other outages the method keeps waiting.
+            Invalid: This object is already holding or waiting, or `timeout` is negative.
+        """
         return await self._acquire(b"", timeout)
 
     async def release(self) -> None:
-        """Release the lock, if it was acquired. If no node answers, it expires after its TTL. The
-        client goes on with this if the caller is cancelled."""
+        """Release the lock, if it was acquired.
+
+        The release continues if the caller is cancelled. If the cluster is unreachable, nothing is
+        raised, and the lock expires after its TTL.
+        """
         await self._release()
 
     async def __aenter__(self) -> int:
@@ -307,19 +368,43 @@ class AsyncLock(_Contender):
 
 
 class AsyncElection(_Contender):
-    """Made by `AsyncClient.election`; see `Election`."""
+    """The asynchronous version of `Election`, returned by `AsyncClient.election`.
+
+    Attributes:
+        lost: An `asyncio.Event` that is set when the leadership is lost.
+    """
 
     async def campaign(self, value: Key, timeout: float | None = None) -> int:
-        """Wait until this candidate leads; like `AsyncLock.acquire`."""
+        """Wait until this candidate is the leader.
+
+        Args:
+            value: The value to publish as the leader, such as an address.
+            timeout: Seconds to wait. None waits forever, and 0 tries once.
+
+        Returns:
+            The fencing token, or 0 if the timeout expired.
+
+        Raises:
+            Unavailable: No node responded to the first attempt, and this object has never been the
+                leader. In all other outages the method keeps waiting.
+            Invalid: This object is already leading or waiting, or `timeout` is negative.
+        """
         return await self._acquire(value, timeout)
 
     async def resign(self) -> None:
-        """Stop leading; like `AsyncLock.release`."""
+        """Give up the leadership. This behaves like `AsyncLock.release`."""
         await self._release()
 
     @asynccontextmanager
     async def lead(self, value: Key) -> AsyncIterator[int]:
-        """Campaign, give the `async with` block the fencing token, and resign at its end."""
+        """Return a context manager that calls `campaign` on entry and `resign` on exit.
+
+        Args:
+            value: The value to publish as the leader.
+
+        Yields:
+            The fencing token.
+        """
         token = await self.campaign(value)
         try:
             yield token
@@ -327,12 +412,20 @@ class AsyncElection(_Contender):
             await self.resign()
 
     async def proclaim(self, value: Key) -> None:
-        """Publish another value. Raises `LeaseLost` unless this candidate leads."""
+        """Publish a new value without giving up the leadership.
+
+        Args:
+            value: The new value.
+
+        Raises:
+            LeaseLost: This candidate is not the leader.
+        """
         lease = self._require_lease()
         position = self._position
         assert position is not None
         put = Do.put(position.key, as_bytes(value), lease=lease)
-        lease.check()  # in a forked child the turn may be the parent's
+        # Check before locking, because a forked child may have inherited a locked `_version_lock`.
+        lease.check()
         while True:
             async with self._version_lock:
                 lease.check()
@@ -340,19 +433,30 @@ class AsyncElection(_Contender):
                 if await self._kv.txn([position], [put]):
                     position.confirm(version + 1)
                     return
-            while (
-                lease.remaining and position.version == version
-            ):  # the guard finds out what has happened
+            # Someone else has changed the key. Wait until `_guard` either confirms the new version
+            # or marks the lease as lost.
+            while lease.remaining and position.version == version:
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def leader(self) -> Item | None:
-        """Return the leader's `value`, with its token as `created`; None if nobody leads."""
+        """Look up the current leader.
+
+        Returns:
+            The leader's item, or None if there is no leader. Its `value` is the published value,
+            and its `created` is the fencing token.
+        """
         while True:
-            with suppress(Compacted):  # between two pages
-                return next(iter((await self._read_queue())[0]), None)
+            # Retry if a compaction happens between two pages.
+            with suppress(Compacted):
+                queue = await self._read_queue()
+                return queue.contenders[0] if queue.contenders else None
 
     async def observe(self) -> AsyncIterator[Item | None]:
-        """Yield what `leader` returns: at once, and after each change."""
+        """Follow changes of the leader and of its value.
+
+        Yields:
+            The result of `leader`, first immediately and then after each change.
+        """
         items: dict[bytes, Item] = {}
         last_head: list[Item] | None = None
         events = AsyncWatch(self._kv, self._polls, prefix=self._prefix, initial=True, progress=True)
@@ -361,12 +465,21 @@ class AsyncElection(_Contender):
                 if event.kind == "reset":
                     items.clear()
                 elif event.kind == "put":
-                    items[event.key] = Item(*event[1:9])
+                    items[event.key] = Item(
+                        key=event.key,
+                        value=event.value,
+                        key_revision=event.revision,
+                        created=event.created,
+                        version=event.version,
+                        author=event.author,
+                        wall=event.wall,
+                        lease=event.lease,
+                    )
                 elif event.kind == "delete":
                     del items[event.key]
-                if (
-                    event.last
-                    and (head := sort_contenders(self._name, items.values())[:1]) != last_head
-                ):
+                if not event.last:
+                    continue
+                head = sort_contenders(self._name, items.values())[:1]
+                if head != last_head:
                     last_head = head
                     yield head[0] if head else None

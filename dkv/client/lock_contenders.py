@@ -1,11 +1,12 @@
-"""Who contends for a lock. Its queue, its fence and its watches all take that from here.
+"""Define which keys are in the queue of a distributed lock.
 
-A contender is a key NAME/LEASE that has the lease after which it is named, in hex. The oldest one
-holds the lock. etcd's clients use the same keys.
+A contender is a key NAME/LEASE, where LEASE is the hexadecimal id of the lease that the key is
+attached to. The oldest contender holds the lock. etcd's clients use the same layout.
 
-Whoever may write it can take it out of the queue, by a delete or by a put without that lease. A put
-with the lease brings it back with its old age, although another client may hold the lock by then.
-So a client has its place only while its key has been a contender **without a break**.
+Anyone with write permission can remove a contender from the queue, by deleting the key or by
+overwriting it without its lease. A later put with the lease brings an overwritten key back with its
+original creation revision, although another client may hold the lock by then. A client therefore
+keeps its position only while its key has been a contender without interruption.
 """
 
 from collections.abc import Iterable
@@ -16,28 +17,39 @@ from dkv.protocol.schema import RawOp
 
 
 def contender_key(name: bytes, lease: int) -> bytes:
+    """Return the key with which the holder of a lease contends for the lock `name`."""
     return b"%b/%x" % (name, lease)
 
 
 def parse_lock_name(key: bytes, lease: int) -> bytes:
-    """Return the name of the lock for which a key with this lease contends; empty if for none."""
+    """Return the name of the lock for which a key with this lease contends, or empty bytes."""
     name = key.rpartition(b"/")[0]
     return name if lease and key == contender_key(name, lease) else b""
 
 
 def sort_contenders(name: bytes, items: Iterable[Item]) -> list[Item]:
-    """Return the contenders, the oldest first. Other keys with the prefix do not count, such as
-    those of a lock with a longer name."""
-    found = [item for item in items if parse_lock_name(item.key, item.lease) == name]
-    return sorted(found, key=lambda item: (item.created, item.key))
+    """Return the items that contend for the lock `name`, oldest first.
+
+    Other keys under the prefix are ignored, such as the contenders of a nested lock name.
+    """
+    contenders = [item for item in items if parse_lock_name(item.key, item.lease) == name]
+    return sorted(contenders, key=lambda item: (item.created, item.key))
 
 
 class QueuePosition(Compare):
-    """A contender's place in the queue, and the compare that holds only while it has had no break.
+    """A contender's position, and a condition that the key has never left the queue.
 
-    It is known to have had none up to `revision`, and up to the key's `version`. The next put is
-    harmless if the key still has its lease afterwards, because leaving and coming back takes two.
-    A transaction takes the version that is known when it is made."""
+    Leaving the queue and returning takes two puts. So the condition tolerates one put beyond the
+    confirmed version, provided that the key still has its lease. A transaction uses the version
+    that is confirmed when the transaction is built.
+
+    Attributes:
+        key: The contender's key.
+        lease: The id of its lease.
+        token: The key's creation revision, which is the fencing token.
+        version: The key's version up to which it is confirmed to have stayed in the queue.
+        revision: The store revision up to which the same is confirmed.
+    """
 
     def __init__(self, item: Item, revision: int) -> None:
         self.key = item.key
@@ -54,9 +66,10 @@ class QueuePosition(Compare):
         )
 
     def confirm(self, version: int, revision: int = 0) -> None:
-        """Note that there was no break up to this version, and this revision."""
-        self.version, self.revision = max(self.version, version), max(self.revision, revision)
+        """Record that the key has stayed in the queue up to this version and revision."""
+        self.version = max(self.version, version)
+        self.revision = max(self.revision, revision)
 
     def survives(self, event: Event) -> bool:
-        """Whether the key is still a contender after its next change."""
+        """Return whether the key is still a contender after this change."""
         return event.kind == "put" and bool(parse_lock_name(event.key, event.lease))

@@ -1,14 +1,13 @@
-"""`LoopClient`: makes calls in an event loop. Leases and locks need this part of `AsyncClient`.
+"""`LoopClient`: the base class of `AsyncClient`, which executes calls in an asyncio event loop.
 
-The asyncio loop watches the sockets' file descriptors and drives the engine. A ZeroMQ descriptor is
-edge-triggered: after each wake-up the socket must be read until it is empty, and it must be read
-again after sending.
+The loop polls the sockets' file descriptors and drives the engine. A ZeroMQ descriptor is
+edge-triggered, so its socket must be drained after every wakeup and after every send.
 
-Calls that are started in the same iteration of the loop are sent in one message at the end of that
-iteration. There is no timer that waits for more calls.
+Calls that start in the same loop iteration are batched and sent together right after it. No timer
+delays a batch to wait for more calls.
 
-The loop has only weak references to the client, so that a client that is no longer used is
-collected and closed.
+The loop holds only weak references to the client, so an unused client is garbage collected, which
+closes its sockets.
 """
 
 import asyncio
@@ -45,12 +44,21 @@ class LoopClient(AsyncMethods):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_us = 0
         self._is_flush_scheduled = False
-        self._cleanups: dict[asyncio.Future[CallResult], None] = {}  # that are under way
+        # An ordered set of the in-flight calls from `_start_cleanup`.
+        self._cleanups: dict[asyncio.Future[CallResult], None] = {}
 
     async def revoke(self, lease: HasId | int) -> int:
-        """End a lease, and return the number of keys that were deleted. Raises `Rejected` with the
-        code `NO_SUCH_LEASE` if it has ended before. The client goes on with this if the caller is
-        cancelled."""
+        """Revoke a lease and delete its keys. This continues even if the caller is cancelled.
+
+        Args:
+            lease: The lease or its id.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
+        """
         request = calls.revoke(lease)
         future = self._start_cleanup(request)
         await asyncio.wait([future])
@@ -62,19 +70,23 @@ class LoopClient(AsyncMethods):
             return request.parse(await future)
         except asyncio.CancelledError:
             self._engine.cancel(call)
-            self._flush_soon()  # a poll is withdrawn
+            # Cancelling a watch's long poll queues a request to withdraw it from the node.
+            self._flush_soon()
             raise
 
     async def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
         return await asyncio.gather(*map(self._call, requests))
 
     def _start_cleanup(self, request: CallSpec[Any]) -> asyncio.Future[CallResult]:
-        """Begin a call that belongs to no task, so that no cancellation withdraws it. Wait for it
-        only with `asyncio.wait`, which does not pass a cancellation on."""
+        """Start a call that belongs to no task, so that cancelling a task does not abort it.
+
+        Wait for the future only with `asyncio.wait`, which does not propagate cancellation.
+        """
         _, future = self._begin(request)
         self._cleanups[future] = None
         future.add_done_callback(self._cleanups.pop)
-        future.add_done_callback(asyncio.Future.exception)  # so that it is not logged
+        # Retrieve the exception, or asyncio would log it if nobody awaits the future.
+        future.add_done_callback(asyncio.Future.exception)
         return future
 
     def _begin(self, request: CallSpec[Any]) -> tuple[Call, asyncio.Future[CallResult]]:
@@ -85,7 +97,8 @@ class LoopClient(AsyncMethods):
 
         def done(response: CallResult | None, error: RequestError | None) -> None:
             if future.done() or loop.is_closed():
-                return  # the caller has been cancelled, or its loop has ended
+                # The caller was cancelled, or its event loop was closed.
+                return
             if error is not None:
                 future.set_exception(error)
             else:
@@ -106,7 +119,7 @@ class LoopClient(AsyncMethods):
         self._loop = loop
 
     def _unbind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Give up the previous loop, which has ended, and the calls that were begun there."""
+        """Detach from the previous event loop, and fail the calls that were started in it."""
         if loop.is_running():
             message = "another event loop uses this AsyncClient, and is still running"
             raise Rejected(Code.LOST, f"{message}: make one for each loop")
@@ -128,7 +141,7 @@ class LoopClient(AsyncMethods):
                 self._engine.read_monitor(endpoint_id)
 
     def _listen(self, endpoint_id: int, connection: NodeSocket) -> Callable[[], None]:
-        """Have the loop watch a connection. Returns a function that ends this."""
+        """Add a connection's descriptors to the loop, and return a function that removes them."""
         loop = self._loop
         assert loop is not None
         descriptors = int(connection.socket.get(zmq.FD)), int(connection.monitor.get(zmq.FD))
@@ -137,8 +150,11 @@ class LoopClient(AsyncMethods):
         return partial(_stop_listening, loop, descriptors)
 
     def _read(self, endpoint_id: int) -> None:
-        """Read replies, and schedule a flush. The tasks that get these replies run first, so the
-        calls that they start are sent one iteration earlier than if `_call` scheduled the flush."""
+        """Read replies, and schedule a flush.
+
+        The tasks that receive these replies run before the flush. Their next calls are thus sent
+        one loop iteration earlier than if those calls had to schedule the flush.
+        """
         self._engine.read(endpoint_id)
         self._flush_soon()
 
@@ -147,8 +163,7 @@ class LoopClient(AsyncMethods):
         self._schedule()
 
     def _flush_soon(self) -> None:
-        """Flush at the end of this iteration of the loop, after the tasks have started their
-        calls."""
+        """Schedule a flush for after the runnable tasks have started their calls."""
         if not self._is_flush_scheduled and self._loop is not None:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
@@ -166,8 +181,11 @@ class LoopClient(AsyncMethods):
         self._schedule()
 
     def _schedule(self) -> None:
-        """After reading: connect to new nodes, schedule a flush, and set the timer if it must fire
-        earlier. A timer that is too early stays: moving it after every answer would cost more."""
+        """Connect to discovered nodes, schedule a flush if needed, and update the timer.
+
+        The timer is only ever moved to an earlier time. An occasional needless wakeup is cheaper
+        than rescheduling the timer after every response.
+        """
         engine = self._engine
         if engine.retries.discovered_addresses:
             engine.run_timers()
@@ -187,7 +205,7 @@ class LoopClient(AsyncMethods):
 
 
 def _call_weakly(method: "weakref.WeakMethod[Callable[..., None]]", *args: int) -> None:
-    """Call a method of the client, unless the client was collected. The loop gets this function."""
+    """Call a weakly referenced method, unless its object has been garbage collected."""
     bound_method = method()
     if bound_method is not None:
         bound_method(*args)

@@ -1,4 +1,4 @@
-"""Pipeline: many calls of a `Client` at once, each with its own result or error."""
+"""Concurrent calls for the synchronous client, each with its own result or error."""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, Self, TypeVar
@@ -12,16 +12,17 @@ from dkv.client.txn import Compare, Do, Outcome, transact
 from dkv.errors import RequestError
 
 T = TypeVar("T")
-_MAX_IN_FLIGHT = 4_096  # a node accepts 32,768 requests at a time, from all its clients
+# Stay well below a node's limit of 32,768 concurrent requests from all clients.
+_MAX_IN_FLIGHT = 4_096
 
-BeginCall = Callable[[CallSpec[Any], DoneCallback], int]  # returns the bytes of the call
-RunUntil = Callable[
-    [Callable[[], bool]], None
-]  # sends the collected calls; returns when that is true
+# Queues a call, and returns its encoded size in bytes.
+BeginCall = Callable[[CallSpec[Any], DoneCallback], int]
+# Sends the queued calls, and blocks until the predicate is true.
+RunUntil = Callable[[Callable[[], bool]], None]
 
 
 class PendingResult(Generic[T]):
-    """The result or error of one call of a pipeline, which may not be known yet."""
+    """The future result of one call in a `Pipeline`."""
 
     def __init__(self, request: CallSpec[T], run: RunUntil) -> None:
         self._parse = request.parse
@@ -31,11 +32,18 @@ class PendingResult(Generic[T]):
 
     @property
     def is_known(self) -> bool:
-        """Whether `result` returns or raises without waiting."""
+        """Whether the call has completed, so that `result` does not block."""
         return self._response is not None or self._error is not None
 
     def result(self) -> T:
-        """Wait for the call. Returns or raises what the same method of `Client` would."""
+        """Wait for the call to complete.
+
+        Returns:
+            What the `Client` method of the same name would return.
+
+        Raises:
+            RequestError: The call failed.
+        """
         if not self.is_known:
             self._run(lambda: self.is_known)
         if self._error is not None:
@@ -49,23 +57,24 @@ class PendingResult(Generic[T]):
 
 
 class Pipeline:
-    """Made by `Client.pipeline`:
+    """A batch of concurrent calls, returned by `Client.pipeline`.
 
-        with kv.pipeline() as many:
+    For example::
+
+        with kv.pipeline() as pipeline:
             for key, value in pairs:
-                many.put(key, value)
-        for outcome in many.results():
+                pipeline.put(key, value)
+        for result in pipeline.results():
             ...
 
-    A call returns at once, unless 4,096 calls have no result yet: then it waits. Its `timeout`
-    begins when the method is called. Leaving the block waits until every call has a result or
-    error.
+    Each method returns immediately, unless 4,096 calls are already in flight. A call's timeout
+    starts when its method is called. Leaving the block waits for all calls. If the block raises an
+    exception, it does not wait, and calls that were started may still be executed.
 
-    This is not a transaction: nothing is rolled back, and calls may execute in any order. If one
-    must come after another, wait for the `result()` of the first. If the block raises an exception
-    it does not wait, and calls that were started may still be executed.
+    A pipeline is not a transaction: nothing is rolled back, and calls may execute in any order. To
+    order two calls, wait for the `result()` of the first.
 
-    Only one thread may use a pipeline. Other threads may use the client meanwhile.
+    Only one thread may use a pipeline, but other threads may use the client at the same time.
     """
 
     def __init__(self, begin: BeginCall, run: RunUntil, consistency: str) -> None:
@@ -73,9 +82,8 @@ class Pipeline:
         self._run = run
         self._consistency = consistency
         self._results: list[PendingResult[Any]] = []
-        self._completed_count = (
-            0  # how many are known; written only by the thread that drives the engine
-        )
+        # Only the thread that currently drives the client's engine updates this count.
+        self._completed_count = 0
         self._buffered_calls = 0
         self._buffered_bytes = 0
 
@@ -87,32 +95,83 @@ class Pipeline:
             self.wait()
 
     def put(self, key: Key, value: Key, *, expected: int | None = None) -> PendingResult[Written]:
-        """Start a `Client.put`."""
+        """Start a `Client.put`.
+
+        Args:
+            key: The key.
+            value: The new value.
+            expected: Write only if the key is at this revision, or with 0, if it does not exist.
+
+        Returns:
+            The pending result.
+        """
         return self._start(calls.put(key, value, expected))
 
     @deprecated_keyword("level", "consistency")
     def get(self, key: Key, *, consistency: str | None = None) -> PendingResult[Item | None]:
-        """Start a `Client.get`."""
+        """Start a `Client.get`.
+
+        Args:
+            key: The key.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+
+        Returns:
+            The pending item, which is None if the key does not exist.
+        """
         return self._start(calls.get(key, consistency or self._consistency))
 
     def delete(self, key: Key, *, expected: int | None = None) -> PendingResult[Deleted]:
-        """Start a `Client.delete`."""
+        """Start a `Client.delete`.
+
+        Args:
+            key: The key.
+            expected: Delete only if the key is at this revision.
+
+        Returns:
+            The pending result.
+        """
         return self._start(calls.delete(key, expected))
 
     def delete_range(
         self, start: Key, end: Key = b"", *, limit: int | None = None
     ) -> PendingResult[Deleted]:
-        """Start a `Client.delete_range`."""
+        """Start a `Client.delete_range`.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If empty, the range has no upper bound.
+            limit: The maximum number of keys to delete.
+
+        Returns:
+            The pending result.
+        """
         return self._start(calls.delete_range(start, end, limit))
 
     def add(self, key: Key, by: int = 1) -> PendingResult[int]:
-        """Start a `Client.add`."""
+        """Start a `Client.add`.
+
+        Args:
+            key: The counter's key.
+            by: The amount to add, which may be negative.
+
+        Returns:
+            The pending new value.
+        """
         return self._start(calls.add(key, by))
 
     def txn(
         self, when: Iterable[Compare] = (), then: Iterable[Do] = (), otherwise: Iterable[Do] = ()
     ) -> PendingResult[Outcome]:
-        """Start a `Client.txn`."""
+        """Start a `Client.txn`.
+
+        Args:
+            when: The conditions, built with `If`.
+            then: The operations to execute if all conditions hold, built with `Do`.
+            otherwise: The operations to execute if any condition fails.
+
+        Returns:
+            The pending outcome.
+        """
         return self._start(transact(Do.txn(when, then, otherwise), self._consistency))
 
     def wait(self) -> None:
@@ -120,8 +179,12 @@ class Pipeline:
         self._send(0)
 
     def results(self) -> list[Any]:
-        """Wait for all calls. Returns, in their order, the result of each, or its `RequestError` as
-        a value."""
+        """Wait for all calls to complete.
+
+        Returns:
+            One element per call, in the order of the calls: its result, or its `RequestError`,
+            which is returned instead of raised.
+        """
         self.wait()
         return [pending._error or pending.result() for pending in self._results]
 

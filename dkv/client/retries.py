@@ -1,24 +1,30 @@
-"""The client's logic without sockets and clock: what to send to which node, when to retry, and when
-to give up.
+"""The client's retry and failover logic, without sockets or a clock.
 
-How the results of several attempts become one outcome:
+Calls are batched into groups, and each group is sent as one message (`grouping.py`). Nothing is
+sent before `flush`, so calls that start together share as few messages as possible. A message of
+writes is resent unchanged until it gets a response or all its calls have completed. A message of
+reads is resent with only the reads that still lack a result.
 
-- A write is `Rejected` only if every attempt was definitely refused. If one attempt got no answer,
-  lost its connection or was answered `unknown`, the write is `Uncertain`, unless a later attempt of
-  the same message brings its result. An error of a single write in a message is such a result.
-- A write without a session is sent again only after a definite refusal.
-- Writes get other sequence numbers only if they certainly had no effect under the first.
+Most writes carry sequence numbers of a session, so the cluster can deduplicate them (`session.py`).
+These rules combine several attempts into one outcome:
 
-Nothing is sent before `flush`. The driver calls it when the application has started its calls, and
-after each turn. All calls that are ready by then share as few messages as possible. A message of
-writes is sent again as it is, until it is answered or all its calls have ended. Of a message of
-reads, only those without an answer are sent again.
+- A write fails with `Rejected` only if every attempt was definitely rejected. If any attempt timed
+  out, lost its connection or had an unknown outcome, the write fails with `Uncertain`, unless a
+  later attempt returns its result. An error that applies to that one write counts as a result.
+- A write without a session is resent only after a definite rejection, unless repeating it is
+  harmless.
+- Writes get new sequence numbers only if they certainly had no effect under the old numbers.
+
+A client authenticates by sending its certificate in a `present` operation, before the first
+request on each connection. If a node rejects the certificate, the client reloads its files, in case
+the certificate has been renewed.
 """
 
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
-from typing import Any, Protocol
+from typing import NamedTuple, Protocol
 
 from dkv.client.grouping import (
     ALONE,
@@ -31,6 +37,7 @@ from dkv.client.grouping import (
     CallGroup,
     CallResult,
     DoneCallback,
+    ErrorFields,
 )
 from dkv.client.node_selector import NodeSelector
 from dkv.client.session import SessionSequence
@@ -48,43 +55,72 @@ from dkv.limits import MIB, MS, NEVER_US
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.schema import RawOp
 
-_ATTEMPT_TIMEOUT_US = 1_500 * MS  # after this time without an answer, another node is asked
-_SHORT_ATTEMPTS = 2  # later attempts may take twice the time
-_GRACE_US = 250 * MS  # nodes answer until the deadline, and that answer needs time to arrive
+# After this long without a response, the message is resent to another node.
+_ATTEMPT_TIMEOUT_US = 1_500 * MS
+# After this many attempts, the attempt timeout is doubled.
+_SHORT_ATTEMPTS = 2
+# A node may respond just before the deadline, and that response needs time to arrive.
+_GRACE_US = 250 * MS
 _BACKOFF_US = 20 * MS
 _MAX_BACKOFF_US = 500 * MS
-# Errors that need a person's help, and how often to try. (5 tries take 0.6 s: if only the leader's
-# disk is full, another leader may help.)
+# Attempt limits for errors that usually need an operator. Five attempts take 0.6 s, which allows
+# for a leader change if only the leader's disk is full.
 _MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.QUOTA: 5, Code.SESSIONS_FULL: 1}
-_MEMBERS_INTERVAL_US = 5_000 * MS  # how often to ask for the members and the leader while in use
+# How often an active client refreshes the member list and the leader's name.
+_MEMBERS_INTERVAL_US = 5_000 * MS
+# Opening a session times out this much earlier than the write that needs the session, so that the
+# write can report the cause.
 _SESSION_MARGIN_US = 50 * MS
-# For each MiB without an answer. A message counts as unanswered only after all that was sent before
-# it had time. Else large puts are sent again and again while the first attempts are on their way.
+# The attempt timeout grows by this much per MiB in flight. Otherwise large puts would be resent
+# repeatedly while their first attempts are still being transmitted.
 _TIMEOUT_PER_MIB_US = 250 * MS
-_MAX_IMMEDIATE_RETRIES = (
-    4  # how often a call is sent again at once after a lost session or certificate
-)
-_PRESENT_RETRY_US = 1_000 * MS  # after a node has refused the certificate
-_READ_SPLIT_THRESHOLD = 16  # more reads that start together are divided among the nodes
+# How often a group is resent without backoff after a session or authentication error.
+_MAX_IMMEDIATE_RETRIES = 4
+# How long to wait before presenting the certificate again to a node that has rejected it.
+_PRESENT_RETRY_US = 1_000 * MS
+# A group with more reads than this is split among the nodes.
+_READ_SPLIT_THRESHOLD = 16
 
-# The errors in a reply, by place. The place None stands for the whole message.
-_Rejections = dict[int | None, dict[str, Any]]
+# The errors in a reply, by operation index. The key None holds an error of the entire message.
+_Rejections = dict[int | None, ErrorFields]
+
+
+class _Attempt(NamedTuple):
+    """A message in flight, with the calls that its group had when the message was sent."""
+
+    group: CallGroup
+    calls: list[Call]
 
 
 class Transport(Protocol):
     """The connections, one per endpoint."""
 
     def send(self, endpoint: int, frame: bytes) -> bool:
-        """Send a message. Returns False if the connection does not take it now."""
+        """Send a message. Return False if the connection cannot accept it now."""
 
     def reload_credentials(self) -> bytes | None:
-        """Return the certificate to present from now on, or None if there is no other one."""
+        """Reload the credentials. Return the new certificate, or None if nothing has changed."""
 
 
 class RetryEngine:
-    """`now_us` must be set to the present time before any other call.
+    """Decides what to send to which node, when to retry, and when to give up.
 
-    `pipeline` False: send one operation per message, for comparison."""
+    Args:
+        addresses: The initial endpoints. Their indexes become their ids.
+        transport: Sends the messages.
+        rng: The source of backoff jitter and of random node choices.
+        certificate: The certificate to present, or empty bytes for an insecure cluster.
+        pipeline: Whether calls may share a message.
+        user: See `CallGroup.encode`.
+        may_list_members: Whether the certificate permits the `members` operation.
+
+    Attributes:
+        now_us: The monotonic time. The owner must update it before calling a method.
+        nodes: What is known about the endpoints and the leader.
+        ready: The groups that the next `flush` sends.
+        discovered_addresses: The client addresses in the latest member list. The owner connects
+            to them and clears the list.
+    """
 
     def __init__(
         self,
@@ -105,47 +141,46 @@ class RetryEngine:
         self._user = user
         self._may_list_members = may_list_members
         self._last_message_id = 0
-        self._last_id_before_reload = (
-            0  # the last message that was sent with an earlier certificate
-        )
-        self._session_before_reload = (
-            0  # opened with an earlier certificate, perhaps of another name
-        )
-        self._groups: dict[CallGroup, None] = {}  # those with calls that have not ended
-        self._attempts: dict[int, tuple[CallGroup, list[Call]]] = {}  # by the message's id
+        # The id of the last message that was sent with a previous certificate.
+        self._last_id_before_reload = 0
+        # The session that a previous certificate opened. It may belong to another user.
+        self._session_before_reload = 0
+        # An ordered set of the groups that have pending calls.
+        self._groups: dict[CallGroup, None] = {}
+        self._attempts: dict[int, _Attempt] = {}  # Keyed by message id.
         self._in_flight_bytes = 0
         self._session = SessionSequence()
         self._is_opening_session = False
-        self.ready: list[CallGroup] = []  # the next flush sends them
-        self._session_queue: list[CallGroup] = []  # wait for the session, or for room in its window
-        self._open_groups: dict[str, CallGroup] = {}  # those that take more calls, by their kind
-        self._next_timer_us = NEVER_US  # no timer is due earlier
-        self.discovered_addresses: list[
-            str
-        ] = []  # the members' client addresses, as last told by a node
+        self.ready: list[CallGroup] = []
+        # Groups that wait for a session, or for capacity in its window of in-flight writes.
+        self._session_queue: list[CallGroup] = []
+        # For each kind of call, the group that new calls may still join.
+        self._open_groups: dict[str, CallGroup] = {}
+        # A lower bound on the time at which the next timer is due.
+        self._next_timer_us = NEVER_US
+        self.discovered_addresses: list[str] = []
         self._members_requested_us = 0
         self.now_us = 0
 
     def add_endpoint(self, address: str) -> int:
-        """Add an endpoint and return its number."""
+        """Add an endpoint and return its id."""
         return self.nodes.add(address)
 
-    def remove_endpoint(self, message_id: int) -> None:
-        """Remove an endpoint that is not connected, so no call waits for its answer."""
-        del self.nodes.endpoints[message_id]
+    def remove_endpoint(self, endpoint: int) -> None:
+        """Remove an endpoint. It must be disconnected, so that no call is waiting for it."""
+        del self.nodes.endpoints[endpoint]
 
     # -- calls -----------------------------------------------------------------------------------
     def start(
         self, op: RawOp, done: DoneCallback, timeout_us: int, pinned_endpoint: int | None = None
     ) -> Call:
-        """Make a call and begin it. `done` will get the answer or the error. `pinned_endpoint`: the endpoint
-        that must be asked."""
+        """Create a `Call` that times out after `timeout_us`, and queue it for the next `flush`."""
         call = Call(op, done, self.now_us + timeout_us, pinned_endpoint)
         self.begin(call)
         return call
 
     def begin(self, call: Call) -> None:
-        """Begin a call, unless it has ended already. The next `flush` sends it."""
+        """Queue a call for the next `flush`, unless the call has already completed."""
         if call.done is None:
             return
         group = self._open_groups.get(call.kind)
@@ -161,17 +196,21 @@ class RetryEngine:
         group.add(call)
 
     def cancel(self, call: Call) -> None:
-        """Forget a call. It is not sent again, unless other writes in its message need that. What
-        was sent may still be executed. The next `flush` withdraws a poll that waits at a node; if
-        the cluster does not know that operation, the poll stays there until its time is over."""
+        """Cancel a call. If it was already sent, it may still be executed.
+
+        The call is not resent, unless other writes in its message need a retry. If it is a watch's
+        long poll, the next `flush` withdraws it from the node. A cluster that does not support
+        `withdraw` keeps the poll until it times out.
+        """
         if call.done is None:
             return
-        call.done, group = None, call.group
+        call.done = None
+        group = call.group
         if group is not None:
             group.pending_count -= 1
             if not group.pending_count:
                 self._remove_group(group)
-            if call.name == "watch" and call.wait_us and group.location >= 0 and group.message_ids:
+            if call.name == "watch" and call.wait_us and group.is_in_flight and group.message_ids:
                 self.start(
                     ("withdraw", group.message_ids[-1]),
                     _ignore,
@@ -180,14 +219,19 @@ class RetryEngine:
                 )
 
     def fail_all(self, reason: str, *, permanent: bool = False) -> None:
-        """End all calls with an error that says `reason`. `permanent`: a retry would fail as well.
+        """Fail all pending calls.
 
-        This works even after an exception has interrupted the core at any point, because a call
-        loses its `done` only after that was called."""
+        This works even if an exception has interrupted another method at any point, because a
+        call's callback is cleared only after it has run.
+
+        Args:
+            reason: The error message.
+            permanent: Whether a retry by the application would fail too.
+        """
         self._session_queue.clear()
         for group in list(self._groups):
             for call in group.pending_calls():
-                if group.is_write and (group.maybe_applied or group.location >= 0):
+                if group.is_write and (group.maybe_applied or group.is_in_flight):
                     message = f"{reason}; it may or may not have been applied"
                     error: RequestError = Uncertain(Code.LOST, message, "unknown")
                 else:
@@ -204,31 +248,36 @@ class RetryEngine:
     ) -> None:
         if call.done is not None:
             call.done(response, error)
-            call.done = None  # only after it was called: see `fail_all`
+            # `fail_all` relies on the callback being cleared only after it has run.
+            call.done = None
             group.pending_count -= 1
 
-    def _fail_group(self, group: CallGroup, error: Callable[[], RequestError]) -> None:
-        """End the calls of a group that have not ended, each with its own error."""
+    def _fail_group(self, group: CallGroup, make_error: Callable[[], RequestError]) -> None:
+        """Fail a group's pending calls, each with its own exception instance."""
         for call in group.pending_calls():
-            self._complete_call(group, call, None, error())
+            self._complete_call(group, call, None, make_error())
         self._remove_group(group)
 
     def _remove_group(self, group: CallGroup) -> None:
-        """Remove a group whose calls have ended."""
+        """Remove a group whose calls have all completed."""
         if group not in self._groups:
             return
         del self._groups[group]
         if self._open_groups.get(group.kind) is group:
             del self._open_groups[group.kind]
-        group.calls = []  # they refer to the group, and would wait for the garbage collector
+        # Break the reference cycle between the group and its calls.
+        group.calls = []
         for message_id in group.message_ids:
             self._attempts.pop(message_id, None)
         self._in_flight_bytes -= group.sent_bytes
         self._release_sequences(group)
 
-    def _build_error(self, group: CallGroup, rejection: dict[str, Any]) -> RequestError:
-        """Return the error after a refusal. If a retry was refused, an earlier attempt may still
-        have been executed, so the outcome is unknown. A read is never in doubt."""
+    def _build_error(self, group: CallGroup, rejection: ErrorFields) -> RequestError:
+        """Convert a rejection to an exception, taking earlier attempts into account.
+
+        Even if a retry was rejected, an earlier attempt may have been executed, which makes the
+        outcome of a write unknown. A read never has an effect.
+        """
         error = parse_error(rejection)
         applied: Applied = error.applied if group.is_write else "no"
         if group.is_write and group.maybe_applied and applied == "no":
@@ -238,8 +287,8 @@ class RetryEngine:
         return request_error(error.code, str(error), applied, error.leader)
 
     def _time_out(self, group: CallGroup, call: Call) -> None:
-        """End a call at its deadline, with what is known from all attempts."""
-        if group.is_write and (group.maybe_applied or group.location >= 0):
+        """Fail a call at its deadline, with the most specific error that its attempts allow."""
+        if group.is_write and (group.maybe_applied or group.is_in_flight):
             message = "no answer within the deadline: it may or may not have been applied"
             error = request_error(Code.TIMEOUT, message, "unknown", self.nodes.leader)
         elif group.rejection is not None:
@@ -251,13 +300,17 @@ class RetryEngine:
 
     # -- the session -----------------------------------------------------------------------------
     def _assign_sequences(self, group: CallGroup) -> bool:
-        """Give the writes of a group their sequence numbers if they have none. Returns False if it
-        must wait: for a session, or for room in its window."""
+        """Assign sequence numbers to a group's writes, unless it must keep its current numbers.
+
+        Returns:
+            False if the group must wait for a session, or for capacity in the session's window.
+        """
         if group.first_sequence and (
             group.maybe_applied or group.pending_count == len(group.calls)
         ):
             return True
-        self._release_sequences(group)  # some have ended, and none was executed
+        # No attempt was executed, so the group can drop its completed calls and be renumbered.
+        self._release_sequences(group)
         if self._session_queue:
             return False
         if not self._session.is_usable(self.now_us):
@@ -269,13 +322,13 @@ class RetryEngine:
         return group.first_sequence > 0
 
     def _release_sequences(self, group: CallGroup) -> None:
-        """The group needs its numbers no more: it has ended, or it was certainly not executed."""
+        """Release the sequence numbers of a group that is complete or was certainly not applied."""
         if group.first_sequence:
             if group.session == self._session.id:
                 self._session.release(group.first_sequence)
-            group.session = group.first_sequence = 0
-            if self._session_queue:
-                self._resume_queued_writes()
+            group.session = 0
+            group.first_sequence = 0
+            self._resume_queued_writes()
 
     def _resume_queued_writes(self) -> None:
         """Let the next flush send the waiting writes, if the session allows it now."""
@@ -288,15 +341,13 @@ class RetryEngine:
             return
         self._is_opening_session = True
         remaining_us = deadline_us - self.now_us
-        timeout_us = max(
-            remaining_us - _SESSION_MARGIN_US, 1
-        )  # so its error is known when the write times out
+        timeout_us = max(remaining_us - _SESSION_MARGIN_US, 1)
         self.start(("open_session",), self._on_session_opened, timeout_us)
 
     def _on_session_opened(self, response: CallResult | None, error: RequestError | None) -> None:
         self._is_opening_session = False
         if response is not None:
-            session, ttl_ms = response[0][:2]
+            session, ttl_ms, *_ = response.result
             self._session.begin(session, ttl_ms * MS, self.now_us)
             self._resume_queued_writes()
             return
@@ -305,13 +356,14 @@ class RetryEngine:
         leader = error.leader
         reason = str(error) if error.applied == "no" else self.nodes.failure_reason()
         message = f"a write needs a session, and none could be opened: {reason}"
-        waiting = self._session_queue
+        groups = self._session_queue
         self._session_queue = []
-        for group in waiting:  # they were never sent
+        # The queued writes were never sent, so they certainly had no effect.
+        for group in groups:
             self._fail_group(group, lambda: request_error(code, message, "no", leader))
 
     def close_session(self, done: DoneCallback, timeout_us: int) -> bool:
-        """Ask the cluster to close the session. Returns False if there is none."""
+        """Start closing the session. Return False, and never call `done`, if there is none."""
         if not self._session.id:
             return False
         self.start(("close_session", self._session.id), done, timeout_us)
@@ -319,13 +371,14 @@ class RetryEngine:
 
     # -- sending ---------------------------------------------------------------------------------
     def flush(self) -> Iterable[int]:
-        """Send what is ready. Returns the endpoints that were sent something."""
+        """Send the groups that are ready, and return the ids of the endpoints used."""
         if not self.ready:
             return ()
         if self.now_us - self._members_requested_us >= _MEMBERS_INTERVAL_US:
             self._refresh_members()
         endpoints: set[int] = set()
-        for group in self.ready:  # it grows meanwhile if a session must be opened
+        # The list grows during the loop if a session must be opened.
+        for group in self.ready:
             if not group.pending_count:
                 continue
             if group.needs_session and not self._assign_sequences(group):
@@ -333,31 +386,30 @@ class RetryEngine:
                 self._wake_at(group, group.deadline_us)
                 self._session_queue.append(group)
                 continue
-            for part in (
-                self._split_reads(group)
-                if group.pending_count > _READ_SPLIT_THRESHOLD
-                else (group,)
-            ):
+            for part in self._split_reads(group):
                 self._send(part)
                 endpoints.add(part.location)
         self.ready.clear()
         self._open_groups.clear()
-        if self._session_queue and self._pipeline:
-            self._open_groups.update(
-                (g.kind, g) for g in self._session_queue if g.pending_count and g.kind != ALONE
-            )
+        if self._pipeline:
+            for group in self._session_queue:
+                if group.pending_count and group.kind != ALONE:
+                    self._open_groups[group.kind] = group
         endpoints.discard(PAUSED)
         return endpoints
 
     def _split_reads(self, group: CallGroup) -> Iterable[CallGroup]:
-        """Divide many new reads among the connected nodes."""
-        count = min(len(self.nodes.connected()), -(-group.pending_count // _READ_SPLIT_THRESHOLD))
+        """Split a large new group of reads among the connected nodes. Leave other groups intact."""
+        if group.pending_count <= _READ_SPLIT_THRESHOLD:
+            return (group,)
+        max_parts = math.ceil(group.pending_count / _READ_SPLIT_THRESHOLD)
+        count = min(len(self.nodes.connected()), max_parts)
         if group.kind != READS or group.attempt_count or count < 2:
             return (group,)
         parts = [CallGroup(group.calls[0].name, READS) for _ in range(count)]
         self._groups.update(dict.fromkeys(parts))
-        for place, call in enumerate(group.pending_calls()):
-            parts[place % count].add(call)
+        for index, call in enumerate(group.pending_calls()):
+            parts[index % count].add(call)
         self._remove_group(group)
         return parts
 
@@ -371,36 +423,36 @@ class RetryEngine:
             self._present_certificate(endpoint)
         if not group.first_sequence:
             group.drop_completed()
-        self._last_message_id = message_id = self._last_message_id + 1
+        self._last_message_id += 1
+        message_id = self._last_message_id
         session = self._session
-        frame = group.frame(
+        frame = group.encode(
             message_id,
             session.lowest if group.session == session.id else group.first_sequence,
             self.now_us,
             self._user,
         )
-        group.location = endpoint  # set before sending, so that `fail_all` counts it as sent
+        # Set the location first, so that `fail_all` treats an interrupted send as sent.
+        group.location = endpoint
         if not self._transport.send(endpoint, frame):
             self._pause(group, _BACKOFF_US)
             return
-        self._attempts[message_id] = group, group.calls
+        self._attempts[message_id] = _Attempt(group, group.calls)
         group.message_ids.append(message_id)
         group.missing_results = len(group.calls)
         group.attempt_count += 1
         group.avoid_endpoint = NO_ENDPOINT
         self._in_flight_bytes += len(frame) - group.sent_bytes
         group.sent_bytes = len(frame)
-        wait_us = (
-            _ATTEMPT_TIMEOUT_US
-            if group.attempt_count <= _SHORT_ATTEMPTS
-            else 2 * _ATTEMPT_TIMEOUT_US
-        )
+        wait_us = _ATTEMPT_TIMEOUT_US
+        if group.attempt_count > _SHORT_ATTEMPTS:
+            wait_us *= 2
         wait_us += self._in_flight_bytes // MIB * _TIMEOUT_PER_MIB_US
         group.retry_at_us = self.now_us + wait_us + group.calls[0].wait_us
         self._wake_at(group, min(group.retry_at_us, group.deadline_us + _GRACE_US))
 
     def _make_ready(self, group: CallGroup) -> None:
-        """Have the next flush send it."""
+        """Queue a group for the next `flush`."""
         group.location = READY
         group.wake_us = NEVER_US
         self.ready.append(group)
@@ -420,9 +472,9 @@ class RetryEngine:
             endpoint, pack_message(self._last_message_id, (("present", self._certificate),))
         )
 
-    # -- who leads -------------------------------------------------------------------------------
+    # -- discovery -------------------------------------------------------------------------------
     def _request_members(self, endpoint: int) -> None:
-        """Ask a node for the members. This tells its name, the leader, and new addresses."""
+        """Request the member list, which also names the responding node and the leader."""
         self._members_requested_us = self.now_us
         if self._may_list_members:
             self.start(
@@ -434,23 +486,25 @@ class RetryEngine:
     ) -> None:
         if response is None:
             return
-        cluster = response[0]
+        cluster = response.result
         if endpoint in self.nodes.endpoints:
             self.nodes.endpoints[endpoint].node = cluster["node"]
         self.nodes.leader = cluster["leader"] or self.nodes.leader
         self.discovered_addresses = [member["client_address"] for member in cluster["members"]]
 
     def _refresh_members(self) -> None:
-        """Ask any connected node for the members, so that a new leader becomes known even if no
-        call fails. Nodes whose name is not known come first."""
+        """Request the member list, so that a leader change is noticed even if no call fails.
+
+        Endpoints whose node name is still unknown are preferred.
+        """
         connected = self.nodes.connected()
         if connected:
             unnamed = [i for i in connected if not self.nodes.endpoints[i].node]
             self._request_members(self._rng.choice(unnamed or connected))
 
-    # -- events of the connections ---------------------------------------------------------------
+    # -- connection events -----------------------------------------------------------------------
     def connected(self, endpoint: int) -> None:
-        """The connection to an endpoint was made."""
+        """Handle a new connection to an endpoint, and resume the paused groups."""
         self.nodes.connect(endpoint)
         self._request_members(endpoint)
         for group in self._groups:
@@ -458,8 +512,7 @@ class RetryEngine:
                 self._make_ready(group)
 
     def disconnected(self, endpoint: int, reason: str) -> None:
-        """The connection to an endpoint has ended. What was sent there may or may not have
-        arrived."""
+        """Handle a lost connection. The messages sent on it may or may not have arrived."""
         self.nodes.endpoints[endpoint].connected = False
         self.nodes.endpoints[endpoint].failure_reason = reason
         for group in list(self._groups):
@@ -467,7 +520,7 @@ class RetryEngine:
                 self._handle_lost_attempt(group)
 
     def _handle_lost_attempt(self, group: CallGroup) -> None:
-        """An attempt got no answer. Send the group again if that is allowed, else end it."""
+        """Resend a group whose attempt got no response, or fail it if it cannot be resent."""
         group.maybe_applied = True
         group.avoid_endpoint = group.location
         self.nodes.forget_if_leader(group.location)
@@ -484,7 +537,7 @@ class RetryEngine:
             self._fail_group(group, lambda: request_error(Code.LOST, message, "unknown", leader))
 
     def received(self, endpoint: int, frame: bytes) -> None:
-        """Handle a message from an endpoint. What is malformed or answers nothing is ignored."""
+        """Handle a frame from an endpoint. Malformed and unexpected replies are ignored."""
         for reply in read_replies(frame):
             rejections = {} if reply.errors is None else _parse_rejections(reply)
             attempt = self._attempts.get(reply.id)
@@ -494,33 +547,28 @@ class RetryEngine:
                 if reply.id == self.nodes.endpoints[endpoint].present_message_id:
                     self._handle_present_reply(endpoint, rejections)
             elif None in rejections:
-                self._handle_rejection(attempt[0], reply.id, rejections[None])
+                self._handle_rejection(attempt.group, reply.id, rejections[None])
             else:
-                self._handle_results(endpoint, *attempt, reply, rejections)
+                self._handle_results(endpoint, attempt, reply, rejections)
 
     def _handle_results(
-        self,
-        endpoint: int,
-        group: CallGroup,
-        calls: list[Call],
-        reply: Reply,
-        rejections: _Rejections,
+        self, endpoint: int, attempt: _Attempt, reply: Reply, rejections: _Rejections
     ) -> None:
-        """Handle the results of some calls of a message."""
-        message_id, place, _errors, revision, results, _lag_ms = reply
-        if not 0 <= place <= len(calls) - len(results):
+        """Handle a reply with results for some or all calls of a message."""
+        group = attempt.group
+        message_id = reply.id
+        results = reply.results
+        if not 0 <= reply.place <= len(attempt.calls) - len(results):
             return
         node = self.nodes.endpoints[endpoint].node
-        for location, result in enumerate(results, place):
-            call = calls[location]
+        for index, result in enumerate(results, reply.place):
+            call = attempt.calls[index]
             if call.done is None:
                 continue
-            if location in rejections:
-                self._handle_call_error(group, call, message_id, rejections[location])
+            if index in rejections:
+                self._handle_call_error(group, call, message_id, rejections[index])
             else:
-                call.done((result, revision, node), None)
-                call.done = None
-                group.pending_count -= 1
+                self._complete_call(group, call, CallResult(result, reply.revision, node), None)
         if not group.pending_count:
             self._remove_group(group)
         elif message_id == group.message_ids[-1]:
@@ -529,19 +577,23 @@ class RetryEngine:
                 self._handle_rejection(group, message_id, group.rejection)
 
     def _handle_call_error(
-        self, group: CallGroup, call: Call, message_id: int, rejection: dict[str, Any]
+        self, group: CallGroup, call: Call, message_id: int, rejection: ErrorFields
     ) -> None:
-        """Handle the error of one call in a message. In a session it is the result of executing the
-        write, so it holds for all attempts."""
+        """Handle an error that applies to a single call of a message.
+
+        In a session, such an error is the result of executing the write, so it is final.
+        """
         error = parse_error(rejection)
         if group.needs_session:
             self._complete_call(group, call, None, error)
         elif error.code is Code.DENIED and self._is_renewed_since(message_id):
-            group.rejection = rejection  # the new credentials may be accepted
+            # Retry, because the node may accept the renewed certificate.
+            group.rejection = rejection
         elif error.retry == "never":
             self._complete_call(group, call, None, self._build_error(group, rejection))
         else:
-            group.rejection = rejection  # the call is sent again when the others have their answers
+            # The call is resent once the other calls of the message have their results.
+            group.rejection = rejection
 
     def _handle_present_reply(self, endpoint: int, rejections: _Rejections) -> None:
         node = self.nodes.endpoints[endpoint]
@@ -550,12 +602,15 @@ class RetryEngine:
             return
         rejection = next(iter(rejections.values()))
         if parse_error(rejection).retry != "never" or self.reload_certificate():
-            node.next_present_us = 0  # the calls get their own refusals, and are repeated
+            # Present the certificate again. The calls in flight are rejected individually and then
+            # retried.
+            node.next_present_us = 0
             return
         node.denial = rejection
         node.next_present_us = self.now_us + _PRESENT_RETRY_US
-        # What was sent before it is answered. A write waits for its own refusal, because another
-        # program with this key may have shown a valid certificate in between.
+        # Reads sent before the certificate still get their responses. A write must wait for its own
+        # rejection, because another process with the same key may have presented a valid
+        # certificate in the meantime.
         for group in list(self._groups):
             if (
                 group.location == endpoint
@@ -564,11 +619,13 @@ class RetryEngine:
             ):
                 self._handle_denial(group, rejection)
 
-    def _handle_denial(self, group: CallGroup, rejection: dict[str, Any]) -> None:
-        """End a group with a node's refusal of the certificate. But that node's clock may be wrong,
-        so the nodes that have not refused it are asked first."""
+    def _handle_denial(self, group: CallGroup, rejection: ErrorFields) -> None:
+        """Handle a group that was sent to a node that has rejected the certificate.
+
+        That node's clock may be wrong, so the group fails only if no other node can be tried.
+        """
         has_alternative = any(
-            e.connected and e.denial is None for e in self.nodes.endpoints.values()
+            node.connected and node.denial is None for node in self.nodes.endpoints.values()
         )
         if has_alternative and group.pinned_endpoint is None:
             self._make_ready(group)
@@ -576,12 +633,15 @@ class RetryEngine:
             self._fail_group(group, partial(self._build_error, group, rejection))
 
     def reload_certificate(self) -> bool:
-        """Read the certificate files again. Returns whether there is another certificate, which is
-        then presented to all nodes."""
+        """Reload the certificate files, and return whether they have changed.
+
+        A new certificate is presented to each node before the next request.
+        """
         certificate = self._transport.reload_credentials()
         if certificate is None:
             return False
-        self._certificate, self._last_id_before_reload = certificate, self._last_message_id
+        self._certificate = certificate
+        self._last_id_before_reload = self._last_message_id
         self._session_before_reload = self._session.id
         for endpoint in self.nodes.endpoints.values():
             endpoint.present_message_id = 0
@@ -589,12 +649,11 @@ class RetryEngine:
             endpoint.denial = None
         return True
 
-    def _handle_rejection(
-        self, group: CallGroup, message_id: int, rejection: dict[str, Any]
-    ) -> None:
-        """Handle the refusal of a whole message, or of all its calls that have no result."""
-        if group.location < 0 or group.message_ids[-1] != message_id:
-            return  # it was sent again, or will be
+    def _handle_rejection(self, group: CallGroup, message_id: int, rejection: ErrorFields) -> None:
+        """Handle the rejection of an entire message, or of all its calls that have no result."""
+        if not group.is_in_flight or group.message_ids[-1] != message_id:
+            # The rejection is stale: the group has been resent, or is about to be.
+            return
         endpoint = group.location
         del self._attempts[group.message_ids.pop()]
         error = parse_error(rejection)
@@ -605,9 +664,8 @@ class RetryEngine:
             if (denial := node.last_denial()) is not None and not self.reload_certificate():
                 self._handle_denial(group, denial)
                 return
-            if (
-                node.present_message_id < message_id
-            ):  # else the answer to a later `present` is on its way
+            # Do not present the certificate again if that was already done after this message.
+            if node.present_message_id < message_id:
                 node.next_present_us = 0
         if self._retry_immediately(group, message_id, error):
             return
@@ -620,14 +678,18 @@ class RetryEngine:
             self._fail_group(group, lambda: self._build_error(group, rejection))
 
     def _retry_immediately(self, group: CallGroup, message_id: int, error: RequestError) -> bool:
-        """Handle the errors of a node that does not know or accept the certificate any more, and of
-        a cluster that does not know the session. Returns whether the group is sent again."""
-        is_inherited = (
+        """Resend a group without backoff if a new session or authenticating again may help.
+
+        Returns:
+            Whether the group will be resent.
+        """
+        # A new certificate may be denied the use of a session that the previous certificate opened.
+        uses_old_session = (
             message_id > self._last_id_before_reload
             and 0 < group.session == self._session_before_reload
         )
         is_session_lost = error.code is Code.SESSION_LOST or (
-            error.code is Code.DENIED and is_inherited
+            error.code is Code.DENIED and uses_old_session
         )
         is_unauthenticated = error.code is Code.CERTIFICATE_NEEDED and bool(self._certificate)
         is_denied = error.code is Code.DENIED and (error.applied == "no" or group.is_retry_safe)
@@ -649,7 +711,7 @@ class RetryEngine:
         return True
 
     def _is_renewed_since(self, message_id: int) -> bool:
-        """Whether the files have another certificate than this message was sent with."""
+        """Return whether the certificate has changed since a message was sent."""
         return message_id <= self._last_id_before_reload or self.reload_certificate()
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
@@ -666,7 +728,7 @@ class RetryEngine:
     # -- time ------------------------------------------------------------------------------------
     @property
     def wake_us(self) -> int | None:
-        """When `run_timers` must be called at the latest; None: no call is under way."""
+        """The latest time to call `run_timers`, or None if no call is pending."""
         return self._next_timer_us if self._groups else None
 
     def _wake_at(self, group: CallGroup, when_us: int) -> None:
@@ -675,7 +737,7 @@ class RetryEngine:
             self._next_timer_us = when_us
 
     def run_timers(self) -> None:
-        """Handle the timers that are due: deadlines, missing answers and pauses."""
+        """Handle the deadlines, attempt timeouts and backoff pauses that have expired."""
         if self.now_us < self._next_timer_us:
             return
         self._next_timer_us = NEVER_US
@@ -686,7 +748,7 @@ class RetryEngine:
                 self._wake_at(group, group.wake_us)
 
     def _handle_timer(self, group: CallGroup) -> None:
-        grace_us = _GRACE_US if group.location >= 0 else 0
+        grace_us = _GRACE_US if group.is_in_flight else 0
         if group.deadline_us + grace_us <= self.now_us:
             for call in group.pending_calls():
                 if call.deadline_us + grace_us <= self.now_us:
@@ -709,17 +771,19 @@ class RetryEngine:
 
 
 def _ignore(_response: CallResult | None, _error: RequestError | None) -> None:
-    """The `done` of a call whose outcome does not matter."""
+    """Discard the outcome of a call."""
 
 
 def _parse_rejections(reply: Reply) -> _Rejections | None:
-    """Return the errors in a reply by place, None if they are malformed."""
+    """Return a reply's errors by operation index, or None if they are malformed."""
     rejections: _Rejections = {}
     if type(reply.errors) is not tuple:
         return None
     for fields in reply.errors:
-        place = fields.get("place") if type(fields) is dict else b""
-        if place is not None and type(place) is not int:
+        if type(fields) is not dict:
             return None
-        rejections[place] = fields
+        index = fields.get("place")
+        if index is not None and type(index) is not int:
+            return None
+        rejections[index] = fields
     return rejections

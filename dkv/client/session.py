@@ -1,25 +1,31 @@
-"""Sequence numbers for writes. The cluster executes each number of a session only once.
+"""Sequence numbers with which the cluster deduplicates retried writes (Raft thesis §6.3).
 
-A client has at most one session. This module knows its id, the next sequence number, and which
-messages have no answer yet.
+A client has at most one session, and the cluster executes each of its sequence numbers only once.
+The cluster must remember a write's response until the client has received it, so the number and
+size of in-flight writes are limited to a window.
 """
 
 from dkv.limits import CLIENT_WINDOW_BYTES, SEQUENCE_WINDOW
 
 
 class SessionSequence:
-    """`id` is 0 while there is no session."""
+    """Allocates a session's sequence numbers, and tracks which are in flight.
+
+    Attributes:
+        id: The session id, or 0 if there is no session.
+    """
 
     def __init__(self) -> None:
         self.id = 0
         self._next_sequence = 1
-        self._in_flight: dict[int, int] = {}  # bytes by the first sequence of a message, in order
+        # Maps the first sequence number of each in-flight message to its size, in ascending order.
+        self._in_flight: dict[int, int] = {}
         self._in_flight_bytes = 0
         self._last_used_us = 0
         self._ttl_us = 0
 
     def begin(self, session_id: int, ttl_us: int, now_us: int) -> None:
-        """Use the new session with this id. The cluster ends it `ttl_us` after its last use."""
+        """Switch to a new session, which expires `ttl_us` after its last use."""
         self.id = session_id
         self._ttl_us = ttl_us
         self._last_used_us = now_us
@@ -28,20 +34,30 @@ class SessionSequence:
         self._in_flight_bytes = 0
 
     def is_usable(self, now_us: int) -> bool:
-        """Whether the cluster certainly still has the session: a write has no answer yet, or it was
-        used within half its lifetime."""
+        """Return whether new writes can rely on the session not having expired.
+
+        That is the case if a write is in flight, or if the session was used within half its TTL.
+        """
         if not self.id:
             return False
         return bool(self._in_flight) or now_us - self._last_used_us < self._ttl_us // 2
 
     @property
     def lowest(self) -> int:
-        """The lowest sequence of a message without an answer; with none, the next one."""
+        """The lowest sequence number in flight, or the next number if none is in flight."""
         return next(iter(self._in_flight), self._next_sequence)
 
     def allocate(self, count: int, now_us: int, size: int = 0) -> int:
-        """Return the first sequence of the next message, which has `count` writes of `size` bytes
-        in all, or 0 if too many writes or bytes have no answer yet."""
+        """Allocate consecutive sequence numbers for a message.
+
+        Args:
+            count: The number of writes in the message.
+            now_us: The monotonic time.
+            size: The total size of the writes, in bytes.
+
+        Returns:
+            The first sequence number, or 0 if the window is full.
+        """
         first = self._next_sequence
         if first + count - self.lowest > SEQUENCE_WINDOW:
             return 0
@@ -54,5 +70,5 @@ class SessionSequence:
         return first
 
     def release(self, first: int) -> None:
-        """Note that a message needs no answer any more."""
+        """Remove the message that starts at sequence number `first` from the window."""
         self._in_flight_bytes -= self._in_flight.pop(first, 0)

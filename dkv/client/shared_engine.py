@@ -1,12 +1,13 @@
-"""Let several threads share one engine, so that their calls run at the same time.
+"""Let several threads make concurrent calls through one engine.
 
-The threads that wait for a result form a queue. The first one drives the engine for all; no other
-thread uses it. The others append to `_actions` what the engine must do for them. A thread that leaves
-the queue wakes the new first one. A single thread is always the first, and never has to wake
-another. With gevent, greenlets take the place of threads (`gevent_compat.py`).
+The threads that wait for a result form a queue. The thread at its head is the driver: it polls the
+sockets for everyone, and is the only thread that changes the engine. Other threads submit their
+work through `_actions`. A thread that leaves the queue wakes the next driver. In a single-threaded
+program the caller is always the driver, so no thread switch is needed. Under gevent, the same
+applies to greenlets (`gevent_compat.py`).
 
-An exception from a signal handler (Ctrl-C) can interrupt a thread anywhere. If the engine was at
-work, its state is then unknown, so it begins anew.
+An exception from a signal handler, such as Ctrl-C, can interrupt a thread anywhere. If it
+interrupts the engine, the engine's state is unknown, so the engine is reset.
 """
 
 import os
@@ -41,7 +42,8 @@ class SharedEngine:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._closers: list[object] = []  # the first of these threads closes
+        # The threads that have called `close`. Only the first of them does the work.
+        self._closers: list[object] = []
         self._reset_state()
         register_fork_handler(self)
 
@@ -51,34 +53,47 @@ class SharedEngine:
         self._wake_pipe: WakePipe | None = None
         self._poll_factory = get_poll_factory()
         self._poll = self._poll_factory()
-        self._handlers: dict[int, Callable[[], None]] = {}  # by file descriptor
+        # Maps each polled file descriptor to its read callback.
+        self._handlers: dict[int, Callable[[], None]] = {}
 
     def after_fork(self) -> None:
+        """Discard the parent's sockets and waiting threads in a forked child."""
         self._engine.after_fork()
         self._reset_state()
 
     # -- for any thread --------------------------------------------------------------------------
     def call(self, request: CallSpec[Any], timeout_s: float) -> CallResult:
-        """Send a request and wait. Returns the answer, or raises `RequestError`."""
+        """Send a request and wait for its result.
+
+        Raises:
+            RequestError: The call failed or timed out.
+        """
         if self._is_nested():
             return self._call_nested(request, timeout_s)
-        outcome: list[tuple[CallResult | None, RequestError | None]] = []
-        call = self._engine.call(request, timeout_s, lambda *found: outcome.append(found))
+        outcomes: list[CallResult | RequestError | None] = []
+
+        def done(response: CallResult | None, error: RequestError | None) -> None:
+            outcomes.append(error or response)
+
+        call = self._engine.call(request, timeout_s, done)
         self._actions.append(partial(self._engine.begin, call))
         try:
-            self._wait(self._queue, outcome.__len__)
+            self._wait(self._queue, lambda: outcomes)
         except BaseException:
             self._actions.append(partial(self._engine.cancel, call))
             raise
-        response, error = outcome[0]
-        if error is not None:
-            raise error
-        assert response is not None
-        return response
+        outcome = outcomes[0]
+        if isinstance(outcome, RequestError):
+            raise outcome
+        assert outcome is not None
+        return outcome
 
     def _call_nested(self, request: CallSpec[Any], timeout_s: float) -> CallResult:
-        """Make a call with separate sockets. A signal handler or finaliser that has interrupted
-        this thread's own call cannot wait for the thread to continue."""
+        """Make a call on a temporary engine.
+
+        A signal handler or finalizer that has interrupted this thread's own call would deadlock if
+        it waited in the queue behind that call.
+        """
         other = SharedEngine(copy(self._engine))
         try:
             return other.call(request, timeout_s)
@@ -86,15 +101,16 @@ class SharedEngine:
             other.close()
 
     def begin(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> int:
-        """Begin a call without waiting, and return its size in bytes. The function that `runner`
-        returns sends it."""
+        """Queue a call without sending it (see `runner`), and return its encoded size in bytes."""
         call = self._engine.call(request, timeout_s, done)
         self._actions.append(partial(self._engine.begin, call))
         return len(call.packed)
 
     def runner(self) -> Callable[[Callable[[], object]], None]:
-        """Return a function that sends the calls begun, and waits until a given condition is true.
-        It fails in a forked child, because the parent gets the results."""
+        """Return a function that sends the queued calls and blocks until its predicate is true.
+
+        The function raises `Uncertain` in a forked child, because the parent gets the results.
+        """
         return partial(self._run, self._queue)
 
     def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
@@ -103,8 +119,11 @@ class SharedEngine:
         self._wait(queue, is_done)
 
     def close(self) -> None:
-        """Close the session and the connections. If another thread is closing them already, return
-        at once. A thread that was interrupted in this can call it again."""
+        """Close the session and the connections.
+
+        This returns immediately if another thread is already closing them. A thread that was
+        interrupted while closing may call it again.
+        """
         engine = self._engine
         if self._is_nested():
             self._actions.append(engine.shut_down)
@@ -117,22 +136,20 @@ class SharedEngine:
         self._actions.append(engine.shut_down)
         self._actions.append(partial(engine.close_session, lambda *_: session_closed.append(True)))
         try:
-            self._wait(self._queue, session_closed.__len__)
+            self._wait(self._queue, lambda: session_closed)
         finally:
             self._actions.append(engine.release)
             self._wait(self._queue, lambda: not engine.connections)
 
     def _is_nested(self) -> bool:
-        """Whether this thread is waiting already. Then the caller is a signal handler or a
-        finaliser that has interrupted it."""
+        """Return whether the caller is a signal handler or finalizer inside a waiting thread."""
         return bool(self._queue) and (
             is_hub() or current_thread_or_greenlet() in [waiter.thread for waiter in self._queue]
         )
 
     # -- waiting ---------------------------------------------------------------------------------
     def _wait(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
-        """Wait until `is_done` returns something true, and drive the engine while this thread is
-        the first in the queue."""
+        """Block until `is_done()` is true, and drive the engine whenever this thread is first."""
         waiter = _Waiter(is_done)
         ready: Iterable[tuple[int, int]] | None = None
         try:
@@ -140,6 +157,7 @@ class SharedEngine:
             if queue[0] is not waiter:
                 self._wake_driver()
             while True:
+                # Only a fork replaces the queue.
                 if queue is not self._queue and not is_done():
                     raise Uncertain(Code.LOST, _FORKED, "unknown")
                 is_driver = queue[0] is waiter
@@ -153,12 +171,16 @@ class SharedEngine:
                     waiter.wakeup.sleep()
         finally:
             queue.remove(waiter)
+            # Slicing is safe even if another thread empties the queue concurrently.
             for successor in queue[:1]:
                 successor.wakeup.notify()
 
     def _drive(self, ready: Iterable[tuple[int, int]] | None) -> None:
-        """Do all work of the engine that is due. `ready` is the last result of `_poll_sockets`, None if
-        it was not called yet."""
+        """Handle socket events, timers and submitted actions, and wake the finished waiters.
+
+        Args:
+            ready: The last result of `_poll_sockets`, or None before the first poll.
+        """
         engine = self._engine
         try:
             if ready is not None:
@@ -167,9 +189,9 @@ class SharedEngine:
                         self._handlers[descriptor]()
                 engine.run_timers()
             while self._actions:
-                self._actions[
-                    0
-                ]()  # removed afterwards, so an interruption may repeat it, not lose it
+                # Remove the action only after it has run. An interruption may then repeat the
+                # action, but cannot lose it.
+                self._actions[0]()
                 self._actions.popleft()
             if engine.sockets_changed or self._poll_factory is not get_poll_factory():
                 self._register()
@@ -185,17 +207,18 @@ class SharedEngine:
                 waiter.wakeup.notify()
 
     def _poll_sockets(self) -> Iterable[tuple[int, int]]:
-        """Sleep until a socket has something, another thread wakes this one, or a timer is due.
-        Returns the descriptors that are ready."""
-        if self._actions:  # added perhaps before the wake-up pipe existed
+        """Wait for a socket, a wakeup or a timer, and return the result of `select.poll`."""
+        # An action may have been submitted before the wakeup pipe existed.
+        if self._actions:
             return ()
         wake_us = self._engine.wake_us()
-        if wake_us is None or self._engine.retries.wake_us is None:  # nothing is under way
+        # If the engine has no pending call, the awaited result can never arrive.
+        if wake_us is None or self._engine.retries.wake_us is None:
             raise Uncertain(Code.LOST, _LOST, "unknown")
         return self._poll.poll(self._engine.time_until(wake_us) // 1_000 + 1)
 
     def _register(self) -> None:
-        """Listen to the present sockets, and read what has already arrived there."""
+        """Register the current sockets for polling, and read what has already arrived."""
         engine = self._engine
         engine.sockets_changed = False
         self._poll_factory = get_poll_factory()
@@ -223,7 +246,7 @@ class SharedEngine:
 
 
 class _Waiter:
-    """A thread in the queue. It sleeps on `wakeup` while it is not the first."""
+    """A thread in the queue. It sleeps on `wakeup` while another thread is the driver."""
 
     __slots__ = ("is_done", "thread", "wakeup")
 
@@ -234,21 +257,28 @@ class _Waiter:
 
 
 class WakePipe:
-    """A pipe that is polled with the sockets, so that other threads can wake the driving thread."""
+    """A self-pipe with which other threads interrupt a thread that polls `descriptor`."""
+
+    # The default lets `__del__` run even if `__init__` was interrupted.
+    _descriptors: tuple[int, ...] = ()
 
     def __init__(self) -> None:
-        self._descriptors = self.descriptor, self._write_descriptor = open_pipe()
+        self._descriptors = open_pipe()
+        self.descriptor, self._write_descriptor = self._descriptors
         for descriptor in self._descriptors:
             os.set_blocking(descriptor, False)
 
     def wake(self) -> None:
-        with suppress(BlockingIOError):  # the pipe is full, so the driver will wake up anyway
+        """Make `descriptor` readable."""
+        # If the pipe is full, the polling thread will wake up anyway.
+        with suppress(BlockingIOError):
             os.write(self._write_descriptor, b"\0")
 
     def clear(self) -> None:
+        """Discard pending wakeups."""
         with suppress(BlockingIOError):
             os.read(self.descriptor, 4_096)
 
     def __del__(self) -> None:
-        for descriptor in self.__dict__.get("_ends", ()):  # missing if __init__ was interrupted
+        for descriptor in self._descriptors:
             os.close(descriptor)

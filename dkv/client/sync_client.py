@@ -1,6 +1,6 @@
-"""`Client`: the synchronous client. Every method waits for its result.
+"""The synchronous client.
 
-The methods for keys, transactions, history and the cluster are defined in `async_methods.py`.
+Most of its methods are in `sync_methods.py`, which is generated from `async_methods.py`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -26,31 +26,45 @@ T = TypeVar("T")
 
 
 class Client(SyncMethods):
-    """A client of a dkv cluster.
+    """A thread-safe, blocking client for a dkv cluster.
 
-    `Client()` finds its cluster as `dkvctl` does: by variables such as DKVCTL_BUNDLE, then by the
-    current context. If any argument names endpoints or credentials, only the arguments count.
+    Without endpoints and credentials, the client finds its cluster as `dkvctl` does: from
+    environment variables such as DKVCTL_BUNDLE, then from the current context. If you pass any
+    endpoint or credential, only the arguments are used.
 
-    - `endpoints`: the address of one node or several, as host:port. They overrule a bundle's.
-    - `bundle`: the path of one file with certificate, key, trust file and endpoints, which
-      `dkvctl certs client NAME --bundle FILE` makes; or the text of that file.
-    - `cert`, `key`, `cacert`: paths of certificate, key and trust file, instead of a bundle.
-    - `passphrase`: that of a locked key, also in a bundle.
-    - `insecure`: connect without certificates, to a cluster that runs without security.
-    - `timeout`: the deadline of each call, in seconds.
-    - `consistency`: "linearizable", or "serializable": any node answers reads from its own state,
-      which may be older.
-    - `pin`: use only the nodes in `endpoints`. Otherwise the client finds the others, sends writes
-      and lone linearizable gets to the leader, and spreads other reads over all nodes.
-    - `pipeline`: False sends one operation per message, also in a `pipeline()`, for comparison.
-    - `role`: "node" if the certificate is a node's, which may only join its cluster.
+    Keys and values are bytes, or text that is encoded as UTF-8. The client retries failed calls on
+    other nodes until the timeout, and the cluster executes a retried write only once.
 
-    Writes use a session, so that a retry after a lost answer is executed only once. Several threads
-    may use the same client.
+    In addition to the errors that each method lists, any call can raise:
 
-    Raises `Misconfigured` for invalid endpoints or files, and `CertificateError` for invalid
-    certificates. Each call raises `Rejected` if it had no effect, and `Uncertain` if it may have
-    had one.
+    - `Unavailable` if no node could serve it before the timeout;
+    - `Denied` if the certificate is not accepted or lacks a permission;
+    - `Invalid` if an argument is malformed or exceeds a limit;
+    - `Uncertain` if a write may or may not have been applied.
+
+    The first three are subclasses of `Rejected`, which means that the call had no effect.
+
+    Args:
+        endpoints: Node addresses as host:port, in a list or a comma-separated string. They
+            override the bundle's endpoints.
+        bundle: The path or contents of a file that combines certificate, key, trust file and
+            endpoints. `dkvctl certs client NAME --bundle FILE` creates it.
+        cert: The path of the client certificate, if there is no bundle.
+        key: The path of the certificate's secret key.
+        cacert: The path of the trust file, which identifies the cluster's servers.
+        insecure: Connect without certificates, to a cluster that runs without security.
+        timeout: The timeout of each call, including retries, in seconds.
+        consistency: The default for reads: "linearizable", or "serializable", which lets any node
+            respond from its own, possibly stale, state.
+        pin: Use only the given endpoints. Otherwise the client discovers all members, sends writes
+            and single linearizable gets to the leader, and spreads other reads over all nodes.
+        passphrase: The passphrase, if the secret key is encrypted.
+        pipeline: Whether concurrent calls may share a message. Disable it only for benchmarks.
+        role: "node" to use a node's certificate, which only permits joining the cluster.
+
+    Raises:
+        Misconfigured: The endpoints or credentials are missing or invalid.
+        CertificateError: A certificate or key is invalid.
     """
 
     @deprecated_keyword("read_level", "consistency")
@@ -77,9 +91,9 @@ class Client(SyncMethods):
             endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles, bundle
         )
         self._driver = SharedEngine(self._engine)
-        self._backgrounds: list[
-            BackgroundRunner
-        ] = []  # if threads race to make it, the first one counts
+        # The runner is created on first use. If threads race to create it, all use the first
+        # element, which avoids a lock.
+        self._backgrounds: list[BackgroundRunner] = []
 
     def __enter__(self) -> Self:
         return self
@@ -88,7 +102,11 @@ class Client(SyncMethods):
         self.close()
 
     def pipeline(self) -> Pipeline:
-        """Return a `Pipeline`, for many calls at once."""
+        """Start a batch of concurrent calls.
+
+        Returns:
+            A pipeline, usually for use in a `with` block.
+        """
         return Pipeline(self._begin, self._driver.runner(), self.consistency)
 
     def watch(
@@ -103,17 +121,28 @@ class Client(SyncMethods):
         only: str | None = None,
         progress: bool = False,
     ) -> Watch:
-        """Watch a key or a prefix. Every change after this call is told once, in order.
+        """Watch a key or a prefix. Every later change is delivered exactly once, in order.
 
-        - `revision`: begin with this revision instead. `cursor`: continue where a watch ended.
-        - `initial`: tell the present keys first, as puts, or "progress" if there are none. If
-          changes are missed because of a compaction, tell "reset" and the present keys again,
-          instead of raising `Compacted`.
-        - `previous`: events also have what the key was before.
-        - `only`: "puts" or "deletes".
-        - `progress`: tell "progress" at the start, and after 5 s without a change.
+        Args:
+            key: The key to watch. Pass either this or `prefix`.
+            prefix: The prefix to watch. An empty prefix watches the entire store.
+            revision: Start at this revision instead of now. It excludes `cursor` and `initial`.
+            cursor: Resume from the `cursor` of an earlier watch.
+            initial: First deliver the current keys as puts, or a "progress" event if there are
+                none. If compaction causes changes to be missed, deliver a "reset" event and the
+                current keys again, instead of raising `Compacted`.
+            previous: Include the key's previous item in each event.
+            only: Deliver only "puts" or only "deletes".
+            progress: Deliver a "progress" event at the start, and after up to 5 s without changes.
 
-        Raises `Unavailable` if no node answers now."""
+        Returns:
+            An iterator of events. Close it, or use it in a `with` block.
+
+        Raises:
+            Compacted: `revision` or `cursor` is too old, and `initial` is not set.
+            Invalid: The arguments contradict each other.
+            Unavailable: No node responded. Once started, a watch waits through outages.
+        """
         background = self._background
         inner = background.kv.watch(
             key,
@@ -134,10 +163,20 @@ class Client(SyncMethods):
         on_lost: Callable[[Lease], object] | None = None,
         existing: int = 0,
     ) -> Lease:
-        """Grant a lease for `ttl` seconds (at least 2), and renew it until it is revoked or the
-        client is closed. `on_lost` is called once if it is lost, on a thread of its own.
+        """Grant a lease, and renew it until it is revoked or the client is closed.
 
-        `existing`: renew the lease with this id instead. Raises `LeaseLost` if it has ended."""
+        Args:
+            ttl: The time to live, in seconds. The cluster raises it to at least 2.
+            on_lost: Called once with the lease, on a separate thread, if the lease is lost.
+            existing: The id of a lease to renew instead of granting a new lease.
+
+        Returns:
+            The lease.
+
+        Raises:
+            Invalid: `ttl` is out of range.
+            LeaseLost: The lease `existing` no longer exists.
+        """
         kv = self._background.kv
         return Lease(
             self._background,
@@ -148,8 +187,19 @@ class Client(SyncMethods):
     def lock(
         self, name: Key, *, ttl: float = 10.0, on_lost: Callable[[Lock], object] | None = None
     ) -> Lock:
-        """Return a lock, not acquired yet. If its holder dies, it is free after `ttl` seconds.
-        `on_lost` is as for `lease`."""
+        """Create a distributed lock.
+
+        Args:
+            name: The lock's name. Its keys are stored under `name/`.
+            ttl: Seconds after which the lock is released if its holder dies.
+            on_lost: Called with the lock, on a separate thread, if the lock is lost.
+
+        Returns:
+            The lock, which is not acquired yet.
+
+        Raises:
+            Invalid: `name` is empty, or `ttl` is out of range.
+        """
         kv = self._background.kv
         return Lock(
             self._background, lambda callback: kv.lock(name, ttl=ttl, on_lost=callback), on_lost
@@ -158,17 +208,30 @@ class Client(SyncMethods):
     def election(
         self, name: Key, *, ttl: float = 10.0, on_lost: Callable[[Election], object] | None = None
     ) -> Election:
-        """Return an election, in which to campaign or which to observe. The options are those of
-        `lock`."""
+        """Create a handle for campaigning in a leader election, or for observing it.
+
+        Args:
+            name: The election's name. Its keys are stored under `name/`.
+            ttl: Seconds after which the leadership is released if the leader dies.
+            on_lost: Called with the election, on a separate thread, if the leadership is lost.
+
+        Returns:
+            The election, which this client has not joined yet.
+
+        Raises:
+            Invalid: `name` is empty, or `ttl` is out of range.
+        """
         kv = self._background.kv
         return Election(
             self._background, lambda callback: kv.election(name, ttl=ttl, on_lost=callback), on_lost
         )
 
     def close(self) -> None:
-        """Close the session and the connections. Calls in other threads, and later calls, end with
-        an error. A second `close` does nothing. Leases and locks that are still held are lost, and
-        expire after their TTL."""
+        """Close the session and the connections.
+
+        Calls that are pending in other threads fail, as do later calls. Leases and locks that are
+        still held are lost, and expire after their TTL. Closing again does nothing.
+        """
         try:
             self._driver.close()
         finally:
@@ -178,7 +241,7 @@ class Client(SyncMethods):
     @property
     def _background(self) -> "BackgroundRunner":
         if not self._backgrounds:
-            # Not at the top, because asyncio takes longer to load than all the rest.
+            # Import lazily, because asyncio takes longer to load than the rest of the client.
             from dkv.client.async_client import AsyncClient
             from dkv.client.background_thread import BackgroundRunner
 

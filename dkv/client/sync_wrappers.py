@@ -1,6 +1,6 @@
-"""`Watch`, `Lease`, `Lock` and `Election` of the synchronous client.
+"""Watches, leases, locks and elections for the synchronous client.
 
-Each passes its calls to its asynchronous counterpart on the client's background thread.
+Each class delegates to its asynchronous counterpart on the client's background thread.
 """
 
 import threading
@@ -27,9 +27,10 @@ ContenderT = TypeVar("Contender", bound="AsyncLock | AsyncElection")
 
 
 class Watch:
-    """An iterator of `Event`s, made by `Client.watch`. It waits through outages of any length.
+    """An iterator of events, returned by `Client.watch`.
 
-    Raises `Compacted` if changes that it has not told are deleted, unless it has `initial`."""
+    It waits through outages of any length. Iterating raises the same errors as `next`.
+    """
 
     def __init__(self, background: "BackgroundRunner", inner: "AsyncWatch") -> None:
         self._run = background.run
@@ -38,8 +39,11 @@ class Watch:
 
     @property
     def cursor(self) -> bytes:
-        """Where another watch continues, also in another process: after the last event that this
-        one has returned. From among the initial keys, it continues with a `reset`."""
+        """The position after the last returned event.
+
+        Pass it to `Client.watch` to resume, even in another process. A cursor from the middle of
+        the initial keys resumes with a "reset" event.
+        """
         return self._inner.cursor
 
     def __iter__(self) -> Self:
@@ -52,22 +56,42 @@ class Watch:
         return event
 
     def next(self, timeout: float | None = None) -> Event | None:
-        """Return the next event, or None after `timeout` seconds or if the watch is closed."""
+        """Wait for the next event.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            The event, or None if the timeout expired or the watch is closed.
+
+        Raises:
+            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
+            Denied: The client may not read the watched keys.
+        """
         if not self._inner._events:
             self._run(self._inner._wait, timeout)
         return self._inner._pop()
 
     def batch(self, timeout: float | None = None) -> list[Event]:
-        """Like `next`, but return all events that have arrived: whole revisions, in order. The list
-        is empty after `timeout` seconds or if the watch is closed.
+        """Wait for events, and return all that have arrived.
 
-        With `prefix=""` this is a feed of all changes of the store."""
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            The events of complete revisions, in order. The list is empty if the timeout expired or
+            the watch is closed.
+
+        Raises:
+            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
+            Denied: The client may not read the watched keys.
+        """
         if not self._inner._events:
             self._run(self._inner._wait, timeout)
         return self._inner._pop_all()
 
     def close(self) -> None:
-        """End the iteration, also of another thread, and free the watch's place at the node."""
+        """Stop the iteration, even in another thread, and cancel the poll on the node."""
         self._run_cleanup(self._inner.close)
 
     def __enter__(self) -> Self:
@@ -78,7 +102,13 @@ class Watch:
 
 
 class _Holder(Generic[InnerT]):
-    """`create_inner` gets the function to call at a loss, and returns the asynchronous counterpart."""
+    """The base class of the objects that hold a lease: leases, locks and elections.
+
+    Args:
+        background: Runs the coroutines.
+        create_inner: Takes an `on_lost` callback, and returns the asynchronous counterpart.
+        on_lost: The application's callback.
+    """
 
     def __init__(
         self,
@@ -97,37 +127,49 @@ class _Holder(Generic[InnerT]):
 
     @property
     def remaining(self) -> float:
-        """Seconds for which it certainly does not expire; 0 if it is not held."""
+        """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
         return self._inner.remaining
 
     def check(self) -> None:
-        """Raise `LeaseLost` unless it is held. This asks no node."""
+        """Check that the lease or lock is held, without contacting the cluster.
+
+        Raises:
+            LeaseLost: It is not held.
+        """
         self._inner.check()
 
     def _mark_lost(self, _inner: object) -> None:
         self.lost.set()
-        if self._on_lost is not None:  # it may block, or use the client
+        # The callback may block or use the client, so it must not run on the background thread.
+        if self._on_lost is not None:
             self._start_callback(partial(self._on_lost, self))
 
     @contextmanager
-    def _undo_on_interrupt(self, end: Callable[[], Awaitable[None]]) -> Iterator[None]:
-        """Surround the call that takes it. Ctrl-C may come just after the other thread has
-        succeeded, which would renew for ever; then `end` undoes that."""
+    def _undo_on_interrupt(self, undo: Callable[[], Awaitable[None]]) -> Iterator[None]:
+        """Wrap an acquisition, and run `undo` if the caller is interrupted.
+
+        Ctrl-C may arrive just after the background thread has succeeded. That thread would then
+        renew the lease forever.
+        """
         self._start_callback = callback_starter()
         try:
             yield
         except DkvError:
             raise
         except BaseException:
-            self._run_cleanup(end)
+            self._run_cleanup(undo)
             raise
 
 
 class Lease(_Holder["AsyncLease"]):
-    """A lease that the client renews, made by `Client.lease`. Leaving its `with` block revokes it.
+    """A lease that the client renews in the background, returned by `Client.lease`.
 
-    `lost` is a `threading.Event`. It is set when 90 % of the TTL have passed since the last
-    confirmed renewal was sent, or when the cluster says that the lease has ended."""
+    Leaving its `with` block revokes it.
+
+    Attributes:
+        lost: A `threading.Event`. It is set when the cluster reports that the lease is gone, or
+            when 90 % of the TTL has passed since the last acknowledged renewal was sent.
+    """
 
     def _begin(self) -> Self:
         with self._undo_on_interrupt(self._inner._abandon):
@@ -136,16 +178,19 @@ class Lease(_Holder["AsyncLease"]):
 
     @property
     def id(self) -> int:
-        """The number by which the cluster knows it."""
+        """The lease id."""
         return self._inner.id
 
     @property
     def ttl(self) -> float:
-        """Seconds, as granted."""
+        """The granted time to live, in seconds."""
         return self._inner.ttl
 
     def revoke(self) -> None:
-        """End the lease and delete its keys. If no node answers, it expires after its TTL."""
+        """Revoke the lease and delete its keys.
+
+        If the cluster is unreachable, nothing is raised, and the lease expires after its TTL.
+        """
         self._run_cleanup(self._inner.revoke)
 
     def __enter__(self) -> Self:
@@ -156,20 +201,30 @@ class Lease(_Holder["AsyncLease"]):
 
 
 class _Contender(_Holder[ContenderT]):
+    """The base class of locks and elections."""
+
     @property
     def token(self) -> int:
-        """The fencing token, which is higher than those of all earlier holders; 0 if not held."""
+        """The fencing token, which exceeds all earlier holders' tokens, or 0 if not held."""
         return self._inner.token
 
     @property
     def held(self) -> Compare:
-        """The compare that fences writes to dkv itself: `kv.txn([lock.held], [...])`. It counts
-        as three of a transaction's 128. Raises `LeaseLost` if it is not acquired."""
+        """A transaction condition that is true only while this object holds the lock.
+
+        Use it to fence writes to dkv itself, as in `kv.txn([lock.held], [...])`. It counts as
+        three of a transaction's 128 conditions.
+
+        Raises:
+            LeaseLost: The lock was not acquired, or was released.
+        """
         return self._inner.held
 
     def _acquire(self, value: Key, timeout: float | None) -> int:
         async def acquire() -> int:
-            self.lost.clear()  # on the thread that sets it, so no earlier loss comes afterwards
+            # Clear the event on the thread that sets it, so that the loss of a previous acquisition
+            # cannot set it afterwards.
+            self.lost.clear()
             return await self._inner._acquire(value, timeout)
 
         with self._undo_on_interrupt(self._inner._release):
@@ -177,20 +232,39 @@ class _Contender(_Holder[ContenderT]):
 
 
 class Lock(_Contender["AsyncLock"]):
-    """A lock, made by `Client.lock`. `with lock as token:` acquires and releases it.
+    """A distributed lock, returned by `Client.lock`.
 
-    Waiters get it in the order in which they came. One object is one contender, and is not
-    reentrant. `lost` is as in `Lease`. A holder that is paused cannot know that it has lost the
-    lock, so the protected resource must refuse tokens below the highest that it has seen."""
+    Use it in a `with` statement, which yields the fencing token. Waiters acquire the lock in order
+    of arrival. Each object is one contender, and is not reentrant.
+
+    A paused process cannot know that it has lost the lock. The protected resource must therefore
+    reject any token below the highest token that it has seen.
+
+    Attributes:
+        lost: A `threading.Event` that is set when the lock is lost.
+    """
 
     def acquire(self, timeout: float | None = None) -> int:
-        """Wait for the lock. Returns the fencing token, or 0 after `timeout` seconds (0: only try).
-        Raises `Unavailable` if no node answers and this object has never held the lock; all other
-        outages are waited out."""
+        """Wait for the lock.
+
+        Args:
+            timeout: Seconds to wait. None waits forever, and 0 tries once.
+
+        Returns:
+            The fencing token, or 0 if the timeout expired.
+
+        Raises:
+            Unavailable: No node responded to the first attempt, and this object has never held the
+                lock. In all other outages the method keeps waiting.
+            Invalid: This object is already holding or waiting, or `timeout` is negative.
+        """
         return self._acquire(b"", timeout)
 
     def release(self) -> None:
-        """Release the lock, if it was acquired. If no node answers, it expires after its TTL."""
+        """Release the lock, if it was acquired.
+
+        If the cluster is unreachable, nothing is raised, and the lock expires after its TTL.
+        """
         self._run_cleanup(self._inner.release)
 
     def __enter__(self) -> int:
@@ -201,11 +275,22 @@ class Lock(_Contender["AsyncLock"]):
 
 
 class Election(_Contender["AsyncElection"]):
-    """An election, made by `Client.election`: a `Lock` whose holder publishes a value."""
+    """A leader election, returned by `Client.election`: a lock whose holder publishes a value.
+
+    Attributes:
+        lost: A `threading.Event` that is set when the leadership is lost.
+    """
 
     @contextmanager
     def lead(self, value: Key) -> Iterator[int]:
-        """Campaign, give the `with` block the fencing token, and resign at its end."""
+        """Return a context manager that calls `campaign` on entry and `resign` on exit.
+
+        Args:
+            value: The value to publish as the leader.
+
+        Yields:
+            The fencing token.
+        """
         token = self.campaign(value)
         try:
             yield token
@@ -213,23 +298,52 @@ class Election(_Contender["AsyncElection"]):
             self.resign()
 
     def campaign(self, value: Key, timeout: float | None = None) -> int:
-        """Wait until this candidate leads; like `Lock.acquire`."""
+        """Wait until this candidate is the leader.
+
+        Args:
+            value: The value to publish as the leader, such as an address.
+            timeout: Seconds to wait. None waits forever, and 0 tries once.
+
+        Returns:
+            The fencing token, or 0 if the timeout expired.
+
+        Raises:
+            Unavailable: No node responded to the first attempt, and this object has never been the
+                leader. In all other outages the method keeps waiting.
+            Invalid: This object is already leading or waiting, or `timeout` is negative.
+        """
         return self._acquire(value, timeout)
 
     def resign(self) -> None:
-        """Stop leading; like `Lock.release`."""
+        """Give up the leadership. This behaves like `Lock.release`."""
         self._run_cleanup(self._inner.resign)
 
     def proclaim(self, value: Key) -> None:
-        """Publish another value. Raises `LeaseLost` unless this candidate leads."""
+        """Publish a new value without giving up the leadership.
+
+        Args:
+            value: The new value.
+
+        Raises:
+            LeaseLost: This candidate is not the leader.
+        """
         self._run(self._inner.proclaim, value)
 
     def leader(self) -> Item | None:
-        """Return the leader's `value`, with its token as `created`; None if nobody leads."""
+        """Look up the current leader.
+
+        Returns:
+            The leader's item, or None if there is no leader. Its `value` is the published value,
+            and its `created` is the fencing token.
+        """
         return self._run(self._inner.leader)
 
     def observe(self) -> Iterator[Item | None]:
-        """Yield what `leader` returns: at once, and after each change."""
+        """Follow changes of the leader and of its value.
+
+        Yields:
+            The result of `leader`, first immediately and then after each change.
+        """
         changes = self._inner.observe()
         while True:
             yield self._run(changes.__anext__)

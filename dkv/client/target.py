@@ -1,13 +1,13 @@
-"""Find the cluster and the credentials to use, for `dkvctl` and for `Client()` without arguments.
+"""Find the endpoints and credentials for `dkvctl`, and for a `Client()` without arguments.
 
-There are three sources. What the first leaves open comes from the second, then from the third:
+There are three sources of settings, in order of precedence:
 
-1. the options that were typed after `dkvctl`;
-2. the variables DKVCTL_ENDPOINT, DKVCTL_BUNDLE and so on, unless --context was typed;
-3. the saved context that is named, or else the current one.
+1. the command-line options of `dkvctl`;
+2. the environment variables DKVCTL_ENDPOINT, DKVCTL_BUNDLE and so on, unless --context is given;
+3. the selected saved context, or else the current context (`contexts.py`).
 
-A source is read only if something is still missing. Its endpoints are refused if its trust file
-shows that it means another cluster than the credentials that were found before.
+A source is read only if a setting is still missing. Its endpoints are rejected if its trust file
+names a different certificate authority than the credentials from an earlier source.
 """
 
 import os
@@ -24,17 +24,31 @@ from dkv.ids import parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv.security.trust_file import load_trust
 
+# The files to use in the directory that --certs names.
 _DEFAULT_FILE_NAMES = {
     "cert": "admin.cert",
     "key": "admin.key",
     "cacert": "trust",
-}  # their names in `certs`
+}
 _TRUE_VALUES = ("1", "true", "t", "yes", "y", "on")
 _FALSE_VALUES = ("", "0", "false", "f", "no", "n", "off")
 
 
 class TargetOptions(NamedTuple):
-    """What options or variables say, under their names. Empty: not given."""
+    """Connection settings from command-line options or environment variables.
+
+    The fields are named after the options. An empty value means that the option is not set.
+
+    Attributes:
+        endpoint: Node addresses. Each element may be a comma-separated list.
+        bundle: The path or the text of a credential bundle (`bundle.py`).
+        certs: A directory that provides defaults for `cert`, `key` and `cacert`.
+        cert: The path of the client certificate.
+        key: The path of its secret key.
+        cacert: The path of the trust file.
+        insecure: Whether to connect without certificates.
+        context: The name of a saved context.
+    """
 
     endpoint: tuple[str, ...] = ()
     bundle: str | BundleText = ""
@@ -54,10 +68,19 @@ _NO_OPTIONS = TargetOptions()
 def find_target(
     options: TargetOptions = _NO_OPTIONS, make_rereadable: Callable[[str], str] = str
 ) -> Context:
-    """Return the endpoints and credentials to use. What no source names is empty.
+    """Merge the sources of connection settings.
 
-    `make_rereadable` returns a path under which a bundle can be read again, if it comes through a pipe.
-    Raises `Misconfigured` if a source is damaged, or contradicts itself or another one."""
+    Args:
+        options: The command-line options.
+        make_rereadable: Maps a bundle's path to a path that can be read more than once. This
+            matters if the bundle comes through a pipe.
+
+    Returns:
+        The endpoints and credentials. Settings that no source provides are empty.
+
+    Raises:
+        Misconfigured: A source is invalid, or contradicts itself or another source.
+    """
     target = Context("", ())
     for origin, source in _iter_sources(options):
         target = _with_credentials(target, source)
@@ -79,7 +102,11 @@ def find_target(
 
 
 def find_for_client() -> Context:
-    """Return what a client without arguments uses. Raises `Misconfigured` if it is incomplete."""
+    """Return the settings for a client that was created without endpoints and credentials.
+
+    Raises:
+        Misconfigured: The settings are invalid or incomplete.
+    """
     target = find_target()
     if target.bundle and not target.endpoints:
         raise Misconfigured(f"{target.bundle} names no node: set DKVCTL_ENDPOINT to HOST:PORT")
@@ -99,40 +126,54 @@ def find_for_client() -> Context:
 
 
 def read_authority(target: Context) -> bytes | None:
-    """Return the key of the authority that a target trusts, or None if no file tells it."""
+    """Return the public key of the certificate authority that a target trusts, if readable."""
     path = target.bundle or target.cacert
     try:
         if isinstance(path, BundleText):
             return load_bundle(path).trust.authority
         return load_trust(Path(path)).authority if _is_file(path) else None
     except CertificateError:
-        return None  # whoever uses the file reports that
+        # The error is reported later, when the file is used to connect.
+        return None
 
 
 def parse_endpoints(texts: Iterable[str], label: str) -> tuple[str, ...]:
-    """Return the addresses in texts with commas. `label` names them in `Misconfigured`."""
-    given = list(texts)  # a variable was split at spaces, perhaps in the middle of a secret
-    addresses = split_addresses(",".join(given), label) if given else []
-    return tuple(str(parse_address(each.strip(), label)) for each in addresses)
+    """Parse comma-separated lists of addresses.
+
+    Args:
+        texts: The lists.
+        label: The option or variable to name in error messages.
+
+    Returns:
+        The normalized addresses.
+
+    Raises:
+        Misconfigured: An address is invalid.
+    """
+    # Rejoin the parts first. An environment variable is split at spaces, possibly in the middle of
+    # a secret that error messages must recognize and redact.
+    parts = list(texts)
+    addresses = split_addresses(",".join(parts), label) if parts else []
+    return tuple(str(parse_address(address.strip(), label)) for address in addresses)
 
 
 def _iter_sources(options: TargetOptions) -> Iterator[tuple[str, Context]]:
-    """Yield each source, after the words for it."""
-    saved = (
-        find_context(options.context) if options.context else None
-    )  # a wrong name is always told
+    """Yield a description and the settings of each source, in order of precedence."""
+    # Look up --context first, so that an unknown name is reported even if it is not needed.
+    context = find_context(options.context) if options.context else None
     yield "the options", _build_context(options, _OPTIONS)
-    if saved is None:
+    if context is None:
         variables = _read_variables()
         yield "the variables", _build_context(variables, VARIABLES)
-        saved = find_context(variables.context) if variables.context else current_context()
-    if saved is not None:
-        yield f"the context {saved.name}", saved
+        context = find_context(variables.context) if variables.context else current_context()
+    if context is not None:
+        yield f"the context {context.name}", context
 
 
 def _read_variables() -> TargetOptions:
     bundle = text_or_path(os.environ.get(VARIABLES["bundle"], ""))
-    if isinstance(bundle, str):  # only text may have line breaks
+    # `read_variable` rejects line breaks, so it can validate a path but not a bundle's text.
+    if isinstance(bundle, str):
         bundle = read_variable(VARIABLES["bundle"]) or ""
     texts = {
         field: read_variable(name) or "" for field, name in VARIABLES.items() if field != "bundle"
@@ -145,23 +186,35 @@ def _read_variables() -> TargetOptions:
 
 
 def _build_context(options: TargetOptions, names: dict[str, str]) -> Context:
-    """Return what options or variables say, with absolute paths. `names` are theirs in errors."""
-    kinds = (("insecure",), ("bundle",), ("certs", *_DEFAULT_FILE_NAMES))
-    given = [", ".join(names[f] for f in kind if getattr(options, f)) for kind in kinds]
-    if len(given := [each for each in given if each]) > 1:
-        raise Misconfigured(f"{given[0]} excludes {given[1]}: give one or the other")
-    cert, key, cacert = (
-        _absolute(getattr(options, field) or (options.certs and os.path.join(options.certs, file)))
-        for field, file in _DEFAULT_FILE_NAMES.items()
-    )
+    """Validate options and make their paths absolute. `names` labels the fields in errors."""
+    exclusive_groups = (("insecure",), ("bundle",), ("certs", *_DEFAULT_FILE_NAMES))
+    used_groups = []
+    for group in exclusive_groups:
+        if labels := [names[field] for field in group if getattr(options, field)]:
+            used_groups.append(", ".join(labels))
+    if len(used_groups) > 1:
+        raise Misconfigured(f"{used_groups[0]} excludes {used_groups[1]}: give one or the other")
+
+    def resolve_path(field: str) -> str:
+        path = getattr(options, field)
+        if not path and options.certs:
+            path = os.path.join(options.certs, _DEFAULT_FILE_NAMES[field])
+        return _absolute(path)
+
+    cert = resolve_path("cert")
+    key = resolve_path("key")
+    cacert = resolve_path("cacert")
     endpoints = parse_endpoints(options.endpoint, names["endpoint"])
     bundle = _absolute(options.bundle) if isinstance(options.bundle, str) else options.bundle
     return Context("", endpoints, cert, key, cacert, options.insecure, bundle)
 
 
 def _with_credentials(target: Context, source: Context) -> Context:
-    """Add the credentials that are missing. Single files are never completed with `insecure`, so
-    security is not lost; of a bundle they take only the trust file, which it contains."""
+    """Fill in the target's missing credentials from a source of lower precedence.
+
+    If the target has some of the three files, it never inherits `insecure`, which would silently
+    disable security. It then uses the source's bundle only as a trust file.
+    """
     if target.has_credentials:
         return target
     if not (target.cert or target.key or target.cacert):
@@ -175,11 +228,15 @@ def _with_credentials(target: Context, source: Context) -> Context:
 
 
 def _check_cluster(target: Context, source: Context, origin: str) -> None:
-    ours = target.bundle or target.cacert
-    theirs = source.bundle or source.cacert
-    if ours != theirs and len({read_authority(target), read_authority(source)} - {None}) > 1:
+    """Raise `Misconfigured` if the target and the source trust different authorities."""
+    target_trust = target.bundle or target.cacert
+    source_trust = source.bundle or source.cacert
+    if (
+        target_trust != source_trust
+        and len({read_authority(target), read_authority(source)} - {None}) > 1
+    ):
         raise Misconfigured(
-            f"{ours} belongs to another cluster than the endpoints of {origin}: name its nodes "
+            f"{target_trust} belongs to another cluster than the endpoints of {origin}: name its nodes "
             f"with --endpoint or {VARIABLES['endpoint']}"
         )
 
@@ -189,5 +246,5 @@ def _absolute(path: str) -> str:
 
 
 def _is_file(path: str) -> bool:
-    """Whether the path can be read without using it up, unlike a pipe."""
+    """Return whether the path is a regular file, which unlike a pipe can be read repeatedly."""
     return inherited_descriptor(Path(path), 0) is None and os.path.isfile(path)

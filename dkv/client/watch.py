@@ -1,7 +1,11 @@
-"""`AsyncWatch`: the changes of a key or prefix, each once and in order.
+"""`AsyncWatch`: delivers every change of a key or prefix exactly once, in order.
 
-It polls any node with its cursor, so it outlasts connections, nodes and leaders. It asks only while
-the application waits for an event, so a slow application fills no memory.
+A watch long-polls any node with a cursor, so it survives reconnects, node failures and leader
+changes. It starts a poll only when the application waits for an event, so a slow consumer causes no
+unbounded buffering.
+
+A cursor holds the cluster id and a version id. A version id identifies one change: it is the
+revision times MAX_SUB_REVISIONS, plus the index of the change within that revision.
 """
 
 import asyncio
@@ -13,25 +17,27 @@ from typing import Any, NamedTuple, Self
 from dkv.client.async_methods import AsyncMethods
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.forks import keep_for_parent
-from dkv.client.results import Event, Item, parse_event
+from dkv.client.results import Event, Item, parse_event, parse_record
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.ranges import end_of_prefix
 
-RETRY_DELAY_S = 0.1  # after a call that no node has answered
+# The pause before retrying a call to which no node has responded.
+RETRY_DELAY_S = 0.1
+# How long a node may hold a poll: normally, with the option `progress`, and when fetching the rest
+# of a partly received revision.
 _WAIT_MS = 20_000
 _PROGRESS_WAIT_MS = 5_000
 _PARTIAL_WAIT_MS = 10
-_MAX_SHARED_POLL_LAG = (
-    1_000 * MAX_SUB_REVISIONS
-)  # a watch joins a poll that began at most so much earlier
-# It is of no cluster, so every node answers `compacted`, and the watch begins with a reset.
+# A watch may share a poll that started at most this many version ids before its own position.
+_MAX_SHARED_POLL_LAG = 1_000 * MAX_SUB_REVISIONS
+# This cursor matches no cluster. Every node rejects it as compacted, which forces a reset.
 RESET_CURSOR = Cursor(b"reset", MAX_SUB_REVISIONS - 1).pack()
 
 
 class WatchSpec(NamedTuple):
-    """The arguments of `watch` that are the same in all polls."""
+    """The arguments of the `watch` operation (docs/protocol.md) that all its polls share."""
 
     start: bytes
     end: bytes
@@ -40,27 +46,70 @@ class WatchSpec(NamedTuple):
     wait_ms: int
 
 
-# The events, each with the version id before it, and the cursor after them.
-_Polled = tuple[list[tuple[int, Event]], Cursor]
+class _WireChange(NamedTuple):
+    """A change as a node sends it: the fields of an `Item`, and two more.
+
+    Attributes:
+        sub_revision: The index of the change within its revision.
+        previous: The fields of the previous item, if it was requested and exists.
+    """
+
+    key: bytes
+    value: bytes | None
+    revision: int
+    created: int
+    version: int
+    author: str
+    wall: int
+    lease: int
+    sub_revision: int
+    previous: tuple[Any, ...] | None
+
+
+class _BufferedEvent(NamedTuple):
+    """An event that the application has not consumed yet.
+
+    Attributes:
+        resume_id: The version id just before the event. It is 0 for the initial keys, because a
+            watch cannot resume in the middle of them.
+    """
+
+    resume_id: int
+    event: Event
+
+
+class _PollResult(NamedTuple):
+    """The events that one poll returned, and the cursor after them."""
+
+    events: list[_BufferedEvent]
+    cursor: Cursor
 
 
 class _Fetch:
-    """A task that fetches events for its `watch_count`. If they may share it, it is a poll from
-    `cursor`, and `unshare` is called when it has ended.
+    """A task that fetches events for one or more watches.
 
-    Each event passes here, so waiting makes no further task, and few turns of the event loop."""
+    This is the hot path for events. Watches therefore wait on plain futures, which need no extra
+    task and few event loop iterations.
 
-    def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
-        self.task = asyncio.create_task(work)
+    Attributes:
+        cursor: For a shared poll, the position at which it started.
+        unshare: For a shared poll, a callback that removes it from `SharedPolls`.
+        watch_count: The number of watches that want the result.
+        waiters: The futures to resolve when the task finishes, each with its watch.
+    """
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self.task = asyncio.create_task(coroutine)
         self.task.add_done_callback(self._on_done)
         self.cursor: Cursor | None = None
         self.unshare: Callable[[_Fetch], None] | None = None
         self.watch_count = 0
-        self.waiters: dict[asyncio.Future[None], AsyncWatch] = {}  # by what wakes each
+        self.waiters: dict[asyncio.Future[None], AsyncWatch] = {}
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
-            task.exception()  # so that it is not logged if nobody waits for it any more
+            # Retrieve the exception, or asyncio would log it if no watch is waiting.
+            task.exception()
         if self.unshare is not None:
             self.unshare(self)
         for wakeup in self.waiters:
@@ -68,14 +117,14 @@ class _Fetch:
 
 
 class SharedPolls:
-    """A client's polls that are under way. Its watches of the same keys share them."""
+    """A client's in-flight polls, which watches of the same keys can share."""
 
     def __init__(self) -> None:
         self._polls: dict[WatchSpec, list[_Fetch]] = {}
 
     def find(self, spec: WatchSpec, position: Cursor) -> _Fetch | None:
         """Return a running poll that began at this position or shortly before it."""
-        lowest = position.cluster, position.version_id - _MAX_SHARED_POLL_LAG
+        lowest = Cursor(position.cluster, position.version_id - _MAX_SHARED_POLL_LAG)
         for poll in self._polls.get(spec, ()):
             is_near = poll.cursor is not None and lowest <= poll.cursor <= position
             is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
@@ -84,12 +133,13 @@ class SharedPolls:
         return None
 
     def add(self, spec: WatchSpec, position: Cursor, poll: _Fetch) -> None:
-        """Share a poll from this position until it ends."""
+        """Offer a poll that started at `position` to other watches, until it finishes."""
         poll.cursor = position
         poll.unshare = partial(_unshare, self._polls, spec)
         self._polls.setdefault(spec, []).append(poll)
 
     def after_fork(self) -> None:
+        """Discard the parent's polls in a forked child."""
         keep_for_parent(self._polls)
         self._polls = {}
 
@@ -101,9 +151,10 @@ def _unshare(polls: dict[WatchSpec, list[_Fetch]], spec: WatchSpec, poll: _Fetch
 
 
 class AsyncWatch:
-    """An asynchronous iterator of `Event`s, made by `AsyncClient.watch`; see `Watch`.
+    """The asynchronous version of `Watch`, returned by `AsyncClient.watch`.
 
-    It begins when it is awaited, entered by `async with`, or first asked for an event."""
+    The watch starts when it is awaited, entered with `async with`, or first read.
+    """
 
     def __init__(
         self,
@@ -125,7 +176,7 @@ class AsyncWatch:
             raise Invalid(Code.BAD_REQUEST, "`revision` excludes `cursor` and `initial`")
         if cursor and not isinstance(cursor, bytes | bytearray | memoryview):
             raise TypeError(f"`cursor` must be the bytes of a `watch.cursor`, not {cursor!r}")
-        start = next(as_bytes(given) for given in (key, prefix) if given is not None)
+        start = next(as_bytes(argument) for argument in (key, prefix) if argument is not None)
         end = end_of_prefix(start) if key is None else start + b"\0"
         self._spec = WatchSpec(
             start, end, only, previous, _PROGRESS_WAIT_MS if progress else _WAIT_MS
@@ -136,25 +187,32 @@ class AsyncWatch:
         self._initial = initial
         self._progress = progress
         self._start_cursor = cursor
-        self._has_delivered = False  # the application may know keys: to begin anew needs a reset
-        self._position: Cursor | None = None  # of the next poll; None: it has not begun
-        self._partial: list[tuple[int, Event]] = []  # of a revision whose rest has not come yet
-        # Each with the version id before it; 0 for the initial keys, where no watch can continue.
-        self._events: deque[tuple[int, Event]] = deque()
+        # Once the application may have cached keys, starting over requires a reset event.
+        self._has_delivered = False
+        # The cursor for the next poll, or None until the watch has started.
+        self._position: Cursor | None = None
+        # The events of a revision that has not been received completely.
+        self._partial: list[_BufferedEvent] = []
+        # The events that are ready for the application.
+        self._events: deque[_BufferedEvent] = deque()
         self._fetch: _Fetch | None = None
         self._is_closed = False
 
     @property
     def cursor(self) -> bytes:
-        """Where another watch continues, after the last event that this one has returned."""
-        position = self._position  # read first: another thread may be adding events
+        """The position after the last returned event, from which a new watch can resume."""
+        # Read the position before the buffers, because another thread may be adding events.
+        position = self._position
         if position is None:
             return self._start_cursor
-        after = next((after for after, _event in self._partial[:1]), position.version_id)
-        after = self._events[0][0] if self._events else after
-        if not after:
+        resume_id = position.version_id
+        if partial_events := self._partial:
+            resume_id = partial_events[0].resume_id
+        if self._events:
+            resume_id = self._events[0].resume_id
+        if not resume_id:
             return RESET_CURSOR if self._has_delivered else b""
-        return Cursor(position.cluster, after).pack()
+        return Cursor(position.cluster, resume_id).pack()
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -177,19 +235,42 @@ class AsyncWatch:
         return event
 
     async def next(self, timeout: float | None = None) -> Event | None:
-        """Return the next event, or None after `timeout` seconds or if the watch is closed."""
+        """Wait for the next event.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            The event, or None if the timeout expired or the watch is closed.
+
+        Raises:
+            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
+            Denied: The client may not read the watched keys.
+        """
         if not self._events:
             await self._wait(timeout)
         return self._pop()
 
     async def batch(self, timeout: float | None = None) -> list[Event]:
-        """Like `next`, but return all events that have arrived; see `Watch.batch`."""
+        """Wait for events, and return all that have arrived.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            The events of complete revisions, in order. The list is empty if the timeout expired or
+            the watch is closed.
+
+        Raises:
+            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
+            Denied: The client may not read the watched keys.
+        """
         if not self._events:
             await self._wait(timeout)
         return self._pop_all()
 
     async def close(self) -> None:
-        """End the iteration, also of another task, and free the watch's place at the node."""
+        """Stop the iteration, even in another task, and cancel the poll on the node."""
         self._is_closed = True
         fetch = self._fetch
         if fetch is not None and fetch.task.get_loop() is asyncio.get_running_loop():
@@ -202,19 +283,19 @@ class AsyncWatch:
         if not self._events or self._is_closed:
             return None
         self._has_delivered = True
-        return self._events.popleft()[1]
+        return self._events.popleft().event
 
     def _pop_all(self) -> list[Event]:
-        """If another thread closes the watch meanwhile, the last revision is whole all the same."""
+        """Pop all buffered events. A concurrent `close` cannot truncate the last revision."""
         events = [first] if (first := self._pop()) else []
         while events and self._events:
-            events.append(self._events.popleft()[1])
+            events.append(self._events.popleft().event)
         return events
 
     async def _wait(self, timeout: float | None) -> None:
-        """Wait for events. The poll goes on after a timeout, so that short ones miss nothing."""
+        """Wait for events. The poll outlives a timeout, so even short timeouts make progress."""
         loop = asyncio.get_running_loop()
-        end = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
+        deadline = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
             fetch = self._fetch
             if fetch is None or fetch.task.get_loop() is not loop:
@@ -222,7 +303,7 @@ class AsyncWatch:
             if not fetch.task.done():
                 wakeup = loop.create_future()
                 fetch.waiters[wakeup] = self
-                timer = None if end is None else loop.call_at(end, _wake, wakeup)
+                timer = None if deadline is None else loop.call_at(deadline, _wake, wakeup)
                 try:
                     await wakeup
                 finally:
@@ -231,7 +312,8 @@ class AsyncWatch:
                         timer.cancel()
                 if not fetch.task.done():
                     return
-            if self._fetch is fetch:  # else another task has taken its result
+            # Another task that reads this watch may already have handled the result.
+            if self._fetch is fetch:
                 self._leave(fetch)
                 self._handle_fetch_result(fetch)
 
@@ -257,22 +339,23 @@ class AsyncWatch:
         return fetch
 
     def _leave(self, fetch: _Fetch) -> None:
-        """The last watch that leaves a poll withdraws it."""
+        """Detach from a fetch, and cancel it if no other watch needs it."""
         self._fetch = None
         fetch.watch_count -= 1
         if not fetch.watch_count:
             fetch.task.cancel()
 
     def _handle_fetch_result(self, fetch: _Fetch) -> None:
-        """Take the outcome of an ended task. Only the first poll fails if no node answers."""
+        """Process a finished fetch. `Unavailable` is raised only if the watch has not started."""
         position = self._position
         if fetch.task.cancelled():
             return
         try:
-            polled: _Polled | None = fetch.task.result()
+            result: _PollResult | None = fetch.task.result()
         except Compacted:
             if fetch.cursor not in (None, position):
-                return  # the poll began before this watch's position
+                # The shared poll started earlier, so this watch's own position may still be valid.
+                return
             if not self._initial:
                 raise
             self._join(_Fetch(self._reset()))
@@ -281,87 +364,97 @@ class AsyncWatch:
                 raise
             self._join(_Fetch(asyncio.sleep(RETRY_DELAY_S)))
         else:
-            if polled and position and polled[1].version_id >= position.version_id:
-                self._add([each for each in polled[0] if each[0] >= position.version_id], polled[1])
+            if result and position and result.cursor.version_id >= position.version_id:
+                # A shared poll may include events that this watch has already received.
+                entries = [
+                    entry for entry in result.events if entry.resume_id >= position.version_id
+                ]
+                self._buffer(entries, result.cursor)
 
     async def _start(self) -> None:
         if self._initial and not self._start_cursor:
-            return await self._read_initial_keys([])
+            await self._read_initial_keys([])
+            return
         try:
-            self._add(
-                *await self._poll(wait_ms=0, revision=self._revision, cursor=self._start_cursor)
-            )
+            result = await self._poll(wait_ms=0, revision=self._revision, cursor=self._start_cursor)
+            self._buffer(result.events, result.cursor)
         except Compacted:
             if not self._initial:
                 raise
             await self._reset()
-        return None
 
     async def _reset(self) -> None:
         self._has_delivered = True
         await self._read_initial_keys([Event("reset", last=False)])
 
-    async def _poll(self, **fields: Any) -> _Polled:
-        changes, cursor, *_more = await self._kv.execute("watch", **self._spec._asdict() | fields)
-        events = []
-        for place, change in enumerate(changes, 1):
-            revision = change[2]
-            sub = change[8]
-            previous = change[9] and Item(*change[9][:8])
-            is_last = place == len(changes) or changes[place][2] != revision
-            events.append(
-                (revision * MAX_SUB_REVISIONS + sub - 1, parse_event(change, previous, is_last))
-            )
-        return events, read_cursor(cursor)
+    async def _poll(self, **fields: Any) -> _PollResult:
+        rows, cursor, *_ = await self._kv.execute("watch", **self._spec._asdict() | fields)
+        changes = [parse_record(_WireChange, row) for row in rows]
+        entries = []
+        for next_index, change in enumerate(changes, 1):
+            previous = parse_record(Item, change.previous) if change.previous else None
+            is_last = next_index == len(changes) or changes[next_index].revision != change.revision
+            version_id = change.revision * MAX_SUB_REVISIONS + change.sub_revision
+            entries.append(_BufferedEvent(version_id - 1, parse_event(change, previous, is_last)))
+        return _PollResult(entries, read_cursor(cursor))
 
-    def _add(self, events: list[tuple[int, Event]], cursor: Cursor) -> None:
-        """Pass on the events of whole revisions, and hold back the rest."""
-        held = self._partial
-        through = cursor.through
-        if held and events and events[0][1].revision == held[-1][1].revision:
-            held[-1] = held[-1][0], held[-1][1]._replace(last=False)
-        events = held + events
+    def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
+        """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
+        complete_revision = cursor.through
+        if self._partial and entries:
+            tail = self._partial[-1]
+            if tail.event.revision == entries[0].event.revision:
+                self._partial[-1] = tail._replace(event=tail.event._replace(last=False))
+        entries = self._partial + entries
+        # In the middle of a revision, the application may already have seen events that are newer
+        # than `complete_revision`, so progress would appear to go backwards.
         if (
-            self._progress and not events and cursor.is_at_revision_end
-        ):  # else later events may be known
-            events = [(cursor.version_id, Event("progress", revision=through))]
-        self._events += [each for each in events if each[1].revision <= through]
-        self._partial = [each for each in events if each[1].revision > through]
+            self._progress and not entries and cursor.is_at_revision_end
+        ):
+            progress = Event("progress", revision=complete_revision)
+            entries = [_BufferedEvent(cursor.version_id, progress)]
+        self._events += [entry for entry in entries if entry.event.revision <= complete_revision]
+        self._partial = [entry for entry in entries if entry.event.revision > complete_revision]
         self._position = cursor
 
     async def _read_initial_keys(self, events: list[Event]) -> None:
-        """Pass on `events` and the keys as of one revision, and continue after that revision."""
+        """Queue `events` and a snapshot of the watched keys, and resume after that snapshot."""
         while True:
-            _none, cursor = await self._poll(wait_ms=0)
+            cursor = (await self._poll(wait_ms=0)).cursor
+            revision = cursor.through
             try:
-                if cursor.through:  # else the store is empty, and revision 0 would mean "now"
-                    events += [
-                        parse_event(x, last=False) for x in await self._read_items(cursor.through)
-                    ]
+                # At revision 0 the store is empty, and a read would take 0 to mean "latest".
+                if revision:
+                    items = await self._read_items(revision)
+                    events += [parse_event(item, last=False) for item in items]
                 break
-            except Rejected as error:  # the revision is in the future if the cluster is a new one
+            except Rejected as error:
+                # The revision is in the future if the cluster has just been recreated.
                 if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
                     raise
         if events:
             events[-1] = events[-1]._replace(last=True)
-        elif not self._progress:  # the application may wait for the end of the initial keys
-            self._events.append((0, Event("progress", revision=cursor.through)))
-        self._events += [(0, event) for event in events]
+        elif not self._progress:
+            # The application may be waiting for an event that marks the snapshot as complete.
+            events.append(Event("progress", revision=revision))
+        self._events += [_BufferedEvent(0, event) for event in events]
         self._partial = []
-        self._add([], cursor)
+        self._buffer([], cursor)
 
     async def _read_items(self, revision: int) -> list[Item]:
         """Return the watched keys as of a revision."""
         kv = self._kv
         start = self._spec.start
         end = self._spec.end
-        if start and end == start + b"\0":  # after the longest key, `list` refuses this `end`
+        # Use `get` for a single key. If the key has the maximum length, `list` would reject `end`
+        # as too long.
+        if start and end == start + b"\0":
             item = await kv.get(start, revision=revision, consistency=LINEARIZABLE)
             return [item] if item else []
-        found = kv.list(
+        items = kv.list(
             start=start, end=end, revision=revision, full=True, consistency=LINEARIZABLE
         )
-        return [item async for item in found]
+        return [item async for item in items]
 
 
 def _wake(wakeup: asyncio.Future[None]) -> None:
@@ -369,8 +462,8 @@ def _wake(wakeup: asyncio.Future[None]) -> None:
         wakeup.set_result(None)
 
 
-def start_task(work: Any) -> asyncio.Task[Any]:
-    """Start a task whose error is not logged if nobody waits for it any more."""
-    task = asyncio.create_task(work)
-    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+def start_task(coroutine: Any) -> asyncio.Task[Any]:
+    """Start a task whose exception asyncio does not log, even if the task is never awaited."""
+    task = asyncio.create_task(coroutine)
+    task.add_done_callback(lambda task: task.cancelled() or task.exception())
     return task

@@ -1,7 +1,7 @@
-"""How Sphinx builds the documentation site: `make docs`.
+"""The Sphinx configuration for the documentation site, which `make docs` builds.
 
-The source folder is the project's root, so a page stays where it is, and its relative links are
-the same on the site as in the repository. contents.yml is the navigation.
+The source directory is the project root, so relative links work both on the site and in the
+repository. contents.yml defines the navigation.
 """
 
 import sys
@@ -18,9 +18,10 @@ release = __version__
 extensions = [
     "myst_parser",
     "sphinx.ext.autodoc",
+    "sphinx.ext.napoleon",
     "sphinx_copybutton",
     "sphinx_external_toc",
-    # In this folder:
+    # These extensions are in this directory.
     "command_reference",
     "python_reference",
     "repository_links",
@@ -30,12 +31,23 @@ include_patterns = ["*.md", "docs/**.md", "bindings/README.md", "bindings/*/READ
 exclude_patterns = ["README.md", ".*", "build", "tests", "bindings/*/*/**"]
 external_toc_path = str(HERE / "contents.yml")
 
-myst_heading_anchors = 6  # the anchors that GitHub makes
-myst_enable_extensions = ["deflist"]  # for the options of commands
+# Generate the same heading anchors as GitHub.
+myst_heading_anchors = 6
+# Command options are rendered as definition lists.
+myst_enable_extensions = ["deflist"]
 highlight_language = "text"
-smartquotes = False  # they would make a dash of the two hyphens of an option
+# Smart quotes would turn the two hyphens of an option into a dash.
+smartquotes = False
 
-autodoc_default_options = {"members": True, "inherited-members": "object, tuple, BaseException"}
+# Docstrings use the Google style, with single backticks for code.
+default_role = "literal"
+napoleon_numpy_docstring = False
+napoleon_use_rtype = False
+napoleon_custom_sections = [("Attributes", "params_style")]
+autodoc_default_options = {
+    "members": True,
+    "inherited-members": "object, tuple, dict, BaseException",
+}
 autodoc_preserve_defaults = True
 add_module_names = False
 python_use_unqualified_type_names = True
@@ -51,4 +63,5 @@ html_additional_pages = {"index": "to_first_page.html"}
 html_search_scorer = str(HERE / "search_scorer.js")
 html_copy_source = False
 html_show_copyright = False
-copybutton_exclude = ".linenos, .gp, .go"  # neither prompts nor output
+# Do not copy line numbers, prompts or command output.
+copybutton_exclude = ".linenos, .gp, .go"

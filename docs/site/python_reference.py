@@ -1,49 +1,45 @@
-"""Fits autodoc to dkv: docstrings are Markdown, and every public name must be on a page."""
+"""A Sphinx extension that checks that the Python reference is complete, and hides noise from it."""
 
-from docutils import nodes
-from docutils.utils import new_document
-from myst_parser.parsers.docutils_ import Parser
 from sphinx.application import Sphinx
 from sphinx.environment import BuildEnvironment
 from sphinx.util import logging
-from sphinx.util.docutils import SphinxDirective
 
 import dkv.client
 import dkv.testing
+from dkv.client.deprecation import DeprecatedAlias
+
+EXPORTS = {
+    f"{module.__name__}.{name}": getattr(module, name)
+    for module in (dkv.client, dkv.testing)
+    for name in module.__all__
+}
+DEPRECATED_NAMES = {
+    name
+    for cls in EXPORTS.values()
+    for base in cls.__mro__
+    for name, member in vars(base).items()
+    if isinstance(member, DeprecatedAlias)
+}
 
 
-class Markdown(SphinxDirective):
-    """The directive `markdown`, whose content is Markdown."""
+def should_skip(_app: Sphinx, _kind: str, name: str, member: object, *_: object) -> bool | None:
+    """Skip deprecated aliases, and named tuple fields, which their class's docstring describes.
 
-    has_content = True
-
-    def run(self) -> list[nodes.Node]:
-        document = new_document(self.get_location(), self.state.document.settings)
-        Parser().parse("\n".join(self.content), document)
-        return document.children
-
-
-def mark_as_markdown(_app: Sphinx, *details: object) -> None:
-    *_, lines = details
-    if any(lines):
-        lines[:] = [".. markdown::", "", *(f"   {line}" for line in lines), ""]
-
-
-def is_left_out(_app: Sphinx, _kind: str, _name: str, member: object, *_: object) -> bool | None:
-    """Leave out a field of a named tuple, whose docstring says only which number it has."""
-    return (member.__doc__ or "").startswith("Alias for field number") or None
+    Returns:
+        True to skip the member, or None to let autodoc decide.
+    """
+    is_tuple_field = (member.__doc__ or "").startswith("Alias for field number")
+    return True if is_tuple_field or name in DEPRECATED_NAMES else None
 
 
 def check_public_names(_app: Sphinx, environment: BuildEnvironment) -> None:
-    described = environment.domains.python_domain.objects
-    for module in (dkv.client, dkv.testing):
-        for name in (f"{module.__name__}.{name}" for name in module.__all__):
-            if name not in described:
-                logging.getLogger(__name__).warning(f"{name} is on no page of docs/reference/")
+    """Warn about every exported name that no page documents."""
+    for name in EXPORTS:
+        if name not in environment.domains.python_domain.objects:
+            logging.getLogger(__name__).warning(f"{name} is on no page of docs/reference/")
 
 
 def setup(app: Sphinx) -> None:
-    app.add_directive("markdown", Markdown)
-    app.connect("autodoc-process-docstring", mark_as_markdown)
-    app.connect("autodoc-skip-member", is_left_out)
+    """Register the extension."""
+    app.connect("autodoc-skip-member", should_skip)
     app.connect("env-check-consistency", check_public_names)

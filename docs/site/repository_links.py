@@ -1,7 +1,8 @@
-"""Resolves links to what the repository has, but the site does not.
+"""A Sphinx extension for links to repository paths that are not pages of the site.
 
-A link to a folder leads to its README, if that is a page. Otherwise it becomes plain text, as does
-a link to a Markdown file that is no page. MyST itself offers every other file for download.
+A link to a directory is redirected to its README, if that is a page. Otherwise the link becomes
+plain text, as does a link to an unpublished Markdown file. MyST turns links to all other files into
+downloads.
 """
 
 import posixpath
@@ -12,6 +13,7 @@ from sphinx.application import Sphinx
 
 
 def resolve(app: Sphinx, page: nodes.document) -> None:
+    """Rewrite a page's links to directories and to unpublished Markdown files."""
     for link in list(page.findall(pending_xref)):
         if link["reftype"] != "myst":
             continue
@@ -28,4 +30,5 @@ def resolve(app: Sphinx, page: nodes.document) -> None:
 
 
 def setup(app: Sphinx) -> None:
+    """Register the extension."""
     app.connect("doctree-read", resolve)

@@ -1,4 +1,4 @@
-// The order of search results. The weights are Sphinx's own; `score` adds what dkv prefers.
+// Ranks search results. The weights are Sphinx's defaults, and `score` adjusts the result.
 var Scorer = {
   objNameMatch: 11,
   objPartialMatch: 6,
@@ -9,7 +9,7 @@ var Scorer = {
   term: 5,
   partialTerm: 2,
 
-  // First a page whose title has a word of the query; last the pages for maintainers.
+  // Promote pages whose title contains a query word. Demote design decisions and the changelog.
   score([page, title, anchor, , score]) {
     if (/^(docs\/decisions\/|CHANGELOG)/.test(page)) return score - 15;
     const words = new URLSearchParams(location.search).get("q").toLowerCase().match(/\w{3,}/g) ?? [];

@@ -234,8 +234,8 @@ DATA_MODEL = (
             Edit(
                 _Contender,
                 "_wait_for_turn",
-                "self._wait_until_dequeued(before)",
-                "AsyncWatch(self._kv, self._polls, before.key, revision=revision + 1, "
+                "self._wait_until_dequeued(predecessor)",
+                "AsyncWatch(self._kv, self._polls, predecessor.key, revision=revision + 1, "
                 'only="deletes").next()',
             ),
         ),
