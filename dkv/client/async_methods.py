@@ -4,9 +4,7 @@
 nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
 """
 
-import operator
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from random import Random, SystemRandom
@@ -20,8 +18,8 @@ from dkv.client.calls import (
     Key,
     ListOptions,
     PageOptions,
-    Part,
     Prefixes,
+    RowPage,
     as_bytes,
 )
 from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
@@ -45,6 +43,7 @@ from dkv.client.results import (
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import MAX_TXN_KEYS
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 
 T = TypeVar("T")
@@ -157,12 +156,11 @@ class AsyncMethods(ABC):
             The number of deleted keys.
         """
         count = 0
-        more = True
-        while more:
-            deleted = await self._call(calls.delete_prefix(prefix))
-            count = count + deleted.count
-            more = deleted.more
-        return count
+        while True:
+            result = await self._call(calls.delete_prefix(prefix))
+            count += result.count
+            if not result.more:
+                return count
 
     @deprecated_keyword("level", "consistency")
     async def page(
@@ -309,7 +307,9 @@ class AsyncMethods(ABC):
         page = None
         while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
             page = await self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)))
-            leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
+            for item in page.items:
+                leases[to + item.key.removeprefix(prefix)] = item.lease if move else 0
+        # With too many keys the check is skipped, because the cluster rejects the copy anyway.
         page = None
         while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
             # Appending a zero byte instead could exceed the maximum key length.
@@ -317,8 +317,8 @@ class AsyncMethods(ABC):
             page = await self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
-                    instead = "use the transaction's `copy`, which overwrites it"
-                    raise calls.lease_error(item, instead)
+                    alternative = "use the transaction's `copy`, which overwrites it"
+                    raise calls.lease_error(item, alternative)
         return await self._call(request)
 
     async def update(
@@ -340,9 +340,10 @@ class AsyncMethods(ABC):
         """
         for _ in range(tries):
             item = await self.get(key, consistency=LINEARIZABLE)
-            value, lease = (item.value, item.lease) if item else (None, 0)
-            if written := await self._call(txn.replace(key, item, change(value), lease)):
-                return written
+            value = change(item.value if item else None)
+            lease = item.lease if item else 0
+            if result := await self._call(txn.compare_and_swap(key, item, value, lease)):
+                return result
         message = f"other clients changed the key during each of {tries} tries"
         raise ConditionFailed(Code.CONDITION_FAILED, f"{message}: allow more, or use a lock")
 
@@ -358,7 +359,7 @@ class AsyncMethods(ABC):
         Returns:
             An iterator of put and delete events, newest first.
         """
-        return self._all_parts(partial(calls.history, key, consistency or self.consistency))
+        return self._paginate(partial(calls.history, key, consistency or self.consistency))
 
     def diff(self, prefix: Key, first: int, second: int = 0) -> AsyncIterator[Difference]:
         """Compare the keys under a prefix at two revisions.
@@ -379,24 +380,34 @@ class AsyncMethods(ABC):
     async def _diff(
         self, prefix: Key, first: int, second: int, consistency: str
     ) -> AsyncIterator[Difference]:
-        """Merge two lists, with one page of each in memory."""
+        """Merge the sorted keys of both revisions, keeping only one page of each in memory."""
         calls.check_revision(first)
-        sides: tuple[deque[Item], ...] = deque(), deque()
-        following: dict[int, PageOptions] = {0: {"revision": first}, 1: {"revision": second}}
+        old_items = self._list_at(prefix, first, consistency)
+        new_items = self._list_at(prefix, second, consistency)
+        old = await anext(old_items, None)
+        new = await anext(new_items, None)
+        while old or new:
+            if old and new and old.key == new.key:
+                if old.value != new.value or old.lease != new.lease:
+                    yield Difference(old, new)
+                old = await anext(old_items, None)
+                new = await anext(new_items, None)
+            elif old and (new is None or old.key < new.key):
+                yield Difference(old, None)
+                old = await anext(old_items, None)
+            else:
+                yield Difference(None, new)
+                new = await anext(new_items, None)
+
+    async def _list_at(self, prefix: Key, revision: int, consistency: str) -> AsyncIterator[Item]:
+        """Yield the items under a prefix as of a revision, with all their metadata."""
+        page = await self.page(prefix, revision=revision, full=True, consistency=consistency)
         while True:
-            for side, items in enumerate(sides):
-                while side in following and not items:
-                    options = following.pop(side) | {"full": True}
-                    page = await self.page(prefix, consistency=consistency, **options)
-                    items.extend(page.items)
-                    if page.token:
-                        following[side] = {"token": page.token}
-            if not any(sides):
+            for item in page.items:
+                yield item
+            if not page.token:
                 return
-            key = min(items[0].key for items in sides if items)
-            old, new = (x.popleft() if x and x[0].key == key else None for x in sides)
-            if not (old and new and (old.value, old.lease) == (new.value, new.lease)):
-                yield Difference(old, new)
+            page = await self.page(prefix, token=page.token, full=True, consistency=consistency)
 
     async def revert(self, key: Key, revision: int) -> Written:
         """Restore a key to its state at an earlier revision, with a new put or delete.
@@ -416,11 +427,12 @@ class AsyncMethods(ABC):
         calls.check_revision(revision)
         old = await self.get(key, consistency=LINEARIZABLE, revision=revision)
         item = await self.get(key, consistency=LINEARIZABLE)
-        value, lease = (old.value, old.lease) if old else (None, 0)
+        value = old.value if old else None
+        lease = old.lease if old else 0
         if old and item and item.lease not in (0, lease):
             raise calls.lease_error(item, f"put the value that it had at revision {revision}")
-        if written := await self._call(txn.replace(key, item, value, lease)):
-            return written
+        if result := await self._call(txn.compare_and_swap(key, item, value, lease)):
+            return result
         raise ConditionFailed(Code.CONDITION_FAILED, "the key has just changed: look at it again")
 
     async def revert_prefix(self, prefix: Key, revision: int) -> int:
@@ -440,20 +452,23 @@ class AsyncMethods(ABC):
             Compacted: The revision has been compacted.
             ConditionFailed: A key changed concurrently. Earlier batches remain applied.
         """
-        pairs = self._diff(prefix, revision, 0, LINEARIZABLE)
-        changed = [pair async for pair in pairs if not any(item and item.lease for item in pair)]
-        done = 0
-        while done < len(changed):
-            request, count = txn.revert(changed, done)
-            if not await self._call(request):
+        changes = [
+            change
+            async for change in self._diff(prefix, revision, 0, LINEARIZABLE)
+            if not any(item and item.lease for item in (change.old, change.new))
+        ]
+        count = 0
+        while count < len(changes):
+            outcome = await self._call(txn.revert(changes, start=count))
+            if not outcome:
                 message = (
-                    f"a key has just changed; {done} of {len(changed)} were reverted. Try again"
+                    f"a key has just changed; {count} of {len(changes)} were reverted. Try again"
                 )
                 raise ConditionFailed(Code.CONDITION_FAILED, message)
-            done += count
-        return done
+            count += len(outcome.results)
+        return count
 
-    # -- leases by their ids ----------------------------------------------------------------------
+    # -- leases without automatic renewal --------------------------------------------------------
     async def grant(self, ttl: float) -> int:
         """Grant a lease. Unlike `lease`, this does not renew it automatically.
 
@@ -499,7 +514,7 @@ class AsyncMethods(ABC):
         Returns:
             An iterator of leases, each with its first four keys.
         """
-        return self._all_parts(partial(calls.leases, 0, self.consistency))
+        return self._paginate(partial(calls.leases, 0, self.consistency))
 
     async def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
         """Look up one lease.
@@ -511,17 +526,20 @@ class AsyncMethods(ABC):
             The lease with all its keys, or None if it does not exist.
         """
         lease = calls.lease_id(lease)
+        if not lease:
+            # Sending the id 0 would list all leases.
+            return None
         token = b""
         keys: tuple[bytes, ...] = ()
-        # Never send the id 0, which would list all leases.
-        while lease:
-            found, token = await self._call(calls.leases(lease, self.consistency, token))
-            if not found:
-                break
-            keys += found[0].keys
-            if not token:
-                return found[0]._replace(keys=keys)
-        return None
+        while True:
+            page = await self._call(calls.leases(lease, self.consistency, token))
+            if not page.rows:
+                return None
+            info = page.rows[0]
+            keys += info.keys
+            if not page.token:
+                return info._replace(keys=keys)
+            token = page.token
 
     # -- space -----------------------------------------------------------------------------------
     async def compact(self, revision: int | None = None, *, keep: int | None = None) -> int:
@@ -553,12 +571,17 @@ class AsyncMethods(ABC):
         Returns:
             One row per group, sorted by name.
         """
-        rows = self._all_parts(partial(calls.space, prefix, depth, consistency or self.consistency))
+        rows = self._paginate(partial(calls.space, prefix, depth, consistency or self.consistency))
         totals: dict[bytes, SpaceRow] = {}
         # The same prefix may occur in several pages.
         async for row in rows:
-            before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
-            totals[row.name] = SpaceRow(row.name, *map(operator.add, before[1:], row[1:]))
+            total = totals.get(row.name, SpaceRow(row.name, keys=0, live_bytes=0, history_bytes=0))
+            totals[row.name] = SpaceRow(
+                name=row.name,
+                keys=total.keys + row.keys,
+                live_bytes=total.live_bytes + row.live_bytes,
+                history_bytes=total.history_bytes + row.history_bytes,
+            )
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
@@ -592,7 +615,7 @@ class AsyncMethods(ABC):
             Denied: The client is not an admin.
             Invalid: No prefix was given, or the cluster's grants would become too large.
         """
-        changes = calls.change_grants("access_grant", name, read, write)
+        changes = calls.change_grants(ops.AccessGrant, name, read, write)
         if not changes:
             raise Invalid(Code.BAD_REQUEST, "a grant needs a prefix in `read` or `write`")
         return any(await self._call_batch(changes))
@@ -616,9 +639,10 @@ class AsyncMethods(ABC):
             Denied: The client is not an admin.
         """
         if read is None and write is None:
-            return await self._call(calls.change_access("access_remove", name))
-        read, write = (() if given is None else given for given in (read, write))
-        return any(await self._call_batch(calls.change_grants("access_remove", name, read, write)))
+            return await self._call(calls.change_access(ops.AccessRemove(name), last_field="name"))
+        read = () if read is None else read
+        write = () if write is None else write
+        return any(await self._call_batch(calls.change_grants(ops.AccessRemove, name, read, write)))
 
     async def access_forget(self, name: str) -> bool:
         """Remove a principal from the list of grants.
@@ -635,7 +659,7 @@ class AsyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return await self._call(calls.change_access("access_forget", name))
+        return await self._call(calls.change_access(ops.AccessForget(name)))
 
     async def access_require(self, on: bool) -> bool:
         """Set whether principals other than admins need grants.
@@ -650,7 +674,7 @@ class AsyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return await self._call(calls.change_access("access_require", on))
+        return await self._call(calls.change_access(ops.AccessRequire(on)))
 
     async def access_revoke(
         self, name: str, *, serial: int, until: int, key: bytes | None = None
@@ -672,7 +696,8 @@ class AsyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return await self._call(calls.change_access("access_revoke", name, serial, until, key))
+        op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
+        return await self._call(calls.change_access(op))
 
     async def access_user(self, name: str, role: str, password_hash: str | None = None) -> bool:
         """Create, change or remove a user of the etcd-compatible port.
@@ -689,7 +714,7 @@ class AsyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return await self._call(calls.change_access("access_user", name, role, password_hash))
+        return await self._call(calls.change_access(ops.AccessUser(name, role, password_hash)))
 
     # -- the cluster -----------------------------------------------------------------------------
     async def members(self) -> ClusterInfo:
@@ -812,17 +837,18 @@ class AsyncMethods(ABC):
             yield page
             fields["after"] = page["after"]
 
-    async def _all_parts(
-        self, part_after: Callable[[bytes], CallSpec[Part[T]]]
+    async def _paginate(
+        self, build_call: Callable[[bytes], CallSpec[RowPage[T]]]
     ) -> AsyncIterator[T]:
-        """Yield the elements of an answer that comes in parts. `part_after` gets a token."""
+        """Yield the rows of all pages of a result. `build_call` takes a page token."""
         token = b""
         while True:
-            elements, token = await self._call(part_after(token))
-            for element in elements:
-                yield element
-            if not token:
+            page = await self._call(build_call(token))
+            for row in page.rows:
+                yield row
+            if not page.token:
                 return
+            token = page.token
 
     async def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
         """Execute several calls and return their results. Subclasses batch them into a message."""

@@ -1,12 +1,16 @@
-"""The operation that each client method sends, and the result that it makes of the answer.
+"""Build the operation for each client method, and parse its result.
 
-`Client` and `AsyncClient` share these functions. Each returns a `CallSpec`, which is sent
-elsewhere.
+The builders return a `CallSpec`, which either client can execute. Their arguments are documented on
+the methods of the same name in `async_methods.py`. docs/protocol.md specifies the results. A newer
+node may append fields to a result, so the parsers ignore extra fields.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+
+from msgspec.structs import astuple
 
 from dkv.client.grouping import ACCESS, ALONE, CallResult
 from dkv.client.results import (
@@ -27,28 +31,32 @@ from dkv.client.results import (
     User,
     Written,
     parse_event,
+    parse_record,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
-from dkv.protocol.ops import OPERATIONS, operation
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
 from dkv.redaction import redact
 
 Key = str | bytes
-Prefixes = Key | Iterable[Key]  # one, or several
+Prefixes = Key | Iterable[Key]
 T = TypeVar("T")
-Part = tuple[list[T], bytes]  # of a long answer, with the token for the next; b"": it was the last
+
 LINEARIZABLE = "linearizable"
-CONSISTENCY_LEVELS = (LINEARIZABLE, "serializable")  # how current a read is
-TAIL_WAIT_MS = 1_000  # shorter than the time after which `retries.py` asks another node
+SERIALIZABLE = "serializable"
+CONSISTENCY_LEVELS = (LINEARIZABLE, SERIALIZABLE)
+# This must be shorter than the attempt timeout in `retries.py`.
+TAIL_WAIT_MS = 1_000
 
 
 class HasId(Protocol):
-    """A lease that a client keeps alive."""
+    """A `Lease` or an `AsyncLease`."""
 
     @property
-    def id(self) -> int: ...
+    def id(self) -> int:
+        """The lease id."""
 
 
 class PageOptions(TypedDict, total=False):
@@ -71,19 +79,52 @@ class ListOptions(PageOptions, total=False):
     consistency: str | None
 
 
+class RowPage(NamedTuple, Generic[T]):
+    """One page of a paginated result, and the token for the next page (empty on the last page)."""
+
+    rows: list[T]
+    token: bytes
+
+
 class CallSpec(NamedTuple, Generic[T]):
-    """An operation to be sent, and how its answer is read."""
+    """An operation to send, and how to parse its result.
+
+    Attributes:
+        op: The operation in wire format.
+        parse: Converts the node's response to the method's return value.
+        endpoint: The id of the only endpoint to use, or None for any.
+        kind: Which calls may share its message (`grouping.py`). By default, `op` decides.
+        wait_us: How long the node may hold a long poll. This extends the timeout.
+        timeout: The timeout in seconds, or None for the client's default.
+    """
 
     op: RawOp
     parse: Callable[[CallResult], T]
-    endpoint: int | None = None  # the number of the endpoint to ask; None: any
-    kind: str | None = None  # of the calls that may share its message; None: by its name
-    wait_us: int = 0  # how long the node may hold it back; its deadline is so much later
-    timeout: float | None = None  # seconds; None: the client's
+    endpoint: int | None = None
+    kind: str | None = None
+    wait_us: int = 0
+    timeout: float | None = None
+
+
+# -- arguments -----------------------------------------------------------------------------------
+def encode(op: ops.Operation, last_field: str | None = None) -> RawOp:
+    """Return an operation in wire format, omitting any arguments after `last_field`.
+
+    Unlike `Operation.to_wire`, this does not compare each argument with its default.
+    """
+    arguments = astuple(op)
+    if last_field is not None:
+        arguments = arguments[: op.__struct_fields__.index(last_field) + 1]
+    return (op.kind.name, *arguments)
+
+
+def nullable(value: T | None) -> T:
+    """Allow None for an operation's argument. It is sent as nil, which selects the default."""
+    return value  # type: ignore[return-value]
 
 
 def as_bytes(text: Key) -> bytes:
-    """Encode text as UTF-8; bytes stay as they are. Raises TypeError for anything else."""
+    """Encode text as UTF-8 and pass bytes through. Raise `TypeError` for other types."""
     if isinstance(text, str):
         return text.encode()
     if type(text) is bytes:
@@ -91,63 +132,37 @@ def as_bytes(text: Key) -> bytes:
     raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}")
 
 
-def as_seconds(name: str, given: Any) -> float:
-    """Return a time. Raises TypeError unless it is a number; `name` is that of the argument."""
-    if isinstance(given, Real):
-        return float(given)
-    raise TypeError(f"`{name}` must be a number of seconds, not {redact(repr(given))}")
+def as_seconds(name: str, value: Any) -> float:
+    """Convert the argument `name` to a float. Raise `TypeError` if it is not a number."""
+    if isinstance(value, Real):
+        return float(value)
+    raise TypeError(f"`{name}` must be a number of seconds, not {redact(repr(value))}")
 
 
 def check_on_lost(on_lost: object) -> None:
-    """Raise TypeError unless it is a function or None. At the loss it would be too late."""
+    """Raise `TypeError` for an invalid callback now, rather than when a lease is lost."""
     if on_lost is not None and not callable(on_lost):
         raise TypeError(f"`on_lost` must be a function, not {on_lost!r}")
 
 
 def check_revision(revision: int) -> None:
-    """Raise TypeError or `Invalid` unless it is an int from 1 on. A node takes 0 for "now"."""
+    """Require a positive integer, because a node would interpret 0 as the latest revision."""
     if not isinstance(revision, int):
         raise TypeError(f"a revision is an int, not {revision!r}")
     if revision < 1:
         raise Invalid(Code.BAD_REQUEST, f"revisions begin at 1, so there is no revision {revision}")
 
 
-def lease_error(item: Item, instead: str) -> ConditionFailed:
-    """Return the error of a write that would take a key from its lease."""
-    key = item.key.decode(errors="backslashreplace")
-    message = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
-    error = ConditionFailed(
-        Code.CONDITION_FAILED, f"{message}: delete that key first, or {instead}"
-    )
-    error.key_revision = item.key_revision
-    return error
-
-
-def serializable_flag(consistency: str) -> bool | None:
-    """Return the argument `serializable` for a read level."""
-    if consistency not in CONSISTENCY_LEVELS:
-        message = f"the read level must be {' or '.join(CONSISTENCY_LEVELS)}, not {redact(repr(consistency))}"
-        raise Invalid(Code.BAD_REQUEST, message)
-    return consistency == "serializable" or None
-
-
-# -- writes --------------------------------------------------------------------------------------
-def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
-    if expected is None:
-        return CallSpec(("put", as_bytes(key), as_bytes(value)), _written)
-    return CallSpec(("put", as_bytes(key), as_bytes(value), expected), _written)
-
-
 def lease_id(lease: HasId | int) -> int:
-    found = getattr(lease, "id", lease)
-    if isinstance(found, int):
-        return found
+    """Return the id of a lease that is given as an object or as an id."""
+    value = getattr(lease, "id", lease)
+    if isinstance(value, int):
+        return value
     raise TypeError(f"`lease` must be a lease or its id, not {lease!r}; for hex use int(text, 16)")
 
 
 def ttl_ms(ttl: float) -> int:
-    """Convert a TTL from seconds. Raises `Invalid` unless it is positive; a node raises it to
-    at least 2 s."""
+    """Convert a TTL from seconds to milliseconds. Raise `Invalid` if it is out of range."""
     if not 0 < as_seconds("ttl", ttl) <= MAX_LEASE_TTL_MS / 1_000:
         raise Invalid(
             Code.BAD_REQUEST, f"a TTL is a number of seconds above 0 and up to 9e9, not {ttl!r}"
@@ -155,188 +170,281 @@ def ttl_ms(ttl: float) -> int:
     return round(ttl * 1_000)
 
 
+def serializable_flag(consistency: str) -> bool:
+    """Return a read's `serializable` argument, which is left nil for a linearizable read."""
+    if consistency not in CONSISTENCY_LEVELS:
+        choices = " or ".join(CONSISTENCY_LEVELS)
+        message = f"the read level must be {choices}, not {redact(repr(consistency))}"
+        raise Invalid(Code.BAD_REQUEST, message)
+    return nullable(True if consistency == SERIALIZABLE else None)
+
+
+def lease_error(item: Item, alternative: str) -> ConditionFailed:
+    """Return the error for a write that would detach a key from its lease."""
+    key = item.key.decode(errors="backslashreplace")
+    message = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
+    error = ConditionFailed(
+        Code.CONDITION_FAILED, f"{message}: delete that key first, or {alternative}"
+    )
+    error.key_revision = item.key_revision
+    return error
+
+
+# -- shared parsers ------------------------------------------------------------------------------
+def raw_result(response: CallResult) -> Any:
+    """Return a result that needs no conversion."""
+    return response.result
+
+
+def parse_ttl(response: CallResult) -> float:
+    """Convert the TTL that a grant or renewal returns from milliseconds to seconds."""
+    return float(response.result) / 1_000
+
+
+def parse_written(response: CallResult) -> Written:
+    """Parse the result of a put."""
+    return Written(response.revision, response.result, response.node)
+
+
+def parse_item(key: bytes, response: CallResult) -> Item | None:
+    """Parse the result of a get, which does not repeat the key."""
+    if response.result is None:
+        return None
+    return parse_record(Item, (key, *response.result))
+
+
+def parse_page(response: CallResult) -> Page:
+    """Parse the result of a list."""
+    rows, count, token, *optional_fields = response.result
+    items = tuple(parse_record(Item, row) for row in rows)
+    total = next(iter(optional_fields), None)
+    return Page(items, count, response.revision, token, total)
+
+
+def _parse_rows(parse_row: Callable[[Any], T], response: CallResult) -> RowPage[T]:
+    rows, token, *_ = response.result
+    return RowPage([parse_row(row) for row in rows], token)
+
+
+# -- writes --------------------------------------------------------------------------------------
+def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
+    """Build a put without a lease. `txn.put` handles the lease options."""
+    op = ops.Put(as_bytes(key), as_bytes(value), expected)
+    last_field = "value" if expected is None else "expected"
+    return CallSpec(encode(op, last_field), parse_written)
+
+
 def add(key: Key, by: int) -> CallSpec[int]:
-    return CallSpec(("add", as_bytes(key), by), _result)
+    """Build an increment of a counter."""
+    return CallSpec(encode(ops.Add(as_bytes(key), by)), raw_result)
 
 
 def copy(prefix: Key, to: Key, move: bool) -> CallSpec[int]:
-    return CallSpec(("copy", as_bytes(prefix), as_bytes(to), move), _result)
+    """Build a copy or move of a prefix."""
+    return CallSpec(encode(ops.Copy(as_bytes(prefix), as_bytes(to), move)), raw_result)
 
 
 def grant(lease: int, ttl: float) -> CallSpec[int]:
-    return CallSpec(("grant", lease, ttl_ms(ttl)), lambda _response: lease)
+    """Build a lease grant, whose result is the lease id."""
+    return CallSpec(encode(ops.Grant(lease, ttl_ms(ttl))), lambda _response: lease)
 
 
 def renew(lease: HasId | int) -> CallSpec[float]:
-    return CallSpec(("renew", lease_id(lease)), lambda response: response[0] / 1_000)
+    """Build a lease renewal."""
+    return CallSpec(encode(ops.Renew(lease_id(lease))), parse_ttl)
 
 
 def revoke(lease: HasId | int) -> CallSpec[int]:
-    return CallSpec(("revoke", lease_id(lease)), _result)
+    """Build a lease revocation."""
+    return CallSpec(encode(ops.Revoke(lease_id(lease))), raw_result)
 
 
 def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
-    return CallSpec(("delete", as_bytes(key), expected), _deleted)
+    """Build a delete of one key."""
+
+    def parse(response: CallResult) -> Deleted:
+        count = 1 if response.result > 0 else 0
+        return Deleted(response.revision, count, more=False, node=response.node)
+
+    return CallSpec(encode(ops.Delete(as_bytes(key), expected)), parse)
 
 
 def delete_range(start: Key, end: Key, limit: int | None) -> CallSpec[Deleted]:
-    return CallSpec(("delete_range", as_bytes(start), as_bytes(end), limit), _range_deleted)
+    """Build a delete of a key range."""
+
+    def parse(response: CallResult) -> Deleted:
+        count, has_more, *_ = response.result
+        return Deleted(response.revision, count, has_more, response.node)
+
+    op = ops.DeleteRange(as_bytes(start), as_bytes(end), nullable(limit))
+    return CallSpec(encode(op), parse)
 
 
 def delete_prefix(prefix: Key) -> CallSpec[Deleted]:
-    """Delete the first keys with this prefix. Repeat it while the result has `more`."""
-    return delete_range(prefix, end_of_prefix(as_bytes(prefix)), None)
+    """Build a delete of the first keys under a prefix. Repeat it while `Deleted.more` is set."""
+    return delete_range(prefix, end_of_prefix(as_bytes(prefix)), limit=None)
 
 
 def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
-    return CallSpec(("compact", revision, keep), lambda response: int(response[0][0]))
+    """Build a compaction."""
 
+    def parse(response: CallResult) -> int:
+        oldest_revision, *_ = response.result
+        return int(oldest_revision)
 
-def _written(response: CallResult) -> Written:
-    result, revision, node = response
-    return Written(revision, result, node)
-
-
-def _deleted(response: CallResult) -> Deleted:
-    result, revision, node = response
-    return Deleted(revision, int(result > 0), False, node)
-
-
-def _range_deleted(response: CallResult) -> Deleted:
-    (count, more), revision, node = response[0][:2], *response[1:]
-    return Deleted(revision, count, more, node)
+    return CallSpec(encode(ops.Compact(revision, keep)), parse)
 
 
 # -- reads ---------------------------------------------------------------------------------------
 def get(key: Key, consistency: str, revision: int | None = None) -> CallSpec[Item | None]:
-    name = as_bytes(key)
-
-    def read(response: CallResult) -> Item | None:
-        found = response[0]
-        return None if found is None else Item(name, *found[:7])
-
-    op = "get", name, serializable_flag(consistency)
-    return CallSpec((*op, revision) if revision else op, read)
+    """Build a read of one key."""
+    op = ops.Get(as_bytes(key), serializable_flag(consistency), revision or 0)
+    last_field = "revision" if revision else "serializable"
+    return CallSpec(encode(op, last_field), partial(parse_item, op.key))
 
 
 def page(prefix: Key | None, consistency: str, options: PageOptions) -> CallSpec[Page]:
-    given = {k: as_bytes(v) if isinstance(v, str) else v for k, v in options.items() if v}
+    """Build a read of one page of keys."""
+    arguments = {
+        name: as_bytes(value) if isinstance(value, str) else value
+        for name, value in options.items()
+        if value
+    }
     if prefix is not None:
-        if given.keys() & {"start", "end"}:
+        if "start" in arguments or "end" in arguments:
             raise Invalid(Code.BAD_REQUEST, "a prefix excludes `start` and `end`")
-        given |= {"start": as_bytes(prefix), "end": end_of_prefix(as_bytes(prefix))}
-    return CallSpec(operation("list", serializable=serializable_flag(consistency), **given), _page)
+        arguments["start"] = as_bytes(prefix)
+        arguments["end"] = end_of_prefix(as_bytes(prefix))
+    op = ops.operation("list", serializable=serializable_flag(consistency), **arguments)
+    return CallSpec(op, parse_page)
 
 
 def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page]:
-    """The next page of a range, with leases but without values, as large as a transaction."""
+    """Build a read of a range's next keys and leases, up to the key limit of a transaction."""
     options = PageOptions(start=start, end=end, keys_only=True, full=True, limit=MAX_TXN_KEYS)
     options["token"] = previous.token if previous else None
     return page(None, LINEARIZABLE, options)
 
 
-def _page(response: CallResult) -> Page:
-    items, count, token = response[0][:3]
-    return Page(tuple(Item(*x[:8]) for x in items), count, response[1], token, *response[0][3:4])
-
-
-def history(key: Key, consistency: str, token: bytes) -> CallSpec[Part[Event]]:
-    op = operation(
+def history(key: Key, consistency: str, token: bytes) -> CallSpec[RowPage[Event]]:
+    """Build a read of one page of a key's history."""
+    op = ops.operation(
         "history", key=as_bytes(key), token=token, serializable=serializable_flag(consistency)
     )
-    return CallSpec(op, _part_of(parse_event))
+    return CallSpec(op, partial(_parse_rows, parse_event))
 
 
-def leases(lease: int, consistency: str, token: bytes) -> CallSpec[Part[LeaseInfo]]:
-    """All leases if `lease` is 0, else that one with some of its keys."""
-    return CallSpec(("leases", lease, token, serializable_flag(consistency)), _part_of(_lease_info))
+def leases(lease: int, consistency: str, token: bytes) -> CallSpec[RowPage[LeaseInfo]]:
+    """Build a read of one page of a lease's keys, or of all leases if `lease` is 0."""
+
+    def parse_row(row: tuple[Any, ...]) -> LeaseInfo:
+        info = parse_record(LeaseInfo, row)
+        # The node reports both durations in milliseconds.
+        return info._replace(ttl=info.ttl / 1_000, left=info.left / 1_000)
+
+    op = ops.Leases(lease, token, serializable_flag(consistency))
+    return CallSpec(encode(op), partial(_parse_rows, parse_row))
 
 
-def _lease_info(fields: tuple[Any, ...]) -> LeaseInfo:
-    lease, ttl_ms, left_ms, owner, count, keys = fields[:6]
-    return LeaseInfo(lease, ttl_ms / 1_000, left_ms / 1_000, owner, count, keys)
+def space(prefix: Key, depth: int, consistency: str, token: bytes) -> CallSpec[RowPage[SpaceRow]]:
+    """Build a read of one page of storage statistics."""
+    op = ops.Space(as_bytes(prefix), depth, token, serializable_flag(consistency))
+    return CallSpec(encode(op), partial(_parse_rows, lambda row: parse_record(SpaceRow, row)))
 
 
-def space(prefix: Key, depth: int, consistency: str, token: bytes) -> CallSpec[Part[SpaceRow]]:
-    op = "space", as_bytes(prefix), depth, token, serializable_flag(consistency)
-    return CallSpec(op, _part_of(lambda fields: SpaceRow(*fields[:4])))
-
-
-def _part_of(read: Callable[[Any], T]) -> Callable[[CallResult], Part[T]]:
-    """Return a function that reads a result of elements and a token; `read` reads an element."""
-    return lambda response: ([read(element) for element in response[0][0]], response[0][1])
-
-
-# -- access --------------------------------------------------------------------------------------
+# -- access control ------------------------------------------------------------------------------
 def access(consistency: str) -> CallSpec[AccessList]:
-    return CallSpec(("access", serializable_flag(consistency)), _access_list)
+    """Build a read of the access control rules."""
+
+    def parse(response: CallResult) -> AccessList:
+        rules = response.result
+        return AccessList(
+            required=rules["required"],
+            names={
+                name: tuple(parse_record(Grant, row) for row in grants)
+                for name, grants, *_ in rules["names"]
+            },
+            revoked=tuple(parse_record(Revocation, row) for row in rules["revoked"]),
+            users=tuple(parse_record(User, row) for row in rules["users"]),
+            version=rules["version"],
+        )
+
+    return CallSpec(encode(ops.Access(serializable_flag(consistency))), parse)
 
 
-def _access_list(response: CallResult) -> AccessList:
-    facts = response[0]
-    names = {row[0]: tuple(Grant(*each[:4]) for each in row[1]) for row in facts["names"]}
-    revoked = tuple(Revocation(*each[:6]) for each in facts["revoked"])
-    users = tuple(User(*each[:6]) for each in facts["users"])
-    return AccessList(facts["required"], names, revoked, users, facts["version"])
+def change_access(op: ops.Operation, last_field: str | None = None) -> CallSpec[bool]:
+    """Build a change of the access control rules. `last_field` is passed to `encode`."""
+    # A revocation is sent without a session, so it cannot share a message with other changes.
+    kind = ALONE if isinstance(op, ops.AccessRevoke) else ACCESS
+    return CallSpec(encode(op, last_field), raw_result, kind=kind)
 
 
-def change_access(op: str, *values: Any) -> CallSpec[bool]:
-    # A revocation is sent without a session, so it cannot share a message with the others.
-    return CallSpec((op, *values), _result, kind=ALONE if op == "access_revoke" else ACCESS)
+def change_grants(
+    op_class: type[ops.AccessGrant | ops.AccessRemove], name: str, read: Prefixes, write: Prefixes
+) -> list[CallSpec[bool]]:
+    """Build one call per prefix that adds or removes a grant."""
+    changes = [op_class(name, as_bytes(prefix), write=False) for prefix in list_prefixes(read)]
+    changes += [op_class(name, as_bytes(prefix), write=True) for prefix in list_prefixes(write)]
+    return [change_access(op) for op in changes]
 
 
-def change_grants(op: str, name: str, read: Prefixes, write: Prefixes) -> list[CallSpec[bool]]:
-    """One call for each prefix."""
-    return [
-        change_access(op, name, as_bytes(prefix), is_write)
-        for is_write, given in ((False, read), (True, write))
-        for prefix in ([given] if isinstance(given, str | bytes) else given)
-    ]
+def list_prefixes(prefixes: Prefixes) -> list[Key]:
+    """Convert one prefix, or an iterable of prefixes, to a list."""
+    return [prefixes] if isinstance(prefixes, str | bytes) else list(prefixes)
 
 
 # -- the cluster ---------------------------------------------------------------------------------
 def members() -> CallSpec[ClusterInfo]:
-    return CallSpec(("members",), _result)
-
-
-def execute(op: str, values: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
-    """Any operation, with arguments in their order or by name."""
-    if op not in OPERATIONS:
-        raise TypeError(f"there is no operation {op!r}")
-    names = [each.name for each in OPERATIONS[op].arguments[: len(values)]]
-    if len(names) < len(values):
-        raise TypeError(f"{op} has only {len(names)} arguments")
-    kwargs = dict(**dict(zip(names, values, strict=True)), **kwargs)
-    kind = ALONE if kwargs.get("keep_value") else None
-    wait_ms = kwargs.get("wait_ms")
-    wait_us = wait_ms * MS if op == "watch" and type(wait_ms) is int else 0
-    return CallSpec(operation(op, **kwargs), _result, None, kind, wait_us)
-
-
-def state_hash(index: int, consistency: str) -> CallSpec[StateHash]:
-    return CallSpec(("hash", index, serializable_flag(consistency)), _named("index", "hash"))
-
-
-def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[SnapshotPart]:
-    op = operation("snapshot", serializable=serializable_flag(consistency), **fields)
-    return CallSpec(op, _named("versions", "next", "of"))
+    """Build a read of the member list."""
+    return CallSpec(encode(ops.Members()), raw_result)
 
 
 def status(endpoint: int | None) -> CallSpec[NodeStatus]:
-    return CallSpec(("status",), _result, endpoint)
+    """Build a read of a node's status."""
+    return CallSpec(encode(ops.Status()), raw_result, endpoint)
+
+
+def state_hash(index: int, consistency: str) -> CallSpec[StateHash]:
+    """Build a read of the state hash."""
+
+    def parse(response: CallResult) -> StateHash:
+        hashed_index, digest, *_ = response.result
+        return StateHash(index=hashed_index, hash=digest)
+
+    return CallSpec(encode(ops.Hash(index, serializable_flag(consistency))), parse)
+
+
+def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[SnapshotPart]:
+    """Build a read of one part of a backup."""
+
+    def parse(response: CallResult) -> SnapshotPart:
+        versions, next_id, metadata, *_ = response.result
+        return SnapshotPart(versions=versions, next=next_id, of=metadata)
+
+    op = ops.operation("snapshot", serializable=serializable_flag(consistency), **fields)
+    return CallSpec(op, parse)
 
 
 def tail(fields: dict[str, Any]) -> CallSpec[TailPage]:
-    """Read the entries that a node has applied. `fields` are the arguments of `tail` in
-    docs/protocol.md."""
-    known = {k: as_bytes(v) if k == "prefix" else v for k, v in fields.items()}
-    return CallSpec(operation("tail", **{"committed": True, **known}), _result)
+    """Build a read of recently applied log entries."""
+    arguments = {"committed": True, **fields}
+    if "prefix" in fields:
+        arguments["prefix"] = as_bytes(fields["prefix"])
+    return CallSpec(ops.operation("tail", **arguments), raw_result)
 
 
-def _result(response: CallResult) -> Any:
-    return response[0]
-
-
-def _named(*names: str) -> Callable[[CallResult], Any]:
-    """Return a function that gives the parts of a result these names."""
-    return lambda response: dict(zip(names, response[0], strict=False))
+def execute(op: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
+    """Build any operation from its name and arguments."""
+    if op not in ops.OPERATIONS:
+        raise TypeError(f"there is no operation {op!r}")
+    names = [argument.name for argument in ops.OPERATIONS[op].arguments[: len(args)]]
+    if len(names) < len(args):
+        raise TypeError(f"{op} has only {len(names)} arguments")
+    positional = dict(zip(names, args, strict=True))
+    # Unlike `|`, this raises `TypeError` if an argument is given twice.
+    arguments = dict(**positional, **kwargs)
+    # A put that keeps its value may copy a large value, so nodes accept it only on its own.
+    kind = ALONE if arguments.get("keep_value") else None
+    wait_ms = arguments.get("wait_ms")
+    wait_us = wait_ms * MS if op == "watch" and type(wait_ms) is int else 0
+    return CallSpec(ops.operation(op, **arguments), raw_result, kind=kind, wait_us=wait_us)

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
-from dkv.protocol.schema import RawOp
+from dkv.protocol.txn import Compare as ProtocolCompare
 
 
 def contender_key(name: bytes, lease: int) -> bytes:
@@ -58,11 +58,11 @@ class QueuePosition(Compare):
         self.version = item.version
         self.revision = revision
 
-    def _parts(self) -> tuple[RawOp, ...]:
+    def _parts(self) -> tuple[ProtocolCompare, ...]:
         return (
-            ("created", "=", self.token, self.key),
-            ("lease", "=", self.lease, self.key),
-            ("version", "<", self.version + 2, self.key),
+            ProtocolCompare("created", "=", self.token, self.key),
+            ProtocolCompare("lease", "=", self.lease, self.key),
+            ProtocolCompare("version", "<", self.version + 2, self.key),
         )
 
     def confirm(self, version: int, revision: int = 0) -> None:

@@ -52,6 +52,7 @@ from dkv.errors import (
     request_error,
 )
 from dkv.limits import MIB, MS, NEVER_US
+from dkv.protocol import ops
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.schema import RawOp
 
@@ -212,7 +213,7 @@ class RetryEngine:
                 self._remove_group(group)
             if call.name == "watch" and call.wait_us and group.is_in_flight and group.message_ids:
                 self.start(
-                    ("withdraw", group.message_ids[-1]),
+                    ops.Withdraw(group.message_ids[-1]).to_wire(),
                     _ignore,
                     _ATTEMPT_TIMEOUT_US,
                     group.location,
@@ -342,7 +343,7 @@ class RetryEngine:
         self._is_opening_session = True
         remaining_us = deadline_us - self.now_us
         timeout_us = max(remaining_us - _SESSION_MARGIN_US, 1)
-        self.start(("open_session",), self._on_session_opened, timeout_us)
+        self.start(ops.OpenSession().to_wire(), self._on_session_opened, timeout_us)
 
     def _on_session_opened(self, response: CallResult | None, error: RequestError | None) -> None:
         self._is_opening_session = False
@@ -366,7 +367,7 @@ class RetryEngine:
         """Start closing the session. Return False, and never call `done`, if there is none."""
         if not self._session.id:
             return False
-        self.start(("close_session", self._session.id), done, timeout_us)
+        self.start(ops.CloseSession(self._session.id).to_wire(), done, timeout_us)
         return True
 
     # -- sending ---------------------------------------------------------------------------------
@@ -469,7 +470,8 @@ class RetryEngine:
         node.present_message_id = self._last_message_id
         node.next_present_us = NEVER_US
         self._transport.send(
-            endpoint, pack_message(self._last_message_id, (("present", self._certificate),))
+            endpoint,
+            pack_message(self._last_message_id, (ops.Present(self._certificate).to_wire(),)),
         )
 
     # -- discovery -------------------------------------------------------------------------------
@@ -478,7 +480,10 @@ class RetryEngine:
         self._members_requested_us = self.now_us
         if self._may_list_members:
             self.start(
-                ("members",), partial(self._on_members, endpoint), _ATTEMPT_TIMEOUT_US, endpoint
+                ops.Members().to_wire(),
+                partial(self._on_members, endpoint),
+                _ATTEMPT_TIMEOUT_US,
+                endpoint,
             )
 
     def _on_members(

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch
 
-InnerT = TypeVar("Held", bound="AsyncLease | AsyncLock | AsyncElection")
-ContenderT = TypeVar("Contender", bound="AsyncLock | AsyncElection")
+InnerT = TypeVar("InnerT", bound="AsyncLease | AsyncLock | AsyncElection")
+ContenderT = TypeVar("ContenderT", bound="AsyncLock | AsyncElection")
 
 
 class Watch:

@@ -190,7 +190,8 @@ def _build_context(options: TargetOptions, names: dict[str, str]) -> Context:
     exclusive_groups = (("insecure",), ("bundle",), ("certs", *_DEFAULT_FILE_NAMES))
     used_groups = []
     for group in exclusive_groups:
-        if labels := [names[field] for field in group if getattr(options, field)]:
+        labels = [names[field] for field in group if getattr(options, field)]
+        if labels:
             used_groups.append(", ".join(labels))
     if len(used_groups) > 1:
         raise Misconfigured(f"{used_groups[0]} excludes {used_groups[1]}: give one or the other")
@@ -236,8 +237,8 @@ def _check_cluster(target: Context, source: Context, origin: str) -> None:
         and len({read_authority(target), read_authority(source)} - {None}) > 1
     ):
         raise Misconfigured(
-            f"{target_trust} belongs to another cluster than the endpoints of {origin}: name its nodes "
-            f"with --endpoint or {VARIABLES['endpoint']}"
+            f"{target_trust} belongs to another cluster than the endpoints of {origin}: "
+            f"name its nodes with --endpoint or {VARIABLES['endpoint']}"
         )
 
 

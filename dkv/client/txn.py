@@ -1,29 +1,45 @@
-"""Build transactions: `If` makes compares, `Do` makes operations.
+"""Build transactions: `If` creates their conditions, and `Do` their operations.
 
-kv.txn([If.value("a") == "1", If.absent("b")], [Do.put("a", "2"), Do.get("c")], [Do.get("a")])
+For example:
+
+    kv.txn(
+        when=[If.value("a") == "1", If.absent("b")],
+        then=[Do.put("a", "2"), Do.get("c")],
+        otherwise=[Do.get("a")],
+    )
+
+The functions at the end build the calls of client methods that may need a transaction.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import Random
-from typing import Any, NamedTuple, NoReturn, Unpack
+from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 
-from dkv.client import calls, results
-from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, lease_id
+from dkv.client import calls
+from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode, lease_id
 from dkv.client.grouping import ALONE, PUTS, WRITES, CallResult
-from dkv.client.results import Difference, Item, Written
+from dkv.client.results import Difference, Item, Response, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
+from dkv.protocol.txn import Compare as ProtocolCompare
 from dkv.protocol.txn import Txn, WriteFlags, classify_txn, pack_txn
 
-_REVERT_BYTES = 256 * KIB  # per transaction
+T = TypeVar("T")
+
+_MAX_REVERT_BYTES_PER_TXN = 256 * KIB
 
 
 class Outcome(NamedTuple):
-    """The result of a transaction. `succeeded`: all compares held, so `then` was executed; an
-    outcome is true only then. `results` has one element per operation of the branch that was taken.
-    `revision` is that of all its changes, or the store's if it changed nothing."""
+    """The result of a transaction. Its truth value is `succeeded`.
+
+    Attributes:
+        succeeded: Whether all conditions held, so that the `then` branch was executed.
+        results: One result per operation of the executed branch. See the methods of `Do`.
+        revision: The revision of the changes, or the store's revision if nothing changed.
+    """
 
     succeeded: bool
     results: tuple[Any, ...]
@@ -34,17 +50,17 @@ class Outcome(NamedTuple):
 
 
 class Compare:
-    """A condition of a transaction, made by `If`."""
+    """A condition of a transaction. Create it with `If`."""
 
-    def __init__(self, *fields: Any) -> None:
-        self._fields = fields
+    def __init__(self, compare: ProtocolCompare) -> None:
+        self._compare = compare
 
-    def _parts(self) -> tuple[RawOp, ...]:
-        """Return the compares of the protocol that it stands for."""
-        return (self._fields,)
+    def _parts(self) -> tuple[ProtocolCompare, ...]:
+        """Return the protocol-level comparisons, all of which must hold."""
+        return (self._compare,)
 
     def __repr__(self) -> str:
-        return " and ".join(f"Compare{part}" for part in self._parts())
+        return " and ".join(f"Compare{part.to_wire()}" for part in self._parts())
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
@@ -53,15 +69,17 @@ class Compare:
 
 
 class _Target:
-    """A property of a key or of a range. `==`, `!=`, `<` and `>` make a `Compare` of it."""
+    """A property of a key or key range. `==`, `!=`, `<` and `>` turn it into a `Compare`."""
 
-    def __init__(self, name: str, *keys: bytes) -> None:
+    def __init__(self, name: str, key: bytes, end: bytes | None = None) -> None:
         self._name = name
-        self._keys = keys
+        self._key = key
+        self._end = end
 
     def _compare(self, relation: str, operand: Any) -> Compare:
+        # A lease object stands for its id.
         operand = as_bytes(operand) if self._name == "value" else getattr(operand, "id", operand)
-        return Compare(self._name, relation, operand, *self._keys)
+        return Compare(ProtocolCompare(self._name, relation, operand, self._key, self._end))
 
     def __eq__(self, operand: object) -> Compare:  # type: ignore[override]
         return self._compare("=", operand)
@@ -82,6 +100,8 @@ class _Target:
 
 
 class _AllKeys(NamedTuple):
+    """The properties that can be compared for every key under a prefix."""
+
     value: _Target
     version: _Target
     created: _Target
@@ -89,71 +109,138 @@ class _AllKeys(NamedTuple):
     lease: _Target
 
 
-def _range_of(prefix: Key) -> tuple[bytes, bytes]:
-    return as_bytes(prefix), end_of_prefix(as_bytes(prefix))
+def _prefix_target(name: str, prefix: Key) -> _Target:
+    start = as_bytes(prefix)
+    return _Target(name, start, end_of_prefix(start))
 
 
 class If:
-    """Makes compares, such as `If.revision("a") < 9`. All numbers of an absent key are 0."""
+    """Creates transaction conditions, such as `If.revision("a") < 9`.
+
+    Most methods return a property, which `==`, `!=`, `<` or `>` turns into a `Compare`. All numeric
+    properties of a missing key are 0.
+    """
 
     @staticmethod
     def value(key: Key) -> _Target:
-        """The value, compared as bytes. No compare holds for an absent key, not even `!=`."""
+        """Compare a key's value bytewise. For a missing key every comparison fails, even `!=`.
+
+        Args:
+            key: The key.
+
+        Returns:
+            A property to compare with text or bytes.
+        """
         return _Target("value", as_bytes(key))
 
     @staticmethod
     def version(key: Key) -> _Target:
-        """The number of puts since the key was created."""
+        """Compare the number of puts since a key was created.
+
+        Args:
+            key: The key.
+
+        Returns:
+            A property to compare with an integer.
+        """
         return _Target("version", as_bytes(key))
 
     @staticmethod
     def created(key: Key) -> _Target:
-        """The revision at which the key was created."""
+        """Compare the revision at which a key was created.
+
+        Args:
+            key: The key.
+
+        Returns:
+            A property to compare with a revision.
+        """
         return _Target("created", as_bytes(key))
 
     @staticmethod
     def revision(key: Key) -> _Target:
-        """The revision of the key's last put."""
+        """Compare the revision of a key's last put.
+
+        Args:
+            key: The key.
+
+        Returns:
+            A property to compare with a revision.
+        """
         return _Target("revision", as_bytes(key))
 
     @staticmethod
     def lease(key: Key) -> _Target:
-        """The id of the key's lease."""
+        """Compare the lease that a key is attached to.
+
+        Args:
+            key: The key.
+
+        Returns:
+            A property to compare with a lease, a lease id, or 0 for no lease.
+        """
         return _Target("lease", as_bytes(key))
 
     @staticmethod
     def exists(key: Key) -> Compare:
-        """The key exists."""
+        """Require that a key exists.
+
+        Args:
+            key: The key.
+
+        Returns:
+            The condition.
+        """
         return If.version(key) > 0
 
     @staticmethod
     def absent(key: Key) -> Compare:
-        """The key does not exist."""
+        """Require that a key does not exist.
+
+        Args:
+            key: The key.
+
+        Returns:
+            The condition.
+        """
         return If.version(key) == 0
 
     @staticmethod
     def count(prefix: Key) -> _Target:
-        """The number of keys with a prefix, of which there may be 4,096 at most."""
-        return _Target("count", *_range_of(prefix))
+        """Compare the number of keys under a prefix.
+
+        Args:
+            prefix: The prefix. It may have at most 4,096 keys.
+
+        Returns:
+            A property to compare with an integer.
+        """
+        return _prefix_target("count", prefix)
 
     @staticmethod
     def all(prefix: Key) -> _AllKeys:
-        """Every key with a prefix: `If.all("jobs/").revision < 9`. If there is none, this is like
-        one absent key."""
-        return _AllKeys(*[_Target(name, *_range_of(prefix)) for name in _AllKeys._fields])
+        """Compare every key under a prefix, as in `If.all("jobs/").revision < 9`.
+
+        Args:
+            prefix: The prefix. If it has no keys, it compares like one missing key.
+
+        Returns:
+            An object with the properties `value`, `version`, `created`, `revision` and `lease`.
+        """
+        return _AllKeys(**{name: _prefix_target(name, prefix) for name in _AllKeys._fields})
 
 
 class Do:
-    """An operation of a transaction. Each method makes one, and says what its result is."""
+    """An operation of a transaction. Its result appears in `Outcome.results`."""
 
     def __init__(
-        self, op: RawOp, read: Callable[[CallResult], Any] = lambda response: response[0]
+        self, op: ops.Operation | Txn, parse: Callable[[CallResult], Any] = calls.raw_result
     ) -> None:
         self._op = op
-        self._read = read
+        self._parse = parse
 
     def __repr__(self) -> str:
-        return f"Do{self._op}"
+        return f"Do({self._op})" if isinstance(self._op, Txn) else f"Do{self._op.to_wire()}"
 
     @staticmethod
     def put(
@@ -164,120 +251,242 @@ class Do:
         keep_lease: bool = False,
         stamp: bool = False,
     ) -> "Do":
-        """Set a key; the result is 1. The value None keeps the present one. `stamp` appends the
-        revision and the place in it to the key, so that such keys are unique and in order."""
-        op: RawOp = "put", as_bytes(key), b"" if value is None else as_bytes(value)
-        options = None, lease_id(lease), keep_lease, value is None, stamp
-        return Do(op + options if any(options) else op)
+        """Set a key.
+
+        Args:
+            key: The key.
+            value: The new value, or None to keep the current value.
+            lease: The lease or lease id to attach the key to.
+            keep_lease: Keep the key attached to its current lease.
+            stamp: Append the revision and the change's index within it to the key. Such keys are
+                unique, and sort in the order of their creation.
+
+        Returns:
+            An operation whose result is 1.
+        """
+        op = ops.Put(
+            key=as_bytes(key),
+            value=b"" if value is None else as_bytes(value),
+            lease=lease_id(lease),
+            keep_lease=keep_lease or False,
+            keep_value=value is None,
+            stamp=stamp or False,
+        )
+        return Do(op)
 
     @staticmethod
     def add(key: Key, by: int = 1) -> "Do":
-        """Add to a decimal integer; the result is the sum."""
-        return Do(calls.add(key, by).op)
+        """Add to a counter that is stored as a decimal integer.
+
+        Args:
+            key: The counter's key. A missing key counts as 0.
+            by: The amount to add, which may be negative.
+
+        Returns:
+            An operation whose result is the new value.
+        """
+        return Do(ops.Add(as_bytes(key), by))
 
     @staticmethod
     def delete(key: Key) -> "Do":
-        """Delete a key; the result is 1, or 0 if it was absent."""
-        return Do(("delete", as_bytes(key)))
+        """Delete a key.
+
+        Args:
+            key: The key.
+
+        Returns:
+            An operation whose result is 1, or 0 if the key did not exist.
+        """
+        return Do(ops.Delete(as_bytes(key)))
 
     @staticmethod
     def delete_range(start: Key, end: Key = b"") -> "Do":
-        """Delete the keys from `start` to before `end`; the result is their number."""
-        return Do(("delete_range", as_bytes(start), as_bytes(end)))
+        """Delete a range of keys.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If empty, the range has no upper bound.
+
+        Returns:
+            An operation whose result is the number of deleted keys.
+        """
+        return Do(ops.DeleteRange(as_bytes(start), as_bytes(end)))
 
     @staticmethod
     def delete_prefix(prefix: Key) -> "Do":
-        """Delete the keys with a prefix; the result is their number."""
-        return Do.delete_range(*_range_of(prefix))
+        """Delete the keys under a prefix.
+
+        Args:
+            prefix: The prefix.
+
+        Returns:
+            An operation whose result is the number of deleted keys.
+        """
+        return Do.delete_range(prefix, end_of_prefix(as_bytes(prefix)))
 
     @staticmethod
     def copy(prefix: Key, to: Key, *, move: bool = False) -> "Do":
-        """Copy or move the keys with a prefix; the result is their number."""
-        return Do(calls.copy(prefix, to, move).op)
+        """Copy or move the keys under a prefix, overwriting existing keys.
+
+        Args:
+            prefix: The source prefix.
+            to: The destination prefix.
+            move: Delete the source keys. Moved keys keep their leases, but copies have none.
+
+        Returns:
+            An operation whose result is the number of keys.
+        """
+        return Do(ops.Copy(as_bytes(prefix), as_bytes(to), move))
 
     @staticmethod
     def grant(lease: int, ttl: float) -> "Do":
-        """Grant a lease with this id, which should be random; the result is its TTL in seconds."""
-        return Do(calls.grant(lease, ttl).op, lambda response: response[0] / 1_000)
+        """Grant a lease.
+
+        Args:
+            lease: The id for the new lease. Choose it at random.
+            ttl: The time to live, in seconds.
+
+        Returns:
+            An operation whose result is the granted TTL, in seconds.
+
+        Raises:
+            Invalid: `ttl` is out of range.
+        """
+        return Do(ops.Grant(lease, calls.ttl_ms(ttl)), calls.parse_ttl)
 
     @staticmethod
     def revoke(lease: HasId | int) -> "Do":
-        """End a lease; the result is the number of its keys."""
-        return Do(calls.revoke(lease).op)
+        """Revoke a lease and delete its keys.
+
+        Args:
+            lease: The lease or its id.
+
+        Returns:
+            An operation whose result is the number of deleted keys.
+        """
+        return Do(ops.Revoke(lease_id(lease)))
 
     @staticmethod
     def get(key: Key, *, revision: int | None = None) -> "Do":
-        """Read a key, after the operations before this one; the result is an `Item` or None."""
-        return Do(*calls.get(key, calls.LINEARIZABLE, revision)[:2])
+        """Read a key. The read sees the writes of earlier operations in the transaction.
+
+        Args:
+            key: The key.
+            revision: Read as of this revision instead.
+
+        Returns:
+            An operation whose result is an `Item`, or None if the key does not exist.
+        """
+        op = ops.Get(as_bytes(key), revision=revision or 0)
+        return Do(op, partial(calls.parse_item, op.key))
 
     @staticmethod
     def list(prefix: Key | None = None, **options: Unpack[PageOptions]) -> "Do":
-        """Read keys with the options of `Client.page`; the result is a `Page`."""
-        return Do(*calls.page(prefix, calls.LINEARIZABLE, options)[:2])
+        """Read the first page of the keys under a prefix or in a range.
+
+        Args:
+            prefix: The prefix.
+            **options: The keyword arguments of `Client.page`, except `token` and `consistency`.
+
+        Returns:
+            An operation whose result is a `Page`.
+
+        Raises:
+            Invalid: `prefix` is combined with `start` or `end`.
+        """
+        call = calls.page(prefix, calls.LINEARIZABLE, options)
+        return Do(ops.List.from_wire(call.op), call.parse)
 
     @staticmethod
     def txn(
         when: Iterable[Compare] = (), then: Iterable["Do"] = (), otherwise: Iterable["Do"] = ()
     ) -> "Do":
-        """Nest a transaction; the result is an `Outcome`. Its compares see the store as it was
-        before the outermost one."""
-        compares = tuple(x for each in _listed(when, Compare, "when") for x in each._parts())
-        branches = _listed(then, Do, "then"), _listed(otherwise, Do, "otherwise")
+        """Nest a transaction. Its conditions see the store from before the outermost transaction.
 
-        def read(response: CallResult) -> Outcome:
-            (succeeded, results, *_more), revision, node = response
-            pairs = zip(branches[not succeeded], results, strict=True)
-            return Outcome(
-                succeeded, tuple(do._read((x, revision, node)) for do, x in pairs), revision
+        Args:
+            when: The conditions, built with `If`.
+            then: The operations to execute if all conditions hold, built with `Do`.
+            otherwise: The operations to execute if any condition fails.
+
+        Returns:
+            An operation whose result is an `Outcome`.
+
+        Raises:
+            TypeError: An argument is not an iterable of the right type.
+        """
+        conditions = _validate_list(when, Compare, "when")
+        then = _validate_list(then, Do, "then")
+        otherwise = _validate_list(otherwise, Do, "otherwise")
+
+        def parse(response: CallResult) -> Outcome:
+            succeeded, raw_results, *_ = response.result
+            branch = then if succeeded else otherwise
+            results = tuple(
+                step._parse(CallResult(result, response.revision, response.node))
+                for step, result in zip(branch, raw_results, strict=True)
             )
+            return Outcome(succeeded, results, response.revision)
 
-        return Do(("txn", Txn(compares, *[tuple(do._op for do in ops) for ops in branches])), read)
-
-
-def _listed(given: Any, kind: type, name: str) -> tuple[Any, ...]:
-    found = tuple(given) if isinstance(given, Iterable) else (None,)
-    if not all(isinstance(each, kind) for each in found):
-        example = 'Do.put("a", "1")' if kind is Do else 'If.value("a") == "1"'
-        raise TypeError(f"`{name}` must be a list such as [{example}]")
-    return found
+        body = Txn(
+            compares=tuple(part for condition in conditions for part in condition._parts()),
+            then=tuple(step._op for step in then),
+            otherwise=tuple(step._op for step in otherwise),
+        )
+        return Do(body, parse)
 
 
-def transact(do: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
-    """The call for what `Do.txn` has made. Without writes it is a read, which needs no log
-    entry."""
-    traits = classify_txn(do._op[1])
-    body = pack_txn(do._op[1])
+def _validate_list(argument: object, element_type: type[T], name: str) -> tuple[T, ...]:
+    """Return an iterable argument as a tuple. Raise `TypeError` if it has the wrong type."""
+    if isinstance(argument, Iterable):
+        elements = tuple(argument)
+        if all(isinstance(element, element_type) for element in elements):
+            return elements
+    example = 'Do.put("a", "1")' if element_type is Do else 'If.value("a") == "1"'
+    raise TypeError(f"`{name}` must be a list such as [{example}]")
 
-    def read(response: CallResult) -> Outcome:
-        outcome: Outcome = do._read((response[0], response[0][2], response[2]))
+
+def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
+    """Build the call for a `Do.txn`. A read-only transaction bypasses the Raft log."""
+    assert isinstance(transaction._op, Txn)
+    flags = classify_txn(transaction._op)
+    body = pack_txn(transaction._op)
+
+    def parse(response: CallResult) -> Outcome:
+        # Use the transaction's own revision. The response's may be that of a later write.
+        _succeeded, _results, revision, *_ = response.result
+        outcome: Outcome = transaction._parse(CallResult(response.result, revision, response.node))
         return outcome
 
-    if not traits.writes:
-        return CallSpec(("read", body, calls.serializable_flag(consistency)), read)
-    return CallSpec(("txn", body), read, kind=_kind_of(traits))
+    if not flags.writes:
+        return CallSpec(encode(ops.Read(body, calls.serializable_flag(consistency))), parse)
+    return CallSpec(encode(ops.Txn(body)), parse, kind=_choose_kind(flags))
 
 
-def _kind_of(traits: WriteFlags) -> str:
-    return ALONE if traits.must_be_alone else PUTS if traits.needs_space else WRITES
+def _choose_kind(flags: WriteFlags) -> str:
+    """Return the kind of calls with which a transaction may share a message (`grouping.py`)."""
+    if flags.must_be_alone:
+        return ALONE
+    return PUTS if flags.needs_space else WRITES
 
 
-def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[results.Response]:
-    """The call for any operation. Its `body` may be a `Txn`."""
+def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[Response]:
+    """Build the call for `Client.request`, encoding the argument `body` if it is a `Txn`."""
     body = kwargs.get("body")
     if isinstance(body, Txn):
         kwargs["body"] = pack_txn(body)
-    sent, _read, only, kind, wait_us, _timeout = calls.execute(op, (), kwargs)
+    call = calls.execute(op, (), kwargs)
+    kind = call.kind
     if op == "txn" and isinstance(body, Txn):
-        kind = _kind_of(classify_txn(body))
-    return CallSpec(sent, _whole, only, kind, wait_us, timeout)
+        kind = _choose_kind(classify_txn(body))
+    return CallSpec(call.op, _parse_response, kind=kind, wait_us=call.wait_us, timeout=timeout)
 
 
-def _whole(response: CallResult) -> results.Response:
-    return results.Response(response[0], response[1])
+def _parse_response(response: CallResult) -> Response:
+    return Response(response.result, response.revision)
 
 
 def generate_lease_id(rng: Random) -> int:
-    """Return an id for a new lease."""
+    """Return a random id for a new lease."""
     return rng.randint(1, MAX_LEASE_ID)
 
 
@@ -290,50 +499,72 @@ def put(
     keep_lease: bool,
     rng: Random,
 ) -> CallSpec[Written]:
-    """A put with any of its options. With `ttl` it is a transaction that grants a lease."""
-    plain = calls.put(key, value, expected)
+    """Build the call for `Client.put`. With `ttl`, it is a transaction that also grants a lease."""
     if not lease and ttl is None and not keep_lease:
-        return plain
+        return calls.put(key, value, expected)
+    key = as_bytes(key)
+    value = as_bytes(value)
     if bool(lease) + (ttl is not None) + bool(keep_lease) > 1:
         raise Invalid(Code.BAD_REQUEST, "give only one of `lease`, `ttl` and `keep_lease`")
     if ttl is None:
-        return plain._replace(op=(*plain.op[:3], expected, lease_id(lease or 0), keep_lease))
+        op = ops.Put(key, value, expected, lease_id(lease or 0), keep_lease)
+        return CallSpec(encode(op, last_field="keep_lease"), calls.parse_written)
     lease = generate_lease_id(rng)
-    both = transact(Do.txn(then=[Do.grant(lease, ttl), Do((*plain.op[:3], expected, lease))]))
-    return CallSpec(
-        both.op, lambda response: Written(response[1], response[0][2], response[2]), kind=PUTS
-    )
+    call = transact(Do.txn(then=[Do.grant(lease, ttl), Do(ops.Put(key, value, expected, lease))]))
+
+    def parse(response: CallResult) -> Written:
+        return Written(response.revision, call.parse(response).revision, response.node)
+
+    return CallSpec(call.op, parse, kind=call.kind)
 
 
-def replace(key: Key, item: Item | None, value: Key | None, lease: int) -> CallSpec[Written | None]:
-    """Put or delete a key if it still is `item`. The result is None if it is not."""
-    do = Do.delete(key) if value is None else Do.put(key, value, lease=lease)
-    request = transact(Do.txn([If.revision(key) == (item.key_revision if item else 0)], [do]))
+def compare_and_swap(
+    key: Key, item: Item | None, value: Key | None, lease: int
+) -> CallSpec[Written | None]:
+    """Build a conditional write, whose result is None if the key has changed.
 
-    def read(response: Any) -> Written | None:
-        outcome = request.parse(response)
-        return Written(response[1], outcome.revision, response[2]) if outcome else None
+    Args:
+        key: The key.
+        item: Its expected state, or None if it must not exist.
+        value: The new value, or None to delete the key.
+        lease: The lease for the new value, or 0.
+    """
+    write = Do.delete(key) if value is None else Do.put(key, value, lease=lease)
+    call = transact(Do.txn([_if_unchanged(key, item)], [write]))
 
-    return CallSpec(request.op, read, kind=request.kind)
+    def parse(response: CallResult) -> Written | None:
+        outcome = call.parse(response)
+        return Written(response.revision, outcome.revision, response.node) if outcome else None
+
+    return CallSpec(call.op, parse, kind=call.kind)
 
 
-def revert(changed: list[Difference], done: int) -> tuple[CallSpec[Outcome], int]:
-    """Return a transaction that undoes the changes after the first `done`, as many as fit, and
-    their number. It fails if one of their keys has changed again."""
+def revert(changes: list[Difference], start: int) -> CallSpec[Outcome]:
+    """Build a transaction that undoes as many changes as fit, beginning at index `start`.
+
+    It has one operation per change, and fails if any of their keys has changed again.
+    """
+    candidates = changes[start : start + MAX_TXN_LIST_LENGTH]
     when = []
     then = []
-    for old, new in take_within_size(
-        _REVERT_BYTES, changed[done : done + MAX_TXN_LIST_LENGTH], _bytes_of
-    ):
-        key = _key_of((old, new))
-        when.append(If.revision(key) == (new.key_revision if new else 0))
-        then.append(Do.put(key, old.value) if old else Do.delete(key))
-    return transact(Do.txn(when, then)), len(then)
+    for change in take_within_size(_MAX_REVERT_BYTES_PER_TXN, candidates, _revert_size):
+        key = _changed_key(change)
+        when.append(_if_unchanged(key, change.new))
+        then.append(Do.put(key, change.old.value) if change.old else Do.delete(key))
+    return transact(Do.txn(when, then))
 
 
-def _key_of(pair: Difference) -> bytes:
-    return next(item.key for item in pair if item)
+def _if_unchanged(key: Key, item: Item | None) -> Compare:
+    return If.revision(key) == (item.key_revision if item else 0)
 
 
-def _bytes_of(pair: Difference) -> int:
-    return 2 * len(_key_of(pair)) + len((pair[0] and pair[0].value) or b"")
+def _changed_key(change: Difference) -> bytes:
+    item = change.old or change.new
+    assert item is not None
+    return item.key
+
+
+def _revert_size(change: Difference) -> int:
+    """Return the bytes needed to undo a change. The key is in the condition and in the write."""
+    old_value = change.old.value if change.old else None
+    return 2 * len(_changed_key(change)) + len(old_value or b"")

@@ -408,9 +408,7 @@ class AsyncWatch:
         entries = self._partial + entries
         # In the middle of a revision, the application may already have seen events that are newer
         # than `complete_revision`, so progress would appear to go backwards.
-        if (
-            self._progress and not entries and cursor.is_at_revision_end
-        ):
+        if self._progress and not entries and cursor.is_at_revision_end:
             progress = Event("progress", revision=complete_revision)
             entries = [_BufferedEvent(cursor.version_id, progress)]
         self._events += [entry for entry in entries if entry.event.revision <= complete_revision]

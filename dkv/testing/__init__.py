@@ -1,4 +1,4 @@
-"""A cluster in memory, for the unit tests of programs that use dkv (docs/testing.md).
+"""An in-memory cluster for testing programs that use dkv (docs/testing.md).
 
     with MemoryCluster() as cluster:
         kv = cluster.client()
@@ -6,8 +6,8 @@
         cluster.advance(30)
         assert kv.get("session") is None
 
-It runs a node's own gateway and state machine, so this is the one part of `dkv` that imports
-`actors`.
+It runs a real node's request handling and state machine, without Raft or a disk. That is why this
+package imports `dkv_actors`.
 """
 
 from dkv.testing.cluster import MemoryCluster

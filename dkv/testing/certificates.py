@@ -1,21 +1,32 @@
-"""Who the clients of a `MemoryCluster` are: what their certificates would say, and their grants."""
+"""Simulated certificates and access grants for the clients of a `MemoryCluster`."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
+from dkv.client.calls import Prefixes, list_prefixes
 from dkv.errors import Misconfigured
 from dkv.ids import INSECURE_PRINCIPAL, check_name
 from dkv.limits import ClusterLimits
-from dkv.protocol.schema import RawOp, Role
+from dkv.protocol import ops
+from dkv.protocol.schema import Role
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 
-Prefixes = Iterable[str | bytes]
 _KEY_BYTES = 32
 
 
 class Certificates:
-    """`owners` has the owner of each certificate by its `user`, which stands for its key."""
+    """A fake certificate authority.
+
+    A real node identifies a connection by its user id, which stands for the client's public key.
+    Here each certificate gets a random key, and nothing is signed.
+
+    Args:
+        wall_ms: Returns the current time in Unix milliseconds, for serial numbers.
+
+    Attributes:
+        owners: The principal that owns each certificate, by user id.
+    """
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
@@ -23,7 +34,15 @@ class Certificates:
         self._serial = 0
 
     def issue(self, name: str | None, role: str | None) -> str:
-        """Return the `user` of a new certificate; without a name, that of `ANONYMOUS_ADMIN`."""
+        """Issue a certificate, and return its user id.
+
+        Args:
+            name: The principal's name, or None for the anonymous admin of an insecure cluster.
+            role: The role. Default: "writer".
+
+        Raises:
+            Misconfigured: The name or the role is invalid.
+        """
         if name is None:
             if role is not None:
                 raise Misconfigured('a client with a role needs a name: add name="…"')
@@ -33,42 +52,52 @@ class Certificates:
         if check_name(name) == INSECURE_PRINCIPAL:
             raise Misconfigured(f"clients without a name are called {name}: choose another name")
         self._serial = max(self._wall_ms(), self._serial + 1)
-        rank = Role[(role or "writer").upper()]
+        parsed_role = Role[(role or "writer").upper()]
         key = os.urandom(_KEY_BYTES)
         not_after = ANONYMOUS_ADMIN.not_after
-        self.owners[key.hex()] = Principal(name, rank, not_after, key=key, serial=self._serial)
+        self.owners[key.hex()] = Principal(
+            name, parsed_role, not_after, key=key, serial=self._serial
+        )
         return key.hex()
 
     def verify(self, _text: bytes, user: str, _wall_s: int) -> Principal:
-        """See `dkv_actors.gateway.admission.Verifier`."""
+        """Return a user id's principal. This replaces the node's certificate verification."""
         return self.owners[user]
 
-    def revocation(self, name: str) -> RawOp:
-        """Return the operation that revokes all certificates that `name` has so far."""
-        if name == INSECURE_PRINCIPAL or all(each.name != name for each in self.owners.values()):
+    def build_revocation(self, name: str) -> ops.AccessRevoke:
+        """Return the operation that revokes all certificates issued to `name` so far."""
+        if name == INSECURE_PRINCIPAL or all(owner.name != name for owner in self.owners.values()):
             raise Misconfigured(f"no client has the name {name!r}: use `cluster.client(name=…)`")
-        return "access_revoke", name, self._serial, ANONYMOUS_ADMIN.not_after
+        return ops.AccessRevoke(name, self._serial, until=ANONYMOUS_ADMIN.not_after)
 
 
-def build_grants(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[RawOp]:
-    """Return the operations that grant these prefixes. Raises `Misconfigured`."""
+def build_grants(
+    owner: Principal, read: Prefixes | None, write: Prefixes | None
+) -> list[ops.Operation]:
+    """Return the operations for the options `read` and `write` of `MemoryCluster.client`.
+
+    Raises:
+        Misconfigured: The principal is an admin, or a prefix is invalid.
+    """
     if read is None and write is None:
         return []
     if owner.role is Role.ADMIN:
         raise Misconfigured("an admin is never restricted: give a name, and another role")
-    grants: list[RawOp] = [
-        ("access_grant", owner.name, _prefix(each), is_write)
-        for is_write, given in ((False, read), (True, write))
-        for each in ([given] if isinstance(given, str | bytes) else given or ())
-    ]
-    return grants or [("access_remove", owner.name)]
+    grants: list[ops.Operation] = []
+    for prefixes, is_write in ((read, False), (write, True)):
+        if prefixes is not None:
+            grants += [
+                ops.AccessGrant(owner.name, _validate_prefix(prefix), is_write)
+                for prefix in list_prefixes(prefixes)
+            ]
+    return grants or [ops.AccessRemove(owner.name)]
 
 
-def _prefix(given: object) -> bytes:
-    prefix = given.encode() if isinstance(given, str) else given
-    most = ClusterLimits().key_bytes_max
-    if not isinstance(prefix, bytes) or len(prefix) > most:
+def _validate_prefix(value: object) -> bytes:
+    prefix = value.encode() if isinstance(value, str) else value
+    max_bytes = ClusterLimits().key_bytes_max
+    if not isinstance(prefix, bytes) or len(prefix) > max_bytes:
         raise Misconfigured(
-            f"a prefix is a str or bytes of at most {most} bytes, not {given!r:.80}"
+            f"a prefix is a str or bytes of at most {max_bytes} bytes, not {value!r:.80}"
         )
     return prefix

@@ -19,8 +19,10 @@ from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
+from dkv.protocol import ops
 from dkv.protocol.frames import (
     PROTOCOL_VERSION,
+    Reply,
     RequestMessage,
     UnreadableFrameError,
     build_error,
@@ -28,16 +30,19 @@ from dkv.protocol.frames import (
     read_replies,
 )
 from dkv.testing.certificates import build_grants
-from dkv.testing.node import MemoryNode
+from dkv.testing.node import MemoryNode, ReplyFrame
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
-_IDENTITY = ("name", "role", "read", "write")
-_POLL_MS = 5  # replies that a method of the cluster has caused are sent after this time
-_LOST = (build_error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
+# The longest that the server thread sleeps. Replies that a test's call of a cluster method produces
+# wait for the thread's next wakeup.
+_POLL_MS = 5
+# A connection id is the index of a listening socket in this many bytes, then ZeroMQ's routing id.
+_PORT_INDEX_BYTES = 4
+_UNKNOWN_OUTCOME = (build_error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
 
 
 class ClientOptions(TypedDict, total=False):
-    """Who a client is (see `MemoryCluster.client`), and the options of `Client` that matter."""
+    """The keyword arguments of `MemoryCluster.client`."""
 
     name: str
     role: str
@@ -50,28 +55,35 @@ class ClientOptions(TypedDict, total=False):
 
 
 class MemoryCluster:
-    """A cluster for tests. It starts in milliseconds and writes no file. Use it in a `with` block,
-    or call `close`.
+    """An in-memory cluster for tests. It starts in milliseconds and writes no files.
 
-    Its time stands still except in `advance`, so no lease expires because a test is slow. It
-    listens on the loopback interface without security; `endpoint` is its address, for other
-    processes."""
+    Use it in a `with` block, or call `close`. Its clock moves only in `advance`, so a slow test
+    never makes a lease expire.
+
+    Attributes:
+        endpoint: A loopback address at which other processes can connect, without security.
+    """
 
     def __init__(self) -> None:
         self._node = MemoryNode(os.urandom(8).hex())
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._mutex = unpatched("_thread", "allocate_lock")()
-        # Each client has its own port, so that it can be disconnected. Only the thread uses them.
+        # Each client has its own listening socket, so that it can be disconnected individually.
+        # Once a socket is in this list, only the server thread uses it.
         self._ports: list[zmq.Socket[bytes]] = []
-        self._users: list[str] = []  # by port: the `user` of its letters
+        # For each socket, the user id with which the node authenticates its messages.
+        self._users: list[str] = []
+        # Each client's socket index, and the indexes of the disconnected clients.
         self._clients: dict[Client | AsyncClient, int] = {}
         self._disconnected: set[int] = set()
-        self._held_back: list[tuple[bytes, bytes]] = []  # replies for disconnected clients
-        self._to_lose = 0
-        self._losing: set[tuple[bytes, int]] = set()  # connection and id of such messages
+        # Replies to disconnected clients, which are delivered when they reconnect.
+        self._delayed_replies: list[ReplyFrame] = []
+        self._responses_to_lose = 0
+        # For each connection, the ids of the messages whose responses will be lost.
+        self._lost_message_ids: dict[bytes, set[int]] = {}
         self._is_closed = False
         self.endpoint = self._listen(INSECURE_PRINCIPAL)
-        self._ended = SharedEvent()
+        self._stopped = SharedEvent()
         start_thread(self._run)
 
     def __enter__(self) -> Self:
@@ -82,112 +94,190 @@ class MemoryCluster:
 
     @deprecated_keyword("read_level", "consistency")
     def client(self, **options: Unpack[ClientOptions]) -> Client:
-        """Return a new `Client` with these options. It is closed with the cluster.
+        """Create a client.
 
-        Without `name` it is an admin. With one, it acts as if it had a new certificate with that
-        name and `role`: "reader", "writer" (the default) or "admin". `read` and `write` are
-        prefixes that are granted to the name first; if they are given and have none, the name
-        loses all grants. Raises `Misconfigured`."""
+        Keyword Args:
+            name: The client acts as if it had a new certificate with this name. Without a name,
+                it is an admin.
+            role: The certificate's role: "reader", "writer" (the default) or "admin".
+            read: Prefixes to which the name is granted read access.
+            write: Prefixes to which the name is granted write access. If `read` or `write` is
+                passed but neither has a prefix, the name loses all its grants.
+            timeout: As for `Client`.
+            consistency: As for `Client`.
+            pin: As for `Client`.
+            pipeline: As for `Client`.
+
+        Returns:
+            A client that is closed together with the cluster.
+
+        Raises:
+            Misconfigured: An option is invalid, or the cluster is closed.
+        """
         return self._connect(Client, options)
 
     @deprecated_keyword("read_level", "consistency")
     def async_client(self, **options: Unpack[ClientOptions]) -> AsyncClient:
-        """Return a new `AsyncClient` with these options. Close it in its event loop."""
+        """Create an asyncio client.
+
+        Args:
+            **options: As for `client`.
+
+        Returns:
+            A client that you must close in its event loop.
+
+        Raises:
+            Misconfigured: An option is invalid, or the cluster is closed.
+        """
         return self._connect(AsyncClient, options)
 
     def revoke(self, name: str) -> None:
-        """Revoke the certificates of the clients that have this name, as `dkvctl certs revoke`
-        does. A client that is made later has a new certificate. Raises `Misconfigured` if no client
-        has the name."""
+        """Revoke the certificates of existing clients, as `dkvctl certs revoke` does.
+
+        A client that is created later gets a new, valid certificate.
+
+        Args:
+            name: The name of the clients.
+
+        Raises:
+            Misconfigured: No client has this name.
+        """
         with self._mutex:
-            self._node.write(self._node.certificates.revocation(name), user=INSECURE_PRINCIPAL)
+            self._node.write(
+                self._node.certificates.build_revocation(name), user=INSECURE_PRINCIPAL
+            )
 
     def advance(self, seconds: float) -> None:
-        """Let time pass at once. Connected clients keep their leases and locks, if they may still
-        renew them; all other leases that are due expire before this returns. `lost` is set by then;
-        of an `AsyncClient`, when its loop has run."""
+        """Move the cluster's clock forward, without waiting.
+
+        Connected clients keep the leases and locks that they are still allowed to renew. All other
+        leases that are due expire before this returns. Their holders' `lost` events are set by
+        then, or for an `AsyncClient`, as soon as its event loop has run.
+
+        Args:
+            seconds: The amount of time, from 0 to 1e9.
+
+        Raises:
+            Misconfigured: `seconds` is out of range.
+        """
         if not 0 <= as_seconds("seconds", seconds) <= 10**9:
             raise Misconfigured(f"time can advance by 0 to 1e9 seconds, not by {seconds}")
         with self._mutex:
             node = self._node
-            held = {port: _leases_of(kv) for kv, port in self._clients.items()}
-            node.tick += round(seconds * 1_000)
-            for port, leases in held.items():
+            leases_by_port = {port: _list_leases(kv) for kv, port in self._clients.items()}
+            node.cluster_time_ms += round(seconds * 1_000)
+            for port, leases in leases_by_port.items():
                 if leases and port not in self._disconnected:
-                    node.write(*[("renew", lease.id) for lease in leases], user=self._users[port])
-            node.write()  # the state learns of the time only from an entry
+                    node.write(*[ops.Renew(lease.id) for lease in leases], user=self._users[port])
+            # The state machine's clock advances only with a log entry, so append an empty write.
+            node.write()
             node.expire()
-            ended = [
-                each for each in chain(*held.values()) if each.id not in node.state.leases.by_id
+            expired_leases = [
+                lease
+                for lease in chain(*leases_by_port.values())
+                if lease.id not in node.state.leases.by_id
             ]
-        for lease in ended:  # the holder's own clock would tell it by now
+        if expired_leases:
+            self._notify_holders(expired_leases)
+
+    def _notify_holders(self, expired_leases: list[AsyncLease]) -> None:
+        """Mark leases as lost, as their holders' timers would if the time had really passed."""
+        for lease in expired_leases:
             lease._renewed_at = float("-inf")
-            for task in lease._tasks[:1]:
-                task.get_loop().call_soon_threadsafe(lease._mark_lost, "it has expired")
-        for client in [*self._clients]:
-            for background in client._backgrounds if ended and isinstance(client, Client) else ():
-                background.run_cleanup(partial(asyncio.sleep, 0))  # returns after the calls above
+            if tasks := lease._tasks:
+                tasks[0].get_loop().call_soon_threadsafe(lease._mark_lost, "it has expired")
+        for client in list(self._clients):
+            if isinstance(client, Client):
+                for background in client._backgrounds:
+                    # A round trip through the event loop waits for the callbacks above.
+                    background.run_cleanup(partial(asyncio.sleep, 0))
 
     def disconnect(self, client: Client | AsyncClient) -> None:
-        """Cut a client off, as if its process or network had died. Its calls time out."""
+        """Cut a client off, as if its process or network had failed. Its calls time out.
+
+        Args:
+            client: A client of this cluster.
+
+        Raises:
+            Misconfigured: The client was not created by this cluster.
+        """
         with self._mutex:
-            self._disconnected.add(self._port_of(client))
+            self._disconnected.add(self._find_port(client))
 
     def reconnect(self, client: Client | AsyncClient) -> None:
-        """Undo `disconnect`. What was sent meanwhile arrives now, as it may in a real network."""
+        """Undo `disconnect`. Messages sent in the meantime arrive now, as on a real network.
+
+        Args:
+            client: A client of this cluster.
+
+        Raises:
+            Misconfigured: The client was not created by this cluster.
+        """
         with self._mutex:
-            self._disconnected.discard(self._port_of(client))
-            self._node.replies += self._held_back
-            self._held_back.clear()
+            self._disconnected.discard(self._find_port(client))
+            self._node.replies += self._delayed_replies
+            self._delayed_replies.clear()
 
     def lose_responses(self, count: int) -> None:
-        """Execute the next `count` messages with writes, but tell their clients that the outcome is
-        unknown. Clients retry; if that lasts until a call's timeout, it raises `Uncertain`."""
+        """Execute the next writes, but report to their clients that the outcome is unknown.
+
+        The clients retry. A call raises `Uncertain` if its responses are lost until its timeout.
+
+        Args:
+            count: The number of write messages to affect, including retries. 0 stops the fault.
+
+        Raises:
+            Misconfigured: `count` is not a non-negative integer.
+        """
         if not isinstance(count, int) or count < 0:
             raise Misconfigured(f"the number of answers to lose is 0 or more, not {count!r}")
         with self._mutex:
-            self._to_lose = count
+            self._responses_to_lose = count
 
     lose_answers = DeprecatedAlias("lose_responses")
 
     def compact(self) -> None:
-        """Delete all history before the present revision."""
+        """Delete all history before the current revision."""
         with self._mutex:
-            self._node.write(("compact",))
+            self._node.write(ops.Compact())
             while self._node.state.purged_id < self._node.state.compacted_id:
                 self._node.run()
 
     def close(self) -> None:
-        """Close the cluster and the clients that `client` has made."""
+        """Stop the cluster, and close its synchronous clients."""
         for client in self._clients:
             self.reconnect(client)
             if isinstance(client, Client):
                 client.close()
         self._is_closed = True
-        self._ended.wait()
+        self._stopped.wait()
         self._context.destroy(linger=0)
 
-    def _connect(self, kind: type[AnyClient], options: ClientOptions) -> AnyClient:
+    def _connect(self, client_type: type[AnyClient], options: ClientOptions) -> AnyClient:
         if self._is_closed:
             raise Misconfigured("this MemoryCluster is closed: make a new one")
-        rest: dict[str, Any] = {**options}
-        name, role, read, write = (rest.pop(each, None) for each in _IDENTITY)
+        client_options: dict[str, Any] = {**options}
+        name = client_options.pop("name", None)
+        role = client_options.pop("role", None)
+        read = client_options.pop("read", None)
+        write = client_options.pop("write", None)
         with self._mutex:
             user = self._node.certificates.issue(name, role)
             grants = build_grants(self._node.certificates.owners[user], read, write)
-            client = kind(self._listen(user), insecure=True, **rest)
+            client = client_type(self._listen(user), insecure=True, **client_options)
             if grants:
                 self._node.write(*grants, user=INSECURE_PRINCIPAL)
             self._clients[client] = len(self._ports) - 1
         return client
 
-    def _port_of(self, client: Client | AsyncClient) -> int:
+    def _find_port(self, client: Client | AsyncClient) -> int:
         if client not in self._clients:
             raise Misconfigured("this cluster has not made that client: use `cluster.client()`")
         return self._clients[client]
 
     def _listen(self, user: str) -> str:
-        self._node.present(user)
+        """Open a socket whose clients are authenticated as `user`, and return its address."""
+        self._node.authenticate(user)
         self._users.append(user)
         port = self._context.socket(zmq.ROUTER)
         port.set(zmq.SNDHWM, 0)
@@ -196,53 +286,69 @@ class MemoryCluster:
         self._ports.append(port)
         return address
 
-    # -- the thread ------------------------------------------------------------------------------
+    # -- the server thread -----------------------------------------------------------------------
     def _run(self) -> None:
         try:
             self._serve()
         finally:
-            self._ended.set()
+            self._stopped.set()
 
     def _serve(self) -> None:
         idle_ms = 0
         while not self._is_closed:
-            ports = [port for at, port in enumerate(self._ports) if at not in self._disconnected]
+            ports = [
+                port for index, port in enumerate(self._ports) if index not in self._disconnected
+            ]
             ready, _writable, _failed = zmq.select(ports, [], [], idle_ms / 1_000)
             with self._mutex:
                 self._node.run(*[msg for port in ready if (msg := self._receive(port))])
                 while self._node.replies:
-                    self._send(*self._node.replies.popleft())
+                    self._send(self._node.replies.popleft())
                 idle_ms = min(self._node.idle_us() // MS + 1, _POLL_MS)
 
     def _receive(self, port: "zmq.Socket[bytes]") -> FromClient | None:
-        number = self._ports.index(port)
-        if number in self._disconnected:
+        index = self._ports.index(port)
+        if index in self._disconnected:
             return None
-        sender, frame, *_more = port.recv_multipart()
-        connection = number.to_bytes(4) + sender
-        with suppress(UnreadableFrameError):
-            message = read_message(frame)[1] if self._to_lose > 0 else None
-            if isinstance(message, RequestMessage) and message.session:
-                self._to_lose -= 1
-                self._losing.add((connection, message.id))
-        return FromClient(connection, self._users[number], frame)
+        routing_id, frame, *_ = port.recv_multipart()
+        connection = index.to_bytes(_PORT_INDEX_BYTES) + routing_id
+        if self._responses_to_lose > 0:
+            with suppress(UnreadableFrameError):
+                _message_id, message = read_message(frame)
+                # Only writes carry a session.
+                if isinstance(message, RequestMessage) and message.session:
+                    self._responses_to_lose -= 1
+                    self._lost_message_ids.setdefault(connection, set()).add(message.id)
+        return FromClient(connection, self._users[index], frame)
 
-    def _send(self, connection: bytes, frame: bytes) -> None:
-        number = int.from_bytes(connection[:4])
-        receiver = connection[4:]
-        if number in self._disconnected:
-            self._held_back.append((connection, frame))
+    def _send(self, reply: ReplyFrame) -> None:
+        index = int.from_bytes(reply.connection[:_PORT_INDEX_BYTES])
+        routing_id = reply.connection[_PORT_INDEX_BYTES:]
+        if index in self._disconnected:
+            self._delayed_replies.append(reply)
             return
-        if self._losing:
-            found = [*read_replies(frame)]
-            lost = {reply.id for reply in found if (connection, reply.id) in self._losing}
-            self._losing -= {(connection, each) for each in lost}
-            frame = pack(
-                (PROTOCOL_VERSION, *[(r.id, 0, _LOST, 0, ()) if r.id in lost else r for r in found])
-            )
-        self._ports[number].send_multipart((receiver, frame))
+        frame = reply.frame
+        if lost_ids := self._lost_message_ids.get(reply.connection):
+            frame = _replace_with_errors(frame, lost_ids)
+        self._ports[index].send_multipart((routing_id, frame))
 
 
-def _leases_of(client: Client | AsyncClient) -> list[AsyncLease]:
-    holders = [each.kv for each in client._backgrounds] if isinstance(client, Client) else [client]
+def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:
+    """Replace a frame's replies to these messages with errors, and remove the ids from the set."""
+    originals = read_replies(frame)
+    replacements = [
+        Reply(reply.id, 0, errors=_UNKNOWN_OUTCOME, revision=0, results=())
+        if reply.id in message_ids
+        else reply
+        for reply in originals
+    ]
+    message_ids.difference_update(reply.id for reply in originals)
+    return pack((PROTOCOL_VERSION, *replacements))
+
+
+def _list_leases(client: Client | AsyncClient) -> list[AsyncLease]:
+    """Return the leases that a client is renewing."""
+    holders = (
+        [runner.kv for runner in client._backgrounds] if isinstance(client, Client) else [client]
+    )
     return [lease for kv in holders for lease in kv._leases.copy()]

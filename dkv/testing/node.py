@@ -1,9 +1,14 @@
-"""A gateway and a state machine without Raft: every proposal is committed at once."""
+"""A node without Raft, sockets or a disk.
+
+It runs two of a real node's actors: the gateway, which handles client requests, and the state
+machine. This module routes their messages and plays the part of the consensus actor, by committing
+every proposal immediately.
+"""
 
 import os
 import time
 from collections import deque
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.counters import Counters
 from dkv.errors import Code
@@ -33,8 +38,8 @@ from dkv.messages.messages import (
     ReadIndexResponse,
 )
 from dkv.packing import pack
+from dkv.protocol import ops
 from dkv.protocol.frames import pack_message
-from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore
@@ -44,15 +49,33 @@ from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.state_machine.state_machine import StateMachine
 
 _NAME = "memory"
-_OWN = b"own"  # the connection of `present`; those of clients are longer
+# The connection id that `authenticate` uses. Real connection ids are longer, so none can collide.
+_INTERNAL_CONNECTION = b"own"
 _NO_RAFT = "a MemoryCluster has no members"
-# Clients judge the age of their sessions by the real clock, so these must not expire.
+# Clients track session expiry with the real clock, so advancing the cluster's clock must not expire
+# sessions.
 _LIMITS = ClusterLimits(session_ttl_ms=MAX_LEASE_TTL_MS)
 
 
+class ReplyFrame(NamedTuple):
+    """A frame for a client, and the id of the client's connection."""
+
+    connection: bytes
+    frame: bytes
+
+
 class MemoryNode:
-    """`tick` is cluster time in ms; only the owner changes it. `replies` has (connection, frame)
-    for clients; the owner sends and removes them."""
+    """The single node of a `MemoryCluster`. It is not thread-safe.
+
+    Args:
+        token: A unique string from which the cluster id is derived.
+
+    Attributes:
+        state: The key-value state.
+        certificates: Issues and verifies the clients' simulated certificates.
+        cluster_time_ms: The clock by which leases expire. Only the caller advances it.
+        replies: Frames for clients. The caller removes and sends them.
+    """
 
     def __init__(self, token: str) -> None:
         store: Any = DictStore()
@@ -61,12 +84,13 @@ class MemoryNode:
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
         admission = Admission(_LIMITS, self.certificates.verify, counters)
-        self._machine = machine = StateMachine(self.state, store, _NAME, 1, Counters())
+        machine = StateMachine(self.state, store, _NAME, 1, Counters())
+        self._machine = machine
         gateway = Gateway(
             _NAME,
             _LIMITS,
             admission,
-            self._facts,
+            self._status,
             machine.applied_entries,
             machine.unsent,
             counters,
@@ -77,73 +101,92 @@ class MemoryNode:
             gateway.name: gateway,
             machine.name: machine,
         }
-        self.tick = self._index = 0
-        self.replies: deque[tuple[bytes, bytes]] = deque()
-        self._letters: deque[tuple[Any, Any]] = deque()
+        self.cluster_time_ms = 0
+        self._last_index = 0
+        self.replies: deque[ReplyFrame] = deque()
+        # Undelivered messages from the actors, as pairs of recipient and message.
+        self._messages: deque[tuple[Any, Any]] = deque()
         self._append(
             EntryKind.BOOTSTRAPPED,
             pack_bootstrapped(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)),
         )
-        self._letters.append((Local.MACHINE, CatchUpTo(self._index)))
+        self._messages.append((Local.MACHINE, CatchUpTo(self._last_index)))
         self.run(LeaderChanged(1, _NAME, True, (), CURRENT_RELEASE.level))
 
     def idle_us(self) -> int:
-        """Return how long nothing is due."""
+        """Return the time until an actor's next timer is due."""
         return max(min([actor.deadline for actor in self._actors.values()]) - _now().us, 0)
 
-    def run(self, *letters: Any) -> None:
-        """Give the gateway these letters, and do everything that follows or is due."""
-        self._letters += self._actors[Local.GATEWAY].handle(
-            [LeaderAlive(self._index), *letters], _now()
+    def run(self, *messages: Any) -> None:
+        """Deliver messages to the gateway, and run both actors until no message is left."""
+        self._messages += self._actors[Local.GATEWAY].handle(
+            [LeaderAlive(self._last_index), *messages], _now()
         )
-        self._letters += self._actors[Local.MACHINE].handle([], _now())
-        while self._letters:
-            to, msg = self._letters.popleft()
-            if isinstance(to, ClientConnection):
-                self.replies.append((to.routing_id, msg))
-            elif to in self._actors:
-                self._letters += self._actors[to].handle([msg], _now())
-            elif answer := self._stand_in(to, msg):
-                self._letters.append((Local.GATEWAY, answer))
+        self._messages += self._actors[Local.MACHINE].handle([], _now())
+        while self._messages:
+            recipient, msg = self._messages.popleft()
+            if isinstance(recipient, ClientConnection):
+                self.replies.append(ReplyFrame(recipient.routing_id, msg))
+            elif recipient in self._actors:
+                self._messages += self._actors[recipient].handle([msg], _now())
+            elif response := self._emulate_consensus(msg):
+                self._messages.append((Local.GATEWAY, response))
 
-    def present(self, user: str) -> None:
-        """Show the gateway the certificate of `user`, because its client has none to show."""
-        self.run(FromClient(_OWN, user, pack_message(1, (("present", user.encode()),))))
-        while not (answers := [each for each in self.replies if each[0] == _OWN]):
+    def authenticate(self, user: str) -> None:
+        """Present a certificate for a user id, because the insecure test clients send none."""
+        frame = pack_message(1, (ops.Present(user.encode()).to_wire(),))
+        self.run(FromClient(_INTERNAL_CONNECTION, user, frame))
+        while not (
+            replies := [reply for reply in self.replies if reply.connection == _INTERNAL_CONNECTION]
+        ):
             self.run()
-        self.replies.remove(answers[0])
+        self.replies.remove(replies[0])
 
-    def write(self, *ops: RawOp, user: str = "") -> None:
-        """Execute operations that no client has sent: as `user`, or else as the node itself."""
+    def write(self, *operations: ops.Operation, user: str = "") -> None:
+        """Apply operations directly, on behalf of a user id or by default of the node itself."""
         caller = self.certificates.owners[user].caller if user else NO_CERTIFICATE._replace(name="")
-        request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
+        raw_ops = tuple(op.to_wire() for op in operations)
+        author, *credentials = caller
+        request = pack(
+            Request(
+                author,
+                session=0,
+                first=0,
+                lowest=0,
+                digest=0,
+                ops=raw_ops,
+                caller=tuple(credentials),
+            )
+        )
         self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (request,)))
         self.run()
 
     def expire(self) -> None:
-        """End the leases that are due."""
-        while 0 < self.state.leases.next_expiry() <= self.tick:
+        """Expire the leases that are due."""
+        while 0 < self.state.leases.next_expiry() <= self.cluster_time_ms:
             self._append(EntryKind.EXPIRE, b"")
             self.run()
 
-    def _facts(self) -> dict[str, Any]:
-        indexes = dict.fromkeys(("last", "saved", "commit"), self._index)
+    def _status(self) -> dict[str, Any]:
+        indexes = dict.fromkeys(("last", "saved", "commit"), self._last_index)
         consensus = {"role": "leader", "leader": _NAME, "term": 1, **indexes}
         machine = self._machine.status()
         return {"node": {"name": _NAME}, "consensus": consensus, "log": {}, "machine": machine}
 
     def _append(self, kind: EntryKind, payload: bytes) -> None:
-        self._index += 1
-        entry = Entry(self._index, 1, kind, self.tick, _now().wall_ms, payload, NO_CHECKSUM)
-        self._letters.append((Local.MACHINE, Apply((entry,))))
+        self._last_index += 1
+        entry = Entry(
+            self._last_index, 1, kind, self.cluster_time_ms, _now().wall_ms, payload, NO_CHECKSUM
+        )
+        self._messages.append((Local.MACHINE, Apply((entry,))))
 
-    def _stand_in(self, to: Local, msg: Any) -> Any:
-        """Do what consensus or the log would do. Returns the answer to the gateway, or None."""
+    def _emulate_consensus(self, msg: Any) -> Any:
+        """Handle a message for the consensus or log actor. Return any response for the gateway."""
         match msg:
             case Propose():
                 self._append(EntryKind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
             case ReadIndex():
-                return ReadIndexResponse(msg.batch, self._index)
+                return ReadIndexResponse(msg.batch, self._last_index)
             case AdminCall():
                 return AdminResponse(msg.batch, Code.UNSUPPORTED, pack(_NO_RAFT))
         return None

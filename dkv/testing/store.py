@@ -1,4 +1,4 @@
-"""A `Store` (dkv/kv/store.py) that keeps versions in a dict, and never restarts."""
+"""An in-memory replacement for the state machine's SQLite store."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from dkv.limits import INT_MAX
 
 
 class DictStore:
-    """It has what a state machine needs that receives no snapshot and has no disk that can fail."""
+    """The part of `dkv.kv.store.Store` that is needed without restarts, snapshots or a disk."""
 
     errors = ()
     needs_merge = False
@@ -20,44 +20,53 @@ class DictStore:
         self._ids = SortedSet(0)
 
     def meta(self) -> Meta:
+        """Return the metadata of the last commit."""
         return self._meta
 
     def records(self) -> Iterable[tuple[int, bytes]]:
+        """Return no session, lease or access records, because they are needed only at a restart."""
         return ()
 
     def staged(self) -> None:
-        return None
+        """Return None, because no snapshot is ever being received."""
 
     def add(self, version: Version) -> None:
+        """Store a new version of a key."""
         self._versions[version.id] = version
         self._ids.add(version.id)
 
     def version(self, version_id: int) -> Version:
+        """Return the version with this id."""
         return self._versions[version_id]
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
-        found = []
+        """Return about `size` bytes of versions, with ids above `after` and up to `through`."""
+        versions = []
         for version_id in self._ids.iter_from(after + 1):
             if version_id > through or size <= 0:
                 break
-            found.append(self._versions[version_id])
-            size -= version_bytes(found[-1])
-        return found
+            versions.append(self._versions[version_id])
+            size -= version_bytes(versions[-1])
+        return versions
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        gone = [version_id for version_id in ids if self._versions.pop(version_id, None)]
-        for version_id in gone:
+        """Delete versions. Return the number of ids processed and the sum of the deleted ids."""
+        deleted_ids = [version_id for version_id in ids if self._versions.pop(version_id, None)]
+        for version_id in deleted_ids:
             self._ids.remove(version_id)
-        return len(ids), sum(gone)
+        return len(ids), sum(deleted_ids)
 
     def merge(self) -> None:
-        """Deleted versions leave no gaps here."""
+        """Do nothing, because a dictionary needs no defragmentation."""
 
-    def commit(self, meta: Meta, _changed: object, _ended: object) -> None:
+    def commit(self, meta: Meta, _changed: object, _deleted: object) -> None:
+        """Store the metadata, and ignore the changed and deleted records."""
         self._meta = meta
 
     def poll_commit(self, *, wait: bool = False) -> bool:
+        """Return True, because commits complete immediately."""
         return True
 
     def sizes(self) -> dict[str, int]:
+        """Report that no disk space is used."""
         return dict.fromkeys(("state_bytes", "live_bytes", "free_bytes"), 0)

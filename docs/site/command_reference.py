@@ -21,7 +21,7 @@ CODE = re.compile(r"(`[^`]+`|(?<![\w-])--[a-z][a-z0-9-]*)")
 
 
 def to_markdown(text: str) -> str:
-    """Convert help text to Markdown. Options and backticked text become code; the rest is escaped."""
+    """Convert help text to Markdown. Only options and backticked text are marked up."""
     # The pattern has one group, so the pieces alternate between plain text and code.
     pieces = CODE.split(" ".join(text.split()))
     pieces[::2] = [re.sub(r"([][\\*_<&#`])", r"\\\1", piece) for piece in pieces[::2]]

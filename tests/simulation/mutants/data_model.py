@@ -202,13 +202,24 @@ DATA_MODEL = (
         "fence_ignores_the_lease",
         "The fence of a holder whose key a put has taken from its lease still holds.",
         to.MEDDLING,
-        (Edit(QueuePosition, "_parts", '("lease", "=", self.lease, self.key),', ""),),
+        (
+            Edit(
+                QueuePosition, "_parts", 'ProtocolCompare("lease", "=", self.lease, self.key),', ""
+            ),
+        ),
     ),
     Mutant(
         "fence_comes_back",
         "The fence of a former holder holds again when its key gets its lease back.",
         to.MEDDLING,
-        (Edit(QueuePosition, "_parts", '("version", "<", self.version + 2, self.key),', ""),),
+        (
+            Edit(
+                QueuePosition,
+                "_parts",
+                'ProtocolCompare("version", "<", self.version + 2, self.key),',
+                "",
+            ),
+        ),
     ),
     Mutant(
         "holder_hears_only_deletes",

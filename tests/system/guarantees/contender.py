@@ -10,6 +10,7 @@ from typing import Any
 
 from dkv.client import AsyncClient, AsyncLock, Outcome
 from dkv.errors import Unavailable
+from dkv.protocol import ops
 from tests.system.guarantees.crowd import given, report
 
 LOCK = "lock"
@@ -26,10 +27,10 @@ class ReportingClient(AsyncClient):
     async def txn(self, *values: Any, **named: Any) -> Outcome:
         sent = time.monotonic()
         outcome = await super().txn(*values, **named)
-        for name, lease, *_rest in [do._op for do in named.get("then", ())]:
-            if name == "grant":
-                self.granted = lease
-                report("confirmed", lease, sent)
+        for step in named.get("then", ()):
+            if isinstance(step._op, ops.Grant):
+                self.granted = step._op.lease
+                report("confirmed", step._op.lease, sent)
         return outcome
 
     async def renew(self, lease: Any) -> float:

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from dkv.client import SpaceRow
 from dkv.client.calls import CallSpec
+from dkv.client.grouping import CallResult
 from dkv.client.sync_methods import SyncMethods
 from dkv.client.watch import SharedPolls, WatchSpec, _Fetch
 from dkv.limits import MAX_SUB_REVISIONS, MIB
@@ -15,7 +16,7 @@ T = TypeVar("T")
 
 
 class ManyParts(SyncMethods):
-    """Responses `space` in 200 parts with the same 100 names, as a store with much history does."""
+    """Serves `space` in 200 parts with the same 100 names, as a store with much history does."""
 
     consistency = "linearizable"
     parts = 200
@@ -23,7 +24,7 @@ class ManyParts(SyncMethods):
     def _call(self, request: CallSpec[T]) -> T:
         self.parts -= 1
         rows = [(b"%02d/" % name, 1, 2, 3) for name in range(100)]
-        return request.parse(((rows, b"more" if self.parts else b""), 1, "n1"))
+        return request.parse(CallResult((rows, b"more" if self.parts else b""), 1, "n1"))
 
 
 def test_space_needs_memory_for_its_names_not_for_its_parts() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.client.calls import CallSpec
-from dkv.client.grouping import DoneCallback
+from dkv.client.grouping import CallResult, DoneCallback
 from dkv.client.pipeline import Pipeline
 from dkv.client.results import Written
 from dkv.errors import Code, RequestError, Unavailable, request_error
@@ -38,7 +38,7 @@ class FakeClient:
         if ask.op[1] == b"refused":
             done(None, request_error(Code.BUSY, "busy", "no"))
         else:
-            done((self._settled, 9, "n1"), None)
+            done(CallResult(self._settled, 9, "n1"), None)
 
     @property
     def settled(self) -> int:
