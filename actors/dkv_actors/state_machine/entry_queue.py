@@ -1,6 +1,9 @@
-"""Holds committed entries until they are applied, and applies as many as a turn allows."""
+"""Queues committed log entries, and applies as many per turn as the work budget allows."""
 
 from collections import deque
+from itertools import repeat
+
+from msgspec import Struct
 
 from dkv.counters import Counters
 from dkv.kv.apply import NO_RESULTS, Applier, EntryResults
@@ -10,87 +13,142 @@ from dkv.kv.steps import TURN_WORK_US, Steps
 from dkv.limits import NEVER_US
 from dkv.messages.address import GATEWAY, Local, Outbox
 from dkv.messages.entries import Entry, EntryKind
-from dkv.messages.messages import Applied, EntryTimes, StateHashed
+from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
 from dkv_actors.state_machine.commit_scheduler import COMMAND_BYTES, CommitScheduler
-from dkv_actors.state_machine.next_tick import ExpiryReports
 
-_COMMANDS = int(EntryKind.COMMANDS)
+# Maintenance after ordinary writes is delayed, so that one run covers many entries.
+_MAINTENANCE_DELAY_US = 2 * TURN_WORK_US
+
+
+class QueuedEntry(Struct, frozen=True):
+    """A committed entry, its timestamps from consensus, and when it reached the state machine."""
+
+    entry: Entry
+    times: EntryTimes
+    queued_us: int
+
+
+class ExpiryReporter:
+    """Reports when the next session or lease expires, so the leader can append an EXPIRE entry."""
+
+    def __init__(self) -> None:
+        self._session_expiry_ms = 0
+        self._last_report: tuple[int, int] | None = None
+
+    def poll(self, state: State) -> NextExpiry | None:
+        """Return a report on the first call and whenever an expiry time has changed."""
+        # The session expiry is cached, because computing it scans all sessions. Sessions share one
+        # TTL, so the true time can only move later, and an early EXPIRE entry is harmless.
+        if not self._session_expiry_ms:
+            self._session_expiry_ms = state.sessions.next_expiry()
+        times_ms = (self._session_expiry_ms, state.leases.next_expiry())
+        if times_ms == self._last_report:
+            return None
+        self._last_report = times_ms
+        return NextExpiry(
+            cluster_time_ms=min((time_ms for time_ms in times_ms if time_ms), default=0),
+            applied_index=state.applied_index,
+            has_leases=bool(state.leases.by_id),
+        )
 
 
 class EntryQueue:
-    """Append to `waiting`. While `applying` is not None, the first entry is half applied, and
-    nobody else may use the state. `node` and `boot` are this node's."""
+    """Applies committed entries in order. `node` and `boot_id` identify this node's process.
+
+    Attributes:
+        waiting: The entries that are not completely applied yet.
+        applying: The remaining steps of a partially applied entry, or None. While it is set,
+            nothing else may use the state.
+        applied: The recently applied entries, for the `tail` operation.
+        expiry: The source of expiry reports for the consensus actor.
+    """
 
     def __init__(
-        self, state: State, commits: CommitScheduler, counters: Counters, node: str, boot: int
+        self, state: State, commits: CommitScheduler, counters: Counters, node: str, boot_id: int
     ) -> None:
-        self.waiting: deque[tuple[int, Entry, EntryTimes]] = deque()  # with their arrival in us
+        self.waiting: deque[QueuedEntry] = deque()
         self.applying: Steps[EntryResults] | None = None
         self.applied = AppliedEntries(state.limits, state.applied_index)
-        self.expiry = ExpiryReports()
+        self.expiry = ExpiryReporter()
         self._state = state
         self._applier = Applier(state)
         self._commits = commits
         self._counters = counters
         self._node = node
-        self._boot = boot
+        self._boot_id = boot_id
+
+    def add(self, msg: Apply, now_us: int) -> None:
+        """Queue newly committed entries."""
+        for entry, times in zip(msg.entries, msg.times or repeat(EntryTimes()), strict=False):
+            self.waiting.append(QueuedEntry(entry, times, now_us))
 
     def replace_state(self, state: State) -> None:
-        """Go on with the state of a snapshot."""
+        """Switch to the state of an installed snapshot."""
         self._state = state
         self._applier = Applier(state)
-        self.expiry = ExpiryReports()
-        self.applied.begin(state.applied_index)
+        self.expiry = ExpiryReporter()
+        self.applied.reset(state.applied_index)
+
+    def can_apply(self) -> bool:
+        """Return whether an entry is waiting and the state may be modified."""
+        return bool(self.waiting) and self._commits.has_capacity and self._state.is_loaded
 
     def apply(self, now_us: int, out: Outbox) -> int:
-        """Apply entries. If this node proposed one, its results go to the gateway. Returns when the
-        state machine must do its chores at the latest, in us."""
+        """Apply entries until the queue is empty or the turn's budget is spent.
+
+        Args:
+            now_us: The current time.
+            out: Receives the responses to this node's own proposals, and state hashes.
+
+        Returns:
+            The time by which the actor needs its next turn, in microseconds.
+        """
         state = self._state
-        applier = self._applier
-        waiting = self.waiting
-        commits = self._commits
-        counts = self._counters.counts
-        end_us = state.budget.spent_us + TURN_WORK_US
+        limit_us = state.budget.spent_us + TURN_WORK_US
         deadline = NEVER_US
-        while (
-            waiting and state.budget.spent_us < end_us and commits.has_capacity and state.is_loaded
-        ):
-            taken_us, entry, times = waiting[0]
+        while self.can_apply() and state.budget.spent_us < limit_us:
+            entry = self.waiting[0].entry
             if entry.index <= state.applied_index:
-                waiting.popleft()  # a snapshot contained it
+                # An installed snapshot already includes this entry.
+                self.waiting.popleft()
                 continue
             if self.applying is None:
-                self.applying = applier.apply_in_steps(entry)
+                self.applying = self._applier.apply_in_steps(entry)
             else:
-                end_us = 0  # reads and jobs have waited, so no further entry begins
+                # This entry has blocked reads and jobs for a whole turn, so let them run next.
+                limit_us = 0
             try:
                 next(self.applying)
-            except StopIteration as end:
-                outcome: EntryResults = end.value
+            except StopIteration as stop:
+                results: EntryResults = stop.value
             else:
                 return 0
             self.applying = None
-            waiting.popleft()
-            size = len(entry.payload) + applier.take_expanded_bytes()
-            commits.add(size + (outcome.commands or 1) * COMMAND_BYTES, now_us)
-            counts["entries"] += 1
-            counts["commands"] += outcome.commands
-            self.applied.add(entry, outcome, times, taken_us, now_us)
-            if outcome.node == self._node and outcome.boot_id == self._boot:
-                out.append(
-                    (
-                        GATEWAY,
-                        Applied(
-                            batch=outcome.batch, responses=outcome.responses, received_us=taken_us
-                        ),
-                    )
-                )
-            elif outcome is not NO_RESULTS:
-                counts["entries_of_other_origins"] += 1
-            elif entry.kind == EntryKind.EXPIRE:
-                self.expiry = ExpiryReports()  # the leader waits for a report after each TICK
-            if state_hash := state.hash_to_compare():
-                out.append((Local.CONSENSUS, StateHashed(*state_hash)))
-            is_urgent = waiting or entry.kind != _COMMANDS or not commits.has_capacity
-            deadline = min(deadline, 0 if is_urgent else now_us + 2 * TURN_WORK_US)
+            self._finish_entry(self.waiting.popleft(), results, now_us, out)
+            if self.waiting or entry.kind != EntryKind.COMMANDS or not self._commits.has_capacity:
+                deadline = 0
+            else:
+                deadline = min(deadline, now_us + _MAINTENANCE_DELAY_US)
         return deadline
+
+    def _finish_entry(
+        self, item: QueuedEntry, results: EntryResults, now_us: int, out: Outbox
+    ) -> None:
+        size = len(item.entry.payload) + self._applier.take_expanded_bytes()
+        self._commits.add(size + (results.commands or 1) * COMMAND_BYTES, now_us)
+        counts = self._counters.counts
+        counts["entries"] += 1
+        counts["commands"] += results.commands
+        self.applied.add(item.entry, results, item.times, item.queued_us, now_us)
+        if results.node == self._node and results.boot_id == self._boot_id:
+            msg = Applied(
+                batch=results.batch, responses=results.responses, received_us=item.queued_us
+            )
+            out.append((GATEWAY, msg))
+        elif results is not NO_RESULTS:
+            counts["entries_of_other_origins"] += 1
+        elif item.entry.kind == EntryKind.EXPIRE:
+            # The leader waits for a fresh report after each EXPIRE entry.
+            self.expiry = ExpiryReporter()
+        if index_and_hash := self._state.hash_to_compare():
+            out.append((Local.CONSENSUS, StateHashed(*index_and_hash)))

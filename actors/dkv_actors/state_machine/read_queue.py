@@ -1,223 +1,298 @@
-"""The one place where reads wait: for their index, for their turn, and for a client that is slow.
+"""Queues reads until their read index is applied, and serves them fairly and with backpressure.
 
-A request of 60 bytes may have an answer of a megabyte, and nobody knows before it is read. So a
-read begins only while its connection has few unsent bytes (`UnsentResponses`), and an answer's size counts
-as work of the turn.
+Backpressure: a 60-byte request can have a one-megabyte response, and the size is unknown in
+advance. A read therefore starts only while its connection has little unsent data, and the response
+size is charged to the work budget.
 
-Each connection has a queue for each kind of read. Users take turns, and so do the queues of a user.
-So a read waits for one step of other users, and a get does not wait for a count of its own
-connection. Gets are answered here. Every other queue is a job of the runner while it can go on.
+Fairness: each connection has one queue per operation type, so a get never waits behind a slow list.
+Users are served round-robin, and so are the queues of one user. Gets at the current revision are
+served directly. Every other queue runs as a `JobRunner` job while it can make progress.
 
-A read that needs several steps collects its answer where `UnsentResponses` does not see it. So only a few
-such reads go on at once. The others drop what their first step has found, and begin again later.
+Memory: a *long read*, which needs several steps, builds up a response that is not yet counted as
+unsent data. Only a few long reads may run at once. The others discard the work of their first step
+and start over when a slot is free.
 """
 
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from itertools import chain, zip_longest
-from typing import Any
+from typing import cast
+
+from msgspec import Struct
 
 from dkv.kv.reads.dispatch import decode_reads, execute_read
 from dkv.kv.reads.get import RESPONSE_BYTES_PER_US, get
+from dkv.kv.reads.txn import Fill
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.limits import MS, NEVER_US
 from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Read, ReadResponse
-from dkv.protocol.ops import Get
+from dkv.protocol.ops import Get, Snapshot
+from dkv.protocol.schema import Operation
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.unsent import UnsentResponses
 
-_SWEEP_US = 20 * MS  # how often to search for passed deadlines, and for clients that have read on
-_REQUEST_US = 10  # of work for each answer, mostly the gateway's
-_LONG_READS_MAX = 64  # that go on at once; of one name a quarter
-_GETS = ""  # the kind of gets from the present state; other kinds are names of operations
+# How often all queues are swept for expired reads and for connections that have drained.
+_SWEEP_INTERVAL_US = 20 * MS
+# The fixed cost of a response, most of which is incurred in the gateway.
+_REQUEST_US = 10
+_MAX_LONG_READS = 64
+_MAX_LONG_READS_PER_USER = _MAX_LONG_READS // 4
 
-# The connection, the kind, and whether it needs an index: serializable reads wait for no entry.
-_Queue = tuple[bytes, str, bool]
-# The index, deadline in us, batch, place in the batch, the unanswered operations, and who asks.
-_Waiting = tuple[int, int, int, int, tuple[Any, ...], Caller]
+
+class _QueueId(Struct, frozen=True, gc=False):
+    """Identifies a queue, and is also the name of its job.
+
+    Attributes:
+        client: The id of the connection.
+        op_type: The type of the operations, or None for gets at the current revision.
+        has_read_index: Keeps serializable reads from queuing behind reads that await an entry.
+    """
+
+    client: bytes
+    op_type: type | None
+    has_read_index: bool
+
+
+class _PendingRead(Struct, gc=False):
+    """A client request that awaits its response.
+
+    Attributes:
+        read_index: The log index that must be applied first.
+        deadline_us: When the request times out.
+        batch: The number of the gateway's `Read` message.
+        batch_index: The request's position in that message.
+        ops: The operations that remain. Only gets at the current revision come in groups.
+        caller: The sender.
+    """
+
+    read_index: int
+    deadline_us: int
+    batch: int
+    batch_index: int
+    ops: tuple[Operation | Fill, ...]
+    caller: Caller
 
 
 class ReadQueue:
-    """`queues` is empty if no read waits. `keep_history` is called while a backup is being read."""
+    """The pending reads of all connections. Responses go to the runner's outbox.
+
+    Args:
+        runner: Provides the state and runs the jobs.
+        unsent: Tracks the unsent response data of each connection.
+        pause_compaction: Called for every part of a backup that is read.
+
+    Attributes:
+        queues: The non-empty queues.
+    """
 
     def __init__(
-        self, runner: JobRunner, unsent: UnsentResponses, keep_history: Callable[[], None]
+        self, runner: JobRunner, unsent: UnsentResponses, pause_compaction: Callable[[], None]
     ) -> None:
         self._runner = runner
         self._unsent = unsent
-        self._keep_history = keep_history
-        self.queues: defaultdict[_Queue, deque[_Waiting]] = defaultdict(deque)
-        # The queues that `serve` looks at, in their order. Full connections wait for `_sweep_us`.
-        self._awake: dict[_Queue, deque[_Waiting]] = {}
-        self._long: dict[_Queue, str] = {}  # those whose read may take several steps, with the name
-        # `State.budget.spent_us` at the last get of each user. Empty unless a turn has left gets waiting.
+        self._pause_compaction = pause_compaction
+        self.queues: defaultdict[_QueueId, deque[_PendingRead]] = defaultdict(deque)
+        # The queues that `serve` examines, in round-robin order. The queues of congested
+        # connections are left out until the next sweep.
+        self._active: dict[_QueueId, deque[_PendingRead]] = {}
+        # The user of each queue that holds a slot for a long read.
+        self._long_reads: dict[_QueueId, str] = {}
+        # The budget total at each user's most recent get. It is kept only while gets are backed up.
         self._last_served: dict[str, int] = {}
-        self._sweep_us = 0
+        self._next_sweep_us = 0
 
     def __len__(self) -> int:
         return sum(map(len, self.queues.values()))
 
     def add(self, msg: Read) -> None:
-        batch = msg.batch
-        index = msg.index
-        reads = msg.reads
-        for place, (client, deadline_us, packed, caller) in enumerate(reads):
-            ops = decode_reads(packed)
-            kind = type(ops[0]).__name__
-            if type(ops[0]) is Get and not ops[0].revision:
-                kind = _GETS
-            queue = client, kind, index > 0
-            waiting = self._awake[queue] = self.queues[queue]
-            waiting.append((index, deadline_us, batch, place, ops, caller))
+        """Queue a batch of reads from the gateway."""
+        for batch_index, read in enumerate(msg.reads):
+            ops = decode_reads(read.ops)
+            op = ops[0]
+            is_current_get = type(op) is Get and not op.revision
+            queue_id = _QueueId(read.client, None if is_current_get else type(op), msg.index > 0)
+            queue = self.queues[queue_id]
+            queue.append(
+                _PendingRead(msg.index, read.deadline_us, msg.batch, batch_index, ops, read.caller)
+            )
+            self._active[queue_id] = queue
 
-    def forget(self, clients: frozenset[bytes]) -> None:
-        """Drop the reads of these connections, without an answer."""
-        for queue in [queue for queue in self.queues if queue[0] in clients]:
-            self.queues.pop(queue).clear()
-            self._runner.cancel(queue)
+    def cancel(self, clients: frozenset[bytes]) -> None:
+        """Drop all reads of the given connections without responding."""
+        for queue_id in list(self.queues):
+            if queue_id.client in clients:
+                self.queues.pop(queue_id).clear()
+                self._runner.cancel(queue_id)
 
-    def serve(self, applied: int) -> int:
-        """Go on with the reads whose index is at most `applied` (-1: the state cannot be read yet).
-        Returns when to call this again at the latest; call it also after each entry."""
+    def serve(self, applied_index: int) -> int:
+        """Serve or schedule the reads that can proceed. Call this whenever entries were applied.
+
+        Args:
+            applied_index: The last applied log index, or -1 if the state cannot be read yet.
+
+        Returns:
+            The time by which to call this method again, in microseconds.
+        """
         runner = self._runner
-        queues = self.queues
-        awake = self._awake
-        if runner.now_us >= self._sweep_us:
-            pause_us = _SWEEP_US + len(queues) * _REQUEST_US  # sweeps never take most of the time
-            self._sweep_us = runner.now_us + pause_us if self._drop_late(applied) else 0
-            awake.update(queues)
-        ready: deque[_Queue] = deque()
-        for queue, reads in list(awake.items()):
-            if reads and reads[0][0] > applied:
+        if runner.now_us >= self._next_sweep_us:
+            self._sweep(applied_index)
+        ready: deque[_QueueId] = deque()
+        for queue_id, queue in list(self._active.items()):
+            if queue and queue[0].read_index > applied_index:
                 continue
-            if not reads or (queue[1] and queue in runner) or self._unsent.is_full(queue[0]):
-                del awake[queue]
-            elif queue[1] == _GETS:
-                ready.append(queue)
+            has_job = queue_id.op_type is not None and queue_id in runner
+            if not queue or has_job or self._unsent.is_full(queue_id.client):
+                del self._active[queue_id]
+            elif queue_id.op_type is None:
+                ready.append(queue_id)
             else:
-                user = self._unsent.principals.get(queue[0], "")
-                runner.start(queue, partial(self._read_in_steps, queue), user)
+                runner.start(queue_id, partial(self._read_in_steps, queue_id), self._user(queue_id))
         if ready:
             if self._last_served:
                 ready = self._interleave_users(ready)
-            self._get(ready, applied)
-        if not ready:
-            self._last_served.clear()
-        return 0 if ready else self._sweep_us if queues else NEVER_US
+            self._serve_gets(ready, applied_index)
+            if ready:
+                return 0
+        self._last_served.clear()
+        return self._next_sweep_us if self.queues else NEVER_US
 
-    def _interleave_users(self, ready: deque[_Queue]) -> deque[_Queue]:
-        """Return each user's first queue, then each one's second, and so on. The user that has
-        waited longest begins, because one large answer can use up a turn."""
-        by_user: defaultdict[str, list[_Queue]] = defaultdict(list)
-        for queue in ready:
-            by_user[self._unsent.principals.get(queue[0], "")].append(queue)
+    def _user(self, queue_id: _QueueId) -> str:
+        return self._unsent.principals.get(queue_id.client, "")
+
+    def _interleave_users(self, ready: deque[_QueueId]) -> deque[_QueueId]:
+        """Order the queues round-robin by user.
+
+        The least recently served user goes first, because one large response can use up a turn.
+        """
+        by_user: defaultdict[str, list[_QueueId]] = defaultdict(list)
+        for queue_id in ready:
+            by_user[self._user(queue_id)].append(queue_id)
         users = sorted(by_user, key=lambda user: self._last_served.get(user, 0))
         rounds = zip_longest(*[by_user[user] for user in users])
         return deque(filter(None, chain.from_iterable(rounds)))
 
-    def _get(self, ready: deque[_Queue], applied: int) -> None:
-        """Answer one request of each queue in turn, until the turn's work is done. Queues that
-        could go on stay in `ready`."""
+    def _serve_gets(self, ready: deque[_QueueId], applied_index: int) -> None:
+        """Serve the queues round-robin within the turn's budget, leaving the backlog in `ready`."""
         state = self._runner.state
-        awake = self._awake
-        end_us = state.budget.spent_us + TURN_WORK_US
-        found: dict[int, tuple[list[int], list[bytes]]] = {}  # places and answers, by batch
-        batch = left = 0
-        while ready and state.budget.spent_us < end_us:
-            queue = ready.popleft()
-            reads = awake.pop(queue)  # to be the last in the next turn
-            index, deadline_us, batch, place, ops, caller = reads.popleft()
-            state.budget.charge(_REQUEST_US)
-            self._last_served[self._unsent.principals.get(queue[0], "")] = state.budget.spent_us
-            answer, left = get(state, ops, caller, end_us)
-            if left:
-                reads.appendleft((index, deadline_us, batch, place, ops[-left:], caller))
-            if not reads:
-                del self.queues[queue]
+        budget = state.budget
+        limit_us = budget.spent_us + TURN_WORK_US
+        # The responses by batch, and then by position in the batch.
+        responses_by_batch: dict[int, dict[int, bytes]] = {}
+        last_batch = 0
+        remaining_gets = 0
+        while ready and budget.spent_us < limit_us:
+            queue_id = ready.popleft()
+            # Removing and reinserting the queue makes it the last one in the next turn.
+            queue = self._active.pop(queue_id)
+            read = queue[0]
+            budget.charge(_REQUEST_US)
+            self._last_served[self._user(queue_id)] = budget.spent_us
+            gets = cast("tuple[Get, ...]", read.ops)
+            response, remaining_gets = get(state, gets, read.caller, limit_us)
+            responses_by_batch.setdefault(read.batch, {})[read.batch_index] = response
+            last_batch = read.batch
+            if remaining_gets:
+                read.ops = gets[-remaining_gets:]
             else:
-                awake[queue] = reads
-                if reads[0][0] <= applied:
-                    ready.append(queue)
-            places, answers = found.setdefault(batch, ([], []))
-            places.append(place)
-            answers.append(answer)
-        for found_batch, (places, answers) in found.items():
-            lacks = left if found_batch == batch else 0
+                queue.popleft()
+            if queue:
+                self._active[queue_id] = queue
+                if queue[0].read_index <= applied_index:
+                    ready.append(queue_id)
+            else:
+                del self.queues[queue_id]
+        for batch, responses in responses_by_batch.items():
             msg = ReadResponse(
-                batch=found_batch,
-                indexes=tuple(places),
-                responses=tuple(answers),
-                applied_index=applied,
-                remaining_gets=lacks,
+                batch=batch,
+                indexes=tuple(responses),
+                responses=tuple(responses.values()),
+                applied_index=applied_index,
+                # Only the request that exhausted the budget can be incomplete.
+                remaining_gets=remaining_gets if batch == last_batch else 0,
             )
             self._runner.out.append((GATEWAY, msg))
 
-    def _read_in_steps(self, queue: _Queue, state: State) -> Job:
-        """Answer the reads of a queue, one after the other, until one has to wait."""
+    def _read_in_steps(self, queue_id: _QueueId, state: State) -> Job:
+        """Serve a queue's reads in order, until the queue is empty or its next read must wait."""
         runner = self._runner
-        reads = self.queues[queue]
-        while reads[0][0] <= state.applied_index and not self._unsent.is_full(queue[0]):
-            _index, _deadline_us, batch, place, ops, caller = reads[0]
-            if queue[1] == "Snapshot":
-                self._keep_history()
-            applied = state.applied_index
-            steps = execute_read(state, ops[0], caller)
+        queue = self.queues[queue_id]
+        while True:
+            read = queue[0]
+            applied_index = state.applied_index
+            if read.read_index > applied_index or self._unsent.is_full(queue_id.client):
+                self._active[queue_id] = queue
+                return
+            if queue_id.op_type is Snapshot:
+                self._pause_compaction()
+            steps = execute_read(state, read.ops[0], read.caller)
             try:
                 next(steps)
-            except StopIteration as end:
-                answer: bytes = end.value
+            except StopIteration as stop:
+                response: bytes = stop.value
             else:
-                if not self._may_be_long(queue):
-                    steps = execute_read(state, ops[0], caller)  # this frees what was found
-                    while not self._may_be_long(queue):
+                if not self._acquire_long_read_slot(queue_id):
+                    # Free the partial result, and poll less often the more jobs there are.
+                    steps.close()
+                    while not self._acquire_long_read_slot(queue_id):
                         yield runner.now_us + len(runner) * STEP_US // 4
                     continue
                 yield None
-                answer = yield from steps
-            self._long.pop(queue, "")
-            state.budget.charge(len(answer) // RESPONSE_BYTES_PER_US)
-            runner.out.append((GATEWAY, ReadResponse(batch, (place,), (answer,), applied)))
-            reads.popleft()
-            if not reads:
-                del self.queues[queue]
+                response = yield from steps
+            self._long_reads.pop(queue_id, None)
+            state.budget.charge(len(response) // RESPONSE_BYTES_PER_US)
+            msg = ReadResponse(read.batch, (read.batch_index,), (response,), applied_index)
+            runner.out.append((GATEWAY, msg))
+            queue.popleft()
+            if not queue:
+                del self.queues[queue_id]
                 return
             yield None
-        self._awake[queue] = reads
 
-    def _may_be_long(self, queue: _Queue) -> bool:
-        """Whether this queue has a place among the long reads, or gets one now."""
-        self._long = {each: name for each, name in self._long.items() if each in self._runner}
-        name = self._unsent.principals.get(queue[0], "")
-        names = list(self._long.values())
-        if len(names) < _LONG_READS_MAX and (not name or names.count(name) < _LONG_READS_MAX // 4):
-            self._long[queue] = name
-        return queue in self._long
+    def _acquire_long_read_slot(self, queue_id: _QueueId) -> bool:
+        """Try to take a slot for a long read, and return whether the queue now holds one."""
+        # Reclaim the slots of cancelled jobs.
+        self._long_reads = {
+            holder: user for holder, user in self._long_reads.items() if holder in self._runner
+        }
+        user = self._user(queue_id)
+        users = list(self._long_reads.values())
+        is_below_user_limit = not user or users.count(user) < _MAX_LONG_READS_PER_USER
+        if len(users) < _MAX_LONG_READS and is_below_user_limit:
+            self._long_reads[queue_id] = user
+        return queue_id in self._long_reads
 
-    def _drop_late(self, applied: int) -> bool:
-        """Tell the gateway of the reads whose deadline has passed. Returns whether all of them
-        fitted into this turn."""
+    def _sweep(self, applied_index: int) -> None:
+        # The interval grows with the number of queues, so that sweeps never dominate the CPU time.
+        interval_us = _SWEEP_INTERVAL_US + len(self.queues) * _REQUEST_US
+        is_complete = self._drop_expired(applied_index)
+        self._next_sweep_us = self._runner.now_us + interval_us if is_complete else 0
+        self._active.update(self.queues)
+
+    def _drop_expired(self, applied_index: int) -> bool:
+        """Report timed-out reads to the gateway. Return False if more may need another turn."""
         runner = self._runner
-        now_us = self._runner.now_us
-        late: defaultdict[int, list[int]] = defaultdict(list)  # places, by batch
-        room = TURN_WORK_US // _REQUEST_US
-        for queue, reads in list(self.queues.items()):
-            if not room or min([read[1] for read in reads]) > now_us:
+        now_us = runner.now_us
+        expired_by_batch: defaultdict[int, list[int]] = defaultdict(list)
+        capacity = TURN_WORK_US // _REQUEST_US
+        for queue_id, queue in list(self.queues.items()):
+            if not capacity or all(read.deadline_us > now_us for read in queue):
                 continue
-            if reads[0][1] <= now_us:
-                runner.cancel(queue)
-            for _ in range(len(reads)):
-                _index, deadline_us, batch, place, _ops, _caller = read = reads.popleft()
-                if deadline_us > now_us or not room:
-                    reads.append(read)
+            if queue[0].deadline_us <= now_us:
+                runner.cancel(queue_id)
+            # Filter in place, because a running job holds a reference to the queue.
+            for _ in range(len(queue)):
+                read = queue.popleft()
+                if read.deadline_us > now_us or not capacity:
+                    queue.append(read)
                 else:
-                    late[batch].append(place)
-                    room -= 1
-            if not reads:
-                del self.queues[queue]
-        for batch, places in late.items():
-            runner.out.append((GATEWAY, ReadResponse(batch, tuple(places), (), applied)))
-        return room > 0
+                    expired_by_batch[read.batch].append(read.batch_index)
+                    capacity -= 1
+            if not queue:
+                del self.queues[queue_id]
+        for batch, indexes in expired_by_batch.items():
+            runner.out.append((GATEWAY, ReadResponse(batch, tuple(indexes), (), applied_index)))
+        return capacity > 0

@@ -1,13 +1,13 @@
-"""Receives a snapshot: the state of another node, in chunks, into a store beside the node's own.
+"""Receives a snapshot, chunk by chunk, into a staging store next to the node's active store.
 
-It knows what has been received, what to ask for next, and whether the snapshot is complete. Any
-other member may take over as the sender in between. If this node restarts, it verifies what is on
-its disk, and continues after that.
+The receiver drives the transfer, so another member can take over as the sender at any time. After a
+restart, the receiver verifies the staging store and resumes where that store ends.
 
-    versions   Arrive in order, each naming the one before it of the same key. They are committed
-               to disk from time to time.
-    the end    Metadata and sessions, both of one entry. The checksums in the metadata must match
-               what was received; otherwise all of it is dropped and requested again.
+A transfer has two phases:
+
+1. The key versions arrive in id order, and are periodically committed to disk.
+2. The metadata and the records (see `dkv.kv.records`) arrive, all as of one log entry. If the
+   checksums in the metadata do not match the received data, the transfer starts over.
 """
 
 from collections.abc import Generator, Iterator
@@ -31,167 +31,193 @@ from dkv.messages.messages import Chunk, ChunkRequest, LogLine
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.state_check import load_keys
 
-RECEIVING = "receiving a snapshot"  # the name of the job
-_NOT_A_CHUNK = (VersionChainError, ValueError, TypeError, LookupError, OverflowError)
-# Versions that compaction deleted leave gaps anywhere in a key's chain. So whether any is missing
-# shows only in the sum at the end.
-_ANY_FLOOR = INT_MAX
-_DAMAGED = (
+RECEIVE_JOB = "receive snapshot"
+_MALFORMED_CHUNK_ERRORS = (VersionChainError, ValueError, TypeError, LookupError, OverflowError)
+# The sender's compacted revision is unknown during the transfer, so any version may have been
+# compacted. A version that is really missing is detected by the id sum at the end.
+_ALL_COMPACTED = INT_MAX
+_CORRUPT_MESSAGE = (
     "the state that this node was receiving failed its checks, and is received again. If this "
     "repeats, check this node's disk, and let another node lead (dkvctl leader transfer)"
 )
-_NO_ROOM = "this node's disk has no room for the state that it must receive: free some"
+_NO_SPACE_MESSAGE = "this node's disk has no room for the state that it must receive: free some"
 
 
 class SnapshotReceiver:
-    """While the job RECEIVING runs, it ignores offers and chunks: the leader repeats its offer.
-    Call `install` in a job of that name. A commit begins after every `staged_bytes`."""
+    """The receiving side of a snapshot transfer, which commits after every `staged_bytes`.
+
+    While the job `RECEIVE_JOB` runs, offers and chunks are ignored. That is safe because the leader
+    repeats its offer, the `InstallSnapshot` message.
+
+    Attributes:
+        store: The staging store, or None if no transfer is in progress.
+        keys: The indexes over the versions received so far.
+        records: The id and content of each record received so far.
+        waits_for_space: Whether the transfer is paused for lack of disk space.
+    """
 
     def __init__(
         self, runner: JobRunner, stores: Stores, counters: Counters, staged_bytes: int
     ) -> None:
         self._runner = runner
         self._stores = stores
-        self._disk = runner.state.meta().disk_id
+        self._disk_id = runner.state.meta().disk_id
         self._counters = counters
         self._staged_bytes = staged_bytes
-        self._begin(stores.staged())
-        runner.start(RECEIVING, self._verify)
+        self._reset(stores.staged())
+        runner.start(RECEIVE_JOB, self._load_staged)
 
-    def _begin(self, store: Store | None) -> None:
+    def _reset(self, store: Store | None) -> None:
         self.store = store
         self.keys = Keys()
         self._checksum = NO_CHECKSUM
-        self._bytes = 0  # since the last commit
+        self._uncommitted_bytes = 0
         self.waits_for_space = False
         self._packed_meta: bytes = b""
-        self._copy = 0
-        self.sessions: list[tuple[int, bytes]] = []
+        self._copy_index = 0
+        self.records: list[tuple[int, bytes]] = []
 
     @property
     def last_id(self) -> int:
-        """The last id that was received."""
+        """The id of the last version received."""
         return self.keys.last_loaded_id
 
-    def _verify(self, _state: State) -> Job:
-        """Verify what was received before a restart. If it is damaged, it is received again."""
+    def _load_staged(self, _state: State) -> Job:
+        """Verify and index a staging store from before a restart, or discard it if it is corrupt."""
         if self.store is None:
             return
         try:
-            yield from self._runner.charge_steps(load_keys(self.store, self.keys, _ANY_FLOOR))
+            yield from self._runner.charge_steps(load_keys(self.store, self.keys, _ALL_COMPACTED))
         except (VersionChainError, FatalError, self.store.errors):
-            self._discard_damaged()
+            self._discard_corrupt()
 
-    def accept_offer(self, base: int) -> None:
-        """Start to receive a snapshot, or continue with one. If there is no store for it yet, a new
-        one is created; `base` becomes part of its name."""
-        if RECEIVING not in self._runner:
+    def accept_offer(self, base_index: int) -> None:
+        """Start or resume a transfer. A new staging store is named after the offer's log index."""
+        if RECEIVE_JOB not in self._runner:
             if self.store is None:
-                self._begin(self._stores.stage(base))
-            self._runner.start(RECEIVING, self._ask)
+                self._reset(self._stores.stage(base_index))
+            self._runner.start(RECEIVE_JOB, self._request_chunk)
 
-    def _ask(self, _state: State) -> Job:
-        """Begin a commit if enough was received. Then ask for the next chunk, if the disk has room.
-        Each offer of the leader checks the room anew. (Nothing else checks the disk now, because
-        the log is not written meanwhile.)"""
+    def _request_chunk(self, _state: State) -> Job:
+        """Commit if enough data has arrived, and request the next chunk if there is disk space.
+
+        The log actor's space check does not run during a transfer, because no entries are written.
+        If space is short, the leader's next offer triggers another attempt.
+        """
         store = self.store
         assert store is not None
-        if self._bytes >= self._staged_bytes:
-            yield from self._until_settled(store)
-            self._bytes = 0
-            store.commit(Meta(self._disk), (), ())
-        # Needed until the next commit: versions, their keys, and both again in the WAL.
-        has_room = self._stores.has_space_for(3 * self._staged_bytes)
+        if self._uncommitted_bytes >= self._staged_bytes:
+            yield from self._wait_for_commit(store)
+            self._uncommitted_bytes = 0
+            store.commit(Meta(self._disk_id), (), ())
+        # The next commit needs space for the versions in both the database and SQLite's WAL.
+        has_space = self._stores.has_space_for(3 * self._staged_bytes)
         out = self._runner.out
-        if has_room:
-            ask = ChunkRequest(self.last_id, self._copy, len(self.sessions), self._checksum)
-            out.append((Local.CONSENSUS, ask))
+        if has_space:
+            request = ChunkRequest(
+                version_id=self.last_id,
+                copy_index=self._copy_index,
+                session_offset=len(self.records),
+                checksum=self._checksum,
+            )
+            out.append((Local.CONSENSUS, request))
         else:
             self._counters.add("snapshot_waits_for_space")
             if not self.waits_for_space:
-                out.append((Local.EVENT_LOOP, LogLine("warning", "snapshot_waits", _NO_ROOM)))
-        self.waits_for_space = not has_room
+                out.append(
+                    (Local.EVENT_LOOP, LogLine("warning", "snapshot_waits", _NO_SPACE_MESSAGE))
+                )
+        self.waits_for_space = not has_space
 
     def receive(self, chunk: Chunk) -> Meta | None:
-        """Keep a chunk. Returns the new state's metadata if the snapshot is complete; else asks for
-        the next chunk. A late chunk, or one that was not asked for, changes nothing."""
-        if self.store is None or chunk.version_id != self.last_id or RECEIVING in self._runner:
+        """Store a chunk and request the next one. Stale and unsolicited chunks are ignored.
+
+        Returns:
+            The snapshot's metadata if the snapshot is now complete, otherwise None.
+        """
+        if self.store is None or chunk.version_id != self.last_id or RECEIVE_JOB in self._runner:
             return None
-        again = chunk.meta != self._packed_meta  # the end begins, or begins with another entry
-        if chunk.session_offset != (0 if again else len(self.sessions)):
+        # Different metadata means that the sender has made a new copy of the records.
+        is_new_copy = chunk.meta != self._packed_meta
+        if chunk.session_offset != (0 if is_new_copy else len(self.records)):
             return None
         parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
         if running_checksum(self._checksum, *parts) != chunk.checksum:
             self._counters.add("chunks_unsound")
             return None
-        before = self.last_id, len(self.sessions)
+        old_position = self.last_id, len(self.records)
         try:
-            meta = self._keep(self.store, chunk, again=again)
-        except _NOT_A_CHUNK:
-            self._discard_damaged()
+            meta = self._store_chunk(self.store, chunk, is_new_copy=is_new_copy)
+        except _MALFORMED_CHUNK_ERRORS:
+            self._discard_corrupt()
             return None
-        if meta is None and before != (self.last_id, len(self.sessions)):
-            self._runner.start(RECEIVING, self._ask)
+        if meta is None and old_position != (self.last_id, len(self.records)):
+            self._runner.start(RECEIVE_JOB, self._request_chunk)
         return meta
 
-    def _keep(self, store: Store, chunk: Chunk, *, again: bool) -> Meta | None:
+    def _store_chunk(self, store: Store, chunk: Chunk, *, is_new_copy: bool) -> Meta | None:
         if chunk.versions:
             versions = unpack_versions(chunk.versions)
-            self.keys.load(versions, _ANY_FLOOR)
+            self.keys.load(versions, _ALL_COMPACTED)
             for version in versions:
                 store.add(version)
-            self._bytes += len(chunk.versions)
-        if again:
-            self._copy = 0
-            self.sessions = []
+            self._uncommitted_bytes += len(chunk.versions)
+        if is_new_copy:
+            self._copy_index = 0
+            self.records = []
         self._checksum = chunk.checksum
         self._packed_meta = chunk.meta
-        self.sessions.extend(chunk.sessions)
+        self.records.extend(chunk.sessions)
         if not chunk.meta:
             return None
-        meta = unpack_meta(chunk.meta, self._disk)
-        self._copy = meta.applied_index
-        return None if chunk.has_more else self._whole(meta)
+        meta = unpack_meta(chunk.meta, self._disk_id)
+        self._copy_index = meta.applied_index
+        return None if chunk.has_more else self._verify_complete(meta)
 
-    def _whole(self, meta: Meta) -> Meta:
-        records = Records(dict(self.sessions))
+    def _verify_complete(self, meta: Meta) -> Meta:
+        records = Records(dict(self.records))
+        # Decode the records now, so that a malformed record fails the transfer and not the node.
         Sessions(self._runner.state.limits, records, meta.last_session_id)
         unpack_gaps(records.get(GAPS_RECORD))
-        Leases(records)  # these raise if a record cannot be read
+        Leases(records)
         if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
             raise ValueError("the checksums differ from those of what was received")
         return meta._replace(purged_id=0)
 
     def install(self, meta: Meta) -> Generator[int, None, State]:
-        """Make the snapshot this node's state and return it; `keys` must be sorted. The commit
-        decides: after it, a restart uses the snapshot."""
+        """Activate the staging store, and return its state.
+
+        This must run within `RECEIVE_JOB`, after `keys` has been sorted. The commit is the atomic
+        switch: once it is durable, a restart uses the snapshot.
+        """
         store = self.store
         keys = self.keys
         old = self._runner.state
         assert store is not None
-        yield from self._until_settled(store)
-        store.commit(meta, self.sessions, ())
-        yield from self._until_settled(store)
+        yield from self._wait_for_commit(store)
+        store.commit(meta, self.records, ())
+        yield from self._wait_for_commit(store)
         self._stores.adopt()
-        self._begin(None)
+        self._reset(None)
         return State(store, old.limits, old.incarnation.bootstrap_id, keys, old.incarnation.gaps)
 
     def discard(self) -> None:
+        """Abort the transfer and delete the staging store."""
         self._stores.discard()
-        self._begin(None)
+        self._reset(None)
 
     def discard_if_overtaken(self) -> None:
-        """Give the snapshot up if the log has brought more than it has."""
+        """Abort the transfer if log replication has advanced the state past the received data."""
         is_overtaken = self.last_id <= self._runner.state.revision * MAX_SUB_REVISIONS
-        if self.store is not None and is_overtaken and RECEIVING not in self._runner:
+        if self.store is not None and is_overtaken and RECEIVE_JOB not in self._runner:
             self.discard()
 
-    def _discard_damaged(self) -> None:
+    def _discard_corrupt(self) -> None:
         self._counters.add("snapshots_damaged")
-        line = LogLine("warning", "snapshot_damaged", _DAMAGED)
+        line = LogLine("warning", "snapshot_damaged", _CORRUPT_MESSAGE)
         self._runner.out.append((Local.EVENT_LOOP, line))
         self.discard()
 
-    def _until_settled(self, store: Store) -> Iterator[int]:
+    def _wait_for_commit(self, store: Store) -> Iterator[int]:
         while not store.poll_commit():
             yield self._runner.now_us + STEP_US

@@ -1,87 +1,109 @@
-"""Reads the state in chunks, for members that need entries which the log no longer has.
+"""Serves snapshot chunks to members that need entries which the log no longer contains.
 
-Versions never change and have the same order on every replica. So the sender does not remember what
-each member has: the member says it in each request, and any replica that has applied as much can
-continue. What does change (metadata and sessions) is copied in the turn that sends the last
-versions. If the sessions do not fit into one chunk, the copy is kept until they are sent.
+Key versions are immutable and have the same order on every replica. The sender therefore does not
+track the progress of a transfer: the receiver states its position in each request, and any replica
+that is far enough ahead can serve the next chunk.
+
+The mutable state, metadata and records (see `dkv.kv.records`), is copied when the last versions are
+sent. If the records need several chunks, the sender keeps that copy until they have all been sent.
 """
 
-from typing import NamedTuple
-
-from msgspec.structs import replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from dkv.kv.snapshot_format import pack_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.version import Version, pack_versions, version_bytes
-from dkv.limits import MAX_SUB_REVISIONS, take_within_size
+from dkv.limits import MAX_SUB_REVISIONS, SECOND, take_within_size
 from dkv.messages.messages import Chunk, ChunkRead, ReadChunk, SessionRecord
 
-TRANSFER_TIMEOUT_US = 5_000_000  # how long such a copy is held after the last request for it
+# A transfer counts as abandoned after this long without a request.
+TRANSFER_TIMEOUT_US = 5 * SECOND
 
 
-class _Copy(NamedTuple):
-    """Metadata and sessions as they were at entry `applied`, for one member."""
+@dataclass
+class _StateCopy:
+    """The metadata and the (id, content) pairs of all records, as of one log entry."""
 
-    applied: int
+    applied_index: int
     packed_meta: bytes
-    sessions: list[tuple[int, bytes]]
-    asked_us: int
+    records: list[tuple[int, bytes]]
+    last_request_us: int
 
 
 class SnapshotSender:
+    """Splits the state into chunks of about `chunk_bytes`."""
+
     def __init__(self, chunk_bytes: int) -> None:
         self._chunk_bytes = chunk_bytes
-        self._copies: dict[str, _Copy] = {}  # by member
+        self._copies_by_member: dict[str, _StateCopy] = {}
 
-    def read_chunk(self, state: State, asked: ReadChunk, now_us: int) -> ChunkRead | None:
-        """The next chunk; None if this replica cannot give one now. The member asks again."""
-        copy = self._copies.get(asked.member)
-        if asked.copy_index and copy is not None and copy.applied == asked.copy_index:
-            return self._rest(asked, copy._replace(asked_us=now_us), ())
-        if asked.version_id // MAX_SUB_REVISIONS > state.revision:
-            return None  # the member has more than this replica
-        found = state.store.scan(asked.version_id, self._chunk_bytes)
-        versions = take_within_size(self._chunk_bytes, found, version_bytes)
-        last = versions[-1].id if versions else asked.version_id
-        if len(versions) < len(found) or state.store.scan(last, 1):
-            return _chunk(asked, 0, versions, (), b"", more=True)
-        self._copies = {
-            n: c for n, c in self._copies.items() if now_us - c.asked_us < TRANSFER_TIMEOUT_US
-        }
-        packed_meta = pack_meta(state, asked.configuration)
-        sessions = state.records.packed()
-        copy = _Copy(state.applied_index, packed_meta, sessions, now_us)
-        # Sessions that the member has are of use only if they are of the same entry.
-        place = asked.session_offset if asked.copy_index == copy.applied else 0
-        return self._rest(replace(asked, session_offset=place), copy, versions)
+    def read_chunk(self, state: State, request: ReadChunk, now_us: int) -> ChunkRead | None:
+        """Return the requested chunk, or None if this replica is behind. The member will retry."""
+        copy = self._copies_by_member.get(request.member)
+        if request.copy_index and copy is not None and copy.applied_index == request.copy_index:
+            copy.last_request_us = now_us
+            return self._read_records(request, copy, request.session_offset, versions=())
+        if request.version_id // MAX_SUB_REVISIONS > state.revision:
+            return None
+        candidates = state.store.scan(request.version_id, self._chunk_bytes)
+        versions = take_within_size(self._chunk_bytes, candidates, version_bytes)
+        last_id = versions[-1].id if versions else request.version_id
+        if len(versions) < len(candidates) or state.store.scan(last_id, 1):
+            return _build_chunk(request, versions, has_more=True)
 
-    def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[Version, ...]) -> ChunkRead:
-        """A chunk of the last versions, if any are left, and as many sessions as fit (at least
-        one)."""
-        room = self._chunk_bytes - sum(map(version_bytes, versions))
-        end = asked.session_offset
-        while end < len(copy.sessions) and (end == asked.session_offset or room > 0):
-            room -= len(copy.sessions[end][1])
-            end += 1
-        if more := end < len(copy.sessions):
-            self._copies[asked.member] = copy
+        self._drop_abandoned_copies(now_us)
+        packed_meta = pack_meta(state, request.configuration)
+        records = state.records.packed()
+        copy = _StateCopy(state.applied_index, packed_meta, records, now_us)
+        # The member can keep the records that it has only if they were copied at the same entry.
+        offset = request.session_offset if request.copy_index == copy.applied_index else 0
+        return self._read_records(request, copy, offset, versions)
+
+    def _drop_abandoned_copies(self, now_us: int) -> None:
+        for member, copy in list(self._copies_by_member.items()):
+            if now_us - copy.last_request_us >= TRANSFER_TIMEOUT_US:
+                del self._copies_by_member[member]
+
+    def _read_records(
+        self, request: ReadChunk, copy: _StateCopy, offset: int, versions: Sequence[Version]
+    ) -> ChunkRead:
+        """Build a chunk from the final versions and as many records as fit, but at least one."""
+        size = sum(map(version_bytes, versions))
+        records = []
+        for record_id, packed in copy.records[offset:]:
+            records.append(SessionRecord(record_id, packed))
+            size += len(packed)
+            if size >= self._chunk_bytes:
+                break
+        has_more = offset + len(records) < len(copy.records)
+        if has_more:
+            self._copies_by_member[request.member] = copy
         else:
-            self._copies.pop(asked.member, None)
-        sessions = tuple(copy.sessions[asked.session_offset : end])
-        return _chunk(asked, asked.session_offset, versions, sessions, copy.packed_meta, more=more)
+            self._copies_by_member.pop(request.member, None)
+        return _build_chunk(request, versions, records, offset, copy.packed_meta, has_more=has_more)
 
 
-def _chunk(
-    asked: ReadChunk,
-    place: int,
-    versions: tuple[Version, ...],
-    sessions: tuple[tuple[int, bytes], ...],
-    packed_meta: bytes,
+def _build_chunk(
+    request: ReadChunk,
+    versions: Sequence[Version],
+    records: Sequence[SessionRecord] = (),
+    record_offset: int = 0,
+    packed_meta: bytes = b"",
     *,
-    more: bool,
+    has_more: bool,
 ) -> ChunkRead:
-    packed = pack_versions(versions) if versions else b""
-    checksum = running_checksum(asked.checksum, asked.version_id, packed, sessions, packed_meta)
-    records = tuple(SessionRecord(*record) for record in sessions)
-    chunk = Chunk(asked.version_id, place, checksum, packed, records, packed_meta, more)
-    return ChunkRead(asked.member, chunk)
+    packed_versions = pack_versions(versions) if versions else b""
+    checksum = running_checksum(
+        request.checksum, request.version_id, packed_versions, records, packed_meta
+    )
+    chunk = Chunk(
+        version_id=request.version_id,
+        session_offset=record_offset,
+        checksum=checksum,
+        versions=packed_versions,
+        sessions=tuple(records),
+        meta=packed_meta,
+        has_more=has_more,
+    )
+    return ChunkRead(request.member, chunk)

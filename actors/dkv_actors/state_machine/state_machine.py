@@ -1,15 +1,16 @@
-"""The state machine actor: applies committed entries to the state, and answers reads from it.
+"""The state machine actor, which applies committed log entries and serves reads.
 
-It knows nothing of Raft: every entry that it gets is committed, and saved in this node's log. This
-file passes letters to the parts beside it, and replaces the state when a snapshot is complete.
+It is independent of Raft: every entry that it receives is committed and already persisted in this
+node's log. This module routes messages to the other components of the package, and swaps the state
+when a snapshot has been received.
 
-A turn handles its letters, applies entries and answers reads. Everything else is a chore, which
-runs at `deadline`; long work is a job (`runner.py`). An entry may take several turns. Then nothing
-else uses the state until it has ended, so nobody sees half a revision or half an entry.
+In each turn, meaning one call of `handle`, the actor processes its messages, applies entries and
+serves reads. Periodic maintenance runs only when `deadline` is reached, and long work runs in
+background jobs. A large entry can take several turns to apply. Reads, maintenance and jobs pause
+during that time, so that they never observe a partially applied entry.
 """
 
 from functools import partial
-from itertools import repeat
 from typing import Any
 
 from dkv.counters import Counters
@@ -44,7 +45,7 @@ from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.quota import Quota
 from dkv_actors.state_machine.read_queue import ReadQueue
-from dkv_actors.state_machine.snapshot_receiver import RECEIVING, SnapshotReceiver
+from dkv_actors.state_machine.snapshot_receiver import RECEIVE_JOB, SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.state_machine.watches import Watches
@@ -52,6 +53,18 @@ from dkv_actors.unsent import UnsentResponses
 
 
 class StateMachine:
+    """The actor that owns a replica's `State`. See `dkv_actors.actor` for the interface.
+
+    Args:
+        state: The state, as opened from disk.
+        stores: Manages the stores of the data directory, for receiving snapshots.
+        node: This node's name.
+        boot_id: The random id of this run of the node's process.
+        counters: Receives the actor's metrics.
+        policy: The settings for auto-compaction and the quota. By default both are disabled.
+        sizes: The amount of work per step of a job.
+    """
+
     name = Local.MACHINE
 
     def __init__(
@@ -59,19 +72,22 @@ class StateMachine:
         state: State,
         stores: Stores,
         node: str,
-        boot: int,
+        boot_id: int,
         counters: Counters,
         policy: RetentionPolicy | None = None,
         sizes: StepSizes = STEP_SIZES,
     ) -> None:
-        policy = policy or RetentionPolicy(0, 0)
+        policy = policy or RetentionPolicy(keep_revisions=0, keep_age_ms=0)
         self.counters = counters
-        self.deadline = 0  # of the chores
-        self.unsent = UnsentResponses()  # the client port keeps it up to date
-        self._runner = runner = JobRunner(state)
-        runner.start("check", self._check)
-        self._commits = commits = CommitScheduler()
-        self._entries = EntryQueue(state, commits, counters, node, boot)
+        self.deadline = 0
+        # The client port keeps this up to date.
+        self.unsent = UnsentResponses()
+        runner = JobRunner(state)
+        runner.start("load state", self._load_state)
+        commits = CommitScheduler()
+        self._runner = runner
+        self._commits = commits
+        self._entries = EntryQueue(state, commits, counters, node, boot_id)
         self.applied_entries = self._entries.applied
         self._quota = Quota(policy.quota)
         self._compactor = Compactor(runner, commits, counters, policy, sizes.compaction_drops)
@@ -79,12 +95,20 @@ class StateMachine:
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
         self._receiver = SnapshotReceiver(runner, stores, counters, sizes.staged_bytes)
-        self._has_reported_id = False
-        self._access: Access | None = None  # as watches and the gateway know it
+        self._has_reported_cluster_id = False
+        # What `_publish_access` last reported.
+        self._published_access: Access | None = None
+        self._published_is_current = False
+        # The access rules count as stale until this index is applied (see `CatchUpTo`).
         self._catch_up_index = INT_MAX
-        self._is_current = False  # as the gateway knows it
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
+        """Process a batch of messages, do one turn's work, and return the messages to send.
+
+        Raises:
+            FatalError: The disk has failed, the state is corrupt or has diverged, or an entry needs
+                a newer release.
+        """
         runner = self._runner
         entries = self._entries
         state = self._runner.state
@@ -95,37 +119,40 @@ class StateMachine:
             for msg in batch:
                 kind = type(msg)
                 if kind is Apply:
-                    times = msg.times or repeat((0, 0))
-                    entries.waiting += zip(repeat(now.us), msg.entries, times, strict=False)
+                    entries.add(msg, now.us)
                 elif kind is Read:
                     self._reads.add(msg)
                 elif kind is AwaitChanges:
                     self._watches.add(msg)
                 elif kind is CancelReads and msg.poll:
-                    self._watches.forget(msg.poll)
+                    self._watches.remove(msg.poll)
                 elif kind is Stop:
                     return self._stop(state, out)
                 else:
-                    self._handle_letter(state, msg)
+                    self._handle_control_message(state, msg)
                     self.deadline = 0
-            is_due = now.us >= self.deadline
-            if is_due:
-                self.deadline = NEVER_US  # each part lowers it, if it needs another turn
-                self._settle(state, out)
+            needs_maintenance = now.us >= self.deadline
+            if needs_maintenance:
+                # Each component below lowers the deadline again if it needs another turn.
+                self.deadline = NEVER_US
+                self._poll_commit(state, out)
             if entries.waiting:
                 self.deadline = min(self.deadline, entries.apply(now.us, out))
                 if state.recorded_changes:
                     self._watches.wake()
             is_current = state.applied_index >= self._catch_up_index
-            if state.access is not self._access or is_current != self._is_current:
-                self._spread_access(state)
+            if (
+                state.access is not self._published_access
+                or is_current != self._published_is_current
+            ):
+                self._publish_access(state)
             if entries.applying is not None:
                 return out
             if self._reads.queues:
-                applied = state.applied_index if state.is_loaded else -1
-                self.deadline = min(self.deadline, self._reads.serve(applied))
-            if is_due:
-                self._do_chores(state, now.us, out)
+                applied_index = state.applied_index if state.is_loaded else -1
+                self.deadline = min(self.deadline, self._reads.serve(applied_index))
+            if needs_maintenance:
+                self._run_maintenance(state, now.us, out)
             if now.us >= runner.deadline:
                 runner.run()
                 self.deadline = min(self.deadline, self._commits.deadline)
@@ -135,35 +162,39 @@ class StateMachine:
             raise runner.state.store.to_fatal_error(error) from error
         return out
 
-    def _spread_access(self, state: State) -> None:
-        if self._access is not None and state.access is not self._access:
-            self._commits.expedite()  # after a crash, `state.db` decides until the log is replayed
+    def _publish_access(self, state: State) -> None:
+        """Notify the gateway and the watches of the access rules, and of whether they are stale."""
+        if self._published_access is not None and state.access is not self._published_access:
+            # After a crash, the rules in state.db are in force until the log has been replayed.
+            self._commits.expedite()
             self.deadline = 0
-        self._access = state.access
-        self._is_current = state.applied_index >= self._catch_up_index
-        # The message goes first, so an earlier one of this turn would arrive later and undo it.
+        self._published_access = state.access
+        self._published_is_current = state.applied_index >= self._catch_up_index
+        # The gateway must get the new rules before this turn's responses, so the message goes
+        # first. An older `AccessChanged` in the outbox would then override it, and is removed.
         out = self._runner.out
-        others = [item for item in out if type(item[1]) is not AccessChanged]
-        out[:] = [(GATEWAY, AccessChanged(state.access, self._is_current)), *others]
+        others = [(recipient, msg) for recipient, msg in out if type(msg) is not AccessChanged]
+        out[:] = [(GATEWAY, AccessChanged(state.access, self._published_is_current)), *others]
         self._watches.check_access()
 
-    def _do_chores(self, state: State, now_us: int, out: Outbox) -> None:
-        """Do what only time or a rare letter brings, and lower `deadline` to the next such time."""
+    def _run_maintenance(self, state: State, now_us: int, out: Outbox) -> None:
+        """Start any compaction or commit that is due, send pending reports, and set `deadline`."""
         if state.is_loaded:
             self._compactor.start_if_due()
-            if expiry := self._entries.expiry.news(state):
+            if expiry := self._entries.expiry.poll(state):
                 out.append((Local.CONSENSUS, expiry))
-        if state.is_bootstrapped and not self._has_reported_id:
-            self._has_reported_id = True
+        if state.is_bootstrapped and not self._has_reported_cluster_id:
+            self._has_reported_cluster_id = True
             out.append((GATEWAY, Identified(state.incarnation.cluster)))
         if now_us >= self._commits.deadline:
             self._commits.begin(state)
             self._receiver.discard_if_overtaken()
-        may_apply = self._entries.waiting and self._commits.has_capacity and state.is_loaded
-        self.deadline = min(self.deadline, 0 if may_apply else self._commits.deadline)
+        self.deadline = (
+            0 if self._entries.can_apply() else min(self.deadline, self._commits.deadline)
+        )
 
-    def _settle(self, state: State, out: Outbox, *, wait: bool = False) -> None:
-        """Report the commit that goes on, if it has ended. With `wait`, wait for that."""
+    def _poll_commit(self, state: State, out: Outbox, *, wait: bool = False) -> None:
+        """Notify consensus if a commit of state.db has completed. `wait` blocks until it has."""
         index = self._commits.poll(state, wait=wait)
         if index is not None:
             self._quota.measure(state, out)
@@ -172,15 +203,17 @@ class StateMachine:
             out.append((Local.CONSENSUS, durable))
 
     def _stop(self, state: State, out: Outbox) -> Outbox:
-        self._settle(state, out, wait=True)
-        if self._entries.applying is None:  # else the next start applies these entries again
+        self._poll_commit(state, out, wait=True)
+        # A partially applied entry must not be committed. The next start replays the log instead.
+        if self._entries.applying is None:
             self._commits.begin(state)
-        self._settle(state, out, wait=True)
+        self._poll_commit(state, out, wait=True)
         state.store.close()
         self.deadline = NEVER_US
         return [*out, (Local.NODE, Stopped(self.name.value))]
 
-    def _check(self, state: State) -> Job:
+    def _load_state(self, state: State) -> Job:
+        """Verify the store and build the key indexes at startup."""
         if not state.is_loaded:
             yield from self._runner.charge_steps(check_store(state.store, state.keys))
             state.mark_loaded()
@@ -189,7 +222,7 @@ class StateMachine:
             if self._quota.is_reached:
                 self._runner.out.append((Local.CONSENSUS, Durable(0, is_full=True)))
 
-    def _handle_letter(self, state: State, msg: Any) -> None:
+    def _handle_control_message(self, state: State, msg: Any) -> None:
         match msg:
             case ReadChunk():
                 self._runner.start(("chunk", msg.member), partial(self._send_chunk, msg))
@@ -198,28 +231,29 @@ class StateMachine:
                     self._receiver.accept_offer(msg.base_index)
             case Chunk():
                 if meta := self._receiver.receive(msg):
-                    self._runner.start(RECEIVING, partial(self._install, meta))
+                    self._runner.start(RECEIVE_JOB, partial(self._install_snapshot, meta))
             case CatchUpTo():
                 self._catch_up_index = msg.index
             case CancelReads():
-                self._reads.forget(msg.clients)
+                self._reads.cancel(msg.clients)
             case StateCommitted():
-                pass  # the chores begin with `_settle`
+                # This message only triggers maintenance, which polls the commit.
+                pass
             case _:
                 raise AssertionError(f"the state machine does not know {msg!r}")
 
-    def _send_chunk(self, asked: ReadChunk, state: State) -> Job:
-        """Send the next chunk of this state to a member, once the startup check has ended."""
+    def _send_chunk(self, request: ReadChunk, state: State) -> Job:
+        """Send a snapshot chunk to a member, once the state is loaded."""
         runner = self._runner
         while not state.is_loaded:
             yield runner.now_us + TURN_WORK_US
         self._compactor.pause()
         state.budget.charge(TURN_WORK_US)
-        if chunk := self._sender.read_chunk(state, asked, runner.now_us):
+        if chunk := self._sender.read_chunk(state, request, runner.now_us):
             runner.out.append((Local.CONSENSUS, chunk))
 
-    def _install(self, meta: Meta, old: State) -> Job:
-        """Replace the state by the snapshot. Uncommitted changes of the old state are dropped."""
+    def _install_snapshot(self, meta: Meta, old: State) -> Job:
+        """Replace the state with the received snapshot, discarding any uncommitted changes."""
         runner = self._runner
         yield from runner.charge_steps(self._receiver.keys.sort())
         if meta.applied_index <= old.applied_index:
@@ -231,21 +265,23 @@ class StateMachine:
         self._entries.replace_state(state)
         self._watches.replace_state(state)
         self.deadline = 0
-        runner.cancel(RECEIVING)
+        runner.cancel(RECEIVE_JOB)
         runner.replace_state(state)
-        self._spread_access(state)
-        runner.start("freeing", lambda _state: runner.charge_steps(old.keys.free()))
-        installed = Installed(
+        self._publish_access(state)
+        runner.start("free old keys", lambda _state: runner.charge_steps(old.keys.free()))
+        msg = Installed(
             meta.applied_index, meta.term, meta.checksum, meta.cluster_time_ms, meta.configuration
         )
-        runner.out += [(Local.CONSENSUS, installed), (GATEWAY, installed)]
+        runner.out += [(Local.CONSENSUS, msg), (GATEWAY, msg)]
 
     def status(self) -> dict[str, Any]:
+        """Return this actor's section of the node's status report."""
         state = self._runner.state
         return {
             "applied": state.applied_index,
             "revision": state.revision,
-            "state_hash": f"{state.recent_hashes[-1]:016x}",  # of `applied`, also within an entry
+            # Unlike `state.state_hash`, this hash is valid while an entry is partially applied.
+            "state_hash": f"{state.recent_hashes[-1]:016x}",
             "sessions": len(state.sessions),
             "keys": len(state.key_index),
             "leases": len(state.leases.by_id),

@@ -1,21 +1,25 @@
-"""Holds the polls of watches until they have events or their time is over.
+"""Holds the long-poll requests of watches until they have events or time out.
 
-A poll is *waiting* if it has seen everything. A change in its range makes it *catch up*: it looks
-for its changes in steps, until it is answered or waits again. Each certificate name has one job for
-that, so the polls of one name cannot keep events from another. Changes that come meanwhile share
-an answer.
+As in etcd, a poll is *synced* if it has seen every change so far. A change in its range makes the
+poll *unsynced*. A background job then searches for its events in steps, until the poll gets a
+response or is synced again. Changes that arrive in the meantime are batched into that response.
+
+Each principal has its own job, so that one principal's watches cannot starve those of another. A
+poll is identified by the batch number that the gateway has given it.
 """
 
-from bisect import bisect_left
+from bisect import bisect_right
 from collections import OrderedDict, deque
 from functools import partial
+from operator import attrgetter
+from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
 from dkv.kv.response import OperationRejectedError, pack_rejection
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.state import State
+from dkv.kv.state import ChangedKey, State
 from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv.messages.address import Local
@@ -25,293 +29,362 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
-# What an answer costs the node, with the poll that follows it. A turn must not make more answers
-# than the gateway can send, or the next polls pile up before the requests of writers.
-_ANSWER_US = 200
+# The cost of a response, including the client's next poll. If a turn produced more responses than
+# the gateway can send, the follow-up polls would pile up in front of write requests.
+_RESPONSE_US = 200
 _BYTES_PER_US = 32
-_SLICES = 16  # of history, that are kept; each takes about as much memory as an answer
+_COMPARISONS_PER_US = 8
+# At least this many recent changes are buffered, which is enough for the largest revision.
+_MIN_RECENT_CHANGES = MAX_SUB_REVISIONS
+# In memory, a cached segment of the history is about as large as one response.
+_SEGMENT_BYTES = WATCH_RESPONSE_BYTES // 4
+_MAX_CACHED_SEGMENTS = 16
+# An unsynced poll may overrun its wait by this much, or a short poll could never catch up.
+_CATCH_UP_GRACE_US = WATCH_MARGIN_MS * MS // 2
 _BATCH_BITS = 64
-_LATE = "this node has more events to tell than it could within the request's time"
-
-_Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
+_OVERLOADED_MESSAGE = "this node has more events to tell than it could within the request's time"
 
 
 class _Poll(WatchPoll):
+    """An authorized poll with its scheduling state.
+
+    Attributes:
+        wait_until_us: When to respond even if there are no events.
+        deadline_us: When the client stops waiting for the response.
+        wake_range: The keys whose changes make the poll unsynced. It contains the watched range.
+        timer: The poll's element in `Watches._timers`, or 0.
+    """
+
     def __init__(self, state: State, msg: AwaitChanges, now_us: int) -> None:
-        self.caller = msg.caller
         (raw_op,) = unpack_fast(msg.read, use_list=False)
-        self.op = ops.Watch.from_wire(raw_op)
-        if denial := state.check_access(self.caller, self.op):
+        op = ops.Watch.from_wire(raw_op)
+        if denial := state.check_access(msg.caller, op):
             raise InvalidRequestError(Code.DENIED, denial.message())
-        super().__init__(state, self.op)
-        wait_ms = 0 if self.has_stale_access_version(state) else msg.wait_ms
+        super().__init__(state, op)
         self.batch = msg.batch
-        self.until_us = now_us + wait_ms * MS
-        self.name = self.caller.name
+        self.caller = msg.caller
+        self.principal = msg.caller.name
+        wait_ms = 0 if self.has_stale_access_version(state) else msg.wait_ms
+        self.wait_until_us = now_us + wait_ms * MS
         self.deadline_us = now_us + msg.ttl_ms * MS
-        self.awaited = self.range  # a change of these keys wakes it
-        self.timer = 0  # its element of `_timers`, if it has one
+        self.wake_range = self.range
+        self.timer = 0
 
 
 class _Group:
-    """The polls of one name that await the same keys, by batch. They are woken together."""
+    """The polls that share a principal and a wake range, by batch number."""
 
     def __init__(self) -> None:
-        self.waiting: dict[int, _Poll] = {}
-        self.behind: OrderedDict[int, _Poll] = OrderedDict()
+        self.synced: dict[int, _Poll] = {}
+        self.unsynced: OrderedDict[int, _Poll] = OrderedDict()
+
+
+class _Segment(NamedTuple):
+    """All changes with `after_id < version_id <= through_id`, in order."""
+
+    after_id: int
+    through_id: int
+    changes: list[ChangedKey]
 
 
 class Watches:
-    """Call `wake` when `State.changed` has changes. The answers go to the runner's outbox."""
+    """The pending polls of all clients. Responses go to the runner's outbox."""
 
     def __init__(self, runner: JobRunner) -> None:
         self._runner = runner
-        self._polls: dict[int, _Poll] = {}  # by batch
-        self._groups: dict[KeyRange, dict[str, _Group]] = {}  # by awaited keys and name
-        self._ranges = RangeIndex()  # the keys of `_groups`
-        self._behind: dict[str, OrderedDict[KeyRange, _Group]] = {}  # by name, for its job
-        self._timers = SortedSet(0)  # when a wait ends, and the batch in the low bits
-        self._timer_us = NEVER_US  # until when the job of the timers sleeps
-        self._recent: _Changes = []  # all changes after the id `_recent_after`
-        self._recent_after = 0
-        self._slices: deque[tuple[int, _Changes, int]] = deque(maxlen=_SLICES)  # between two ids
-        self._was_used = False  # since `_recent` was last shortened
+        self._polls: dict[int, _Poll] = {}
+        # The groups by wake range and principal, and a search index over those ranges.
+        self._groups: dict[KeyRange, dict[str, _Group]] = {}
+        self._ranges = RangeIndex()
+        # Each principal's groups that have unsynced polls, in round-robin order.
+        self._unsynced: dict[str, OrderedDict[KeyRange, _Group]] = {}
+        # A timer is an integer with the expiry time in its high bits and the batch in its low bits.
+        self._timers = SortedSet(0)
+        self._next_timer_us = NEVER_US
+        # This buffer holds every change after `_recent_after_id`.
+        self._recent: list[ChangedKey] = []
+        self._recent_after_id = 0
+        self._had_poll_since_trim = False
+        self._segment_cache: deque[_Segment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
 
     def __len__(self) -> int:
         return len(self._polls)
 
     def add(self, msg: AwaitChanges) -> None:
+        """Register a poll, or reject it immediately if it cannot be served."""
         state = self._runner.state
         if not (state.is_loaded and state.is_bootstrapped):
-            return self._answer(msg.batch, pack_rejection(Code.NOT_READY, 0))
+            self._respond(msg.batch, pack_rejection(Code.NOT_READY, 0))
+            return
         try:
-            poll = self._polls[msg.batch] = _Poll(state, msg, self._runner.now_us)
+            poll = _Poll(state, msg, self._runner.now_us)
         except InvalidRequestError as error:
-            return self._answer(
-                msg.batch, pack_rejection(error.code, state.revision, error.message)
-            )
-        except OperationRejectedError as refused:
-            return self._answer(msg.batch, refused.pack_response(state.revision))
+            self._respond(msg.batch, pack_rejection(error.code, state.revision, error.message))
+        except OperationRejectedError as error:
+            self._respond(msg.batch, error.pack_response(state.revision))
+        else:
+            self._register(state, poll)
+
+    def _register(self, state: State, poll: _Poll) -> None:
+        self._polls[poll.batch] = poll
         if state.recorded_changes is None:
             self._begin_recording(state)
-        self._was_used = True
-        # Without room in the index, any change wakes the poll. A refusal would let one client,
-        # which fills the index, end the watches of others.
+        self._had_poll_since_trim = True
+        # If the range index is full, wake the poll on every change. Rejecting the poll would let a
+        # client that fills the index break the watches of other clients.
         if poll.range not in self._groups and not self._ranges.add(poll.range):
-            poll.awaited = ALL_KEYS
+            poll.wake_range = ALL_KEYS
             if ALL_KEYS not in self._groups:
                 self._ranges.add(ALL_KEYS)
-        groups = self._groups.setdefault(poll.awaited, {})
-        group = groups.get(poll.name) or groups.setdefault(poll.name, _Group())
+        groups = self._groups.setdefault(poll.wake_range, {})
+        if poll.principal not in groups:
+            groups[poll.principal] = _Group()
+        group = groups[poll.principal]
         if poll.position >= state.last_id:
-            return self._wait(poll, group)
-        group.behind[poll.batch] = poll
-        return self._schedule(poll.name, poll.awaited, group)
+            self._add_synced(poll, group)
+        else:
+            group.unsynced[poll.batch] = poll
+            self._schedule(poll.principal, poll.wake_range, group)
 
-    def forget(self, batch: int) -> None:
-        """Drop a poll, if it has no answer yet."""
+    def remove(self, batch: int) -> None:
+        """Remove a poll, if it is still pending, without responding."""
         poll = self._polls.pop(batch, None)
         if poll is None:
             return
         if poll.timer:
             self._timers.remove(poll.timer)
-        groups = self._groups[poll.awaited]
-        group = groups[poll.name]
-        if group.waiting.pop(batch, None) is None:
-            self._unschedule(poll, group)
-        if not group.waiting and not group.behind:
-            del groups[poll.name]
+        groups = self._groups[poll.wake_range]
+        group = groups[poll.principal]
+        if group.synced.pop(batch, None) is None:
+            self._remove_unsynced(poll, group)
+        if not group.synced and not group.unsynced:
+            del groups[poll.principal]
             if not groups:
-                del self._groups[poll.awaited]
-                self._ranges.remove(poll.awaited)
-
-    def check_access(self) -> None:
-        """Begin to refuse the polls that are not allowed any more, and to answer those that asked
-        to hear of the change."""
-        if self._polls:
-            self._runner.start("access of watches", self._refuse_denied)
-
-    def _refuse_denied(self, state: State) -> Job:
-        end_us = state.budget.spent_us + STEP_US
-        for poll in list(self._polls.values()):
-            state.budget.charge(OPERATION_US)
-            is_allowed = poll.batch in self._polls and self._is_allowed(state, poll)
-            if is_allowed and poll.has_stale_access_version(state):
-                self._answer(poll.batch, poll.pack_response(state, []))
-            if state.budget.spent_us >= end_us:
-                yield None
-                end_us = state.budget.spent_us + STEP_US
-
-    def _is_allowed(self, state: State, poll: _Poll) -> bool:
-        """Whether a poll may be told anything now. If not, it is refused."""
-        if denial := state.check_access(poll.caller, poll.op):
-            self._answer(poll.batch, pack_rejection(Code.DENIED, state.revision, denial.message()))
-        return denial is None
+                del self._groups[poll.wake_range]
+                self._ranges.remove(poll.wake_range)
 
     def replace_state(self, state: State) -> None:
-        """Call this before the runner gets the state of a snapshot. Its changes were never applied
-        here, so the waiting polls must read them from history."""
+        """Switch to a snapshot's state. This must be called before `JobRunner.replace_state`.
+
+        The snapshot's changes were never recorded here, so all polls must read them from the store.
+        """
         self.wake()
-        for keys in self._groups:
-            self._wake_range(keys, self._runner.state.last_id)
+        for key_range in self._groups:
+            self._wake_range(key_range, self._runner.state.last_id)
         self._begin_recording(state)
 
-    def _answer(self, batch: int, answer: bytes) -> None:
-        self.forget(batch)
-        self._runner.state.budget.charge(_ANSWER_US)
-        self._runner.out.append((Local.GATEWAY, ReadResponse(batch, (0,), (answer,))))
+    def _respond(self, batch: int, response: bytes) -> None:
+        self.remove(batch)
+        self._runner.state.budget.charge(_RESPONSE_US)
+        msg = ReadResponse(batch=batch, indexes=(0,), responses=(response,))
+        self._runner.out.append((Local.GATEWAY, msg))
 
-    # -- waiting ---------------------------------------------------------------------------------
+    # -- authorization ---------------------------------------------------------------------------
+    def check_access(self) -> None:
+        """Start reauthorizing all polls, and notifying those that also watch the access rules."""
+        if self._polls:
+            self._runner.start("reauthorize watches", self._reauthorize_all)
+
+    def _reauthorize_all(self, state: State) -> Job:
+        yield_at_us = state.budget.spent_us + STEP_US
+        for poll in list(self._polls.values()):
+            state.budget.charge(OPERATION_US)
+            is_allowed = poll.batch in self._polls and self._authorize(state, poll)
+            if is_allowed and poll.has_stale_access_version(state):
+                self._respond(poll.batch, poll.pack_response(state, []))
+            if state.budget.spent_us >= yield_at_us:
+                yield None
+                yield_at_us = state.budget.spent_us + STEP_US
+
+    def _authorize(self, state: State, poll: _Poll) -> bool:
+        """Return whether a poll is still permitted, and reject the poll if it is not."""
+        if denial := state.check_access(poll.caller, poll.op):
+            self._respond(poll.batch, pack_rejection(Code.DENIED, state.revision, denial.message()))
+        return denial is None
+
+    # -- synced polls ----------------------------------------------------------------------------
     def _begin_recording(self, state: State) -> None:
         state.start_recording()
         self._recent = []
-        self._recent_after = state.last_id
+        self._recent_after_id = state.last_id
 
     def wake(self) -> None:
-        """Take the changes from the state, and wake the polls that wait for them. Memory keeps at
-        least as many as the largest revision has. Without polls, the state stops recording."""
+        """Consume `State.recorded_changes`, and mark the affected polls as unsynced."""
         state = self._runner.state
-        if not state.recorded_changes:
+        changes = state.recorded_changes
+        if not changes:
             return
-        if self._groups:
-            changed = sorted([key for _id, key in state.recorded_changes])
-            for keys in dict.fromkeys(self._ranges.containing(changed)):
-                self._wake_range(keys, state.recorded_changes[0][0] - 1)
-        self._recent += state.recorded_changes
         state.start_recording()
-        if len(self._recent) > 2 * MAX_SUB_REVISIONS:
-            self._recent_after = self._recent[-MAX_SUB_REVISIONS - 1][0]
-            del self._recent[:-MAX_SUB_REVISIONS]
-            if not (self._polls or self._was_used):
-                state.stop_recording()
-                self._recent = []
-            self._was_used = False
+        if self._groups:
+            keys = sorted([change.key for change in changes])
+            for key_range in dict.fromkeys(self._ranges.containing(keys)):
+                self._wake_range(key_range, changes[0].version_id - 1)
+        self._recent += changes
+        if len(self._recent) > 2 * _MIN_RECENT_CHANGES:
+            self._trim_recent(state)
 
-    def _wake_range(self, keys: KeyRange, version_id: int) -> None:
-        """None of these keys has changed up to this id since their polls began to wait."""
-        for name, group in self._groups[keys].items():
-            if group.waiting:
-                for poll in group.waiting.values():
-                    if poll.position < version_id:
-                        poll.position = version_id
-                group.behind.update(group.waiting)
-                group.waiting = {}
-                self._schedule(name, keys, group)
+    def _trim_recent(self, state: State) -> None:
+        self._recent_after_id = self._recent[-_MIN_RECENT_CHANGES - 1].version_id
+        del self._recent[:-_MIN_RECENT_CHANGES]
+        # Writes should not pay for recording while no client watches.
+        if not self._polls and not self._had_poll_since_trim:
+            state.stop_recording()
+            self._recent = []
+        self._had_poll_since_trim = False
 
-    def _wait(self, poll: _Poll, group: _Group) -> None:
-        group.waiting[poll.batch] = poll
+    def _wake_range(self, key_range: KeyRange, synced_id: int) -> None:
+        """Mark a range's synced polls as unsynced. They have missed nothing up to `synced_id`."""
+        for principal, group in self._groups[key_range].items():
+            if group.synced:
+                for poll in group.synced.values():
+                    poll.advance(synced_id)
+                group.unsynced.update(group.synced)
+                group.synced = {}
+                self._schedule(principal, key_range, group)
+
+    def _add_synced(self, poll: _Poll, group: _Group) -> None:
+        group.synced[poll.batch] = poll
         if not poll.timer:
-            poll.timer = poll.until_us << _BATCH_BITS | poll.batch
+            poll.timer = poll.wait_until_us << _BATCH_BITS | poll.batch
             self._timers.add(poll.timer)
-            if poll.until_us < self._timer_us:
-                self._timer_us = poll.until_us
-                self._runner.start("timers of watches", self._end_waits)
+            if poll.wait_until_us < self._next_timer_us:
+                self._next_timer_us = poll.wait_until_us
+                self._runner.start("watch timers", self._run_timers)
 
-    def _end_waits(self, state: State) -> Job:
-        """Answer the waiting polls whose time is over. The others see to that themselves."""
+    def _run_timers(self, state: State) -> Job:
+        """Respond to synced polls whose wait has expired. `_sync_step` handles unsynced polls."""
         while timer := next(self._timers.iter_from(0), 0):
-            self._timer_us, batch = divmod(timer, 1 << _BATCH_BITS)
-            if self._timer_us <= self._runner.now_us:
-                self.wake()
-                poll = self._polls[batch]
-                self._timers.remove(timer)
-                poll.timer = 0
-                is_waiting = batch in self._groups[poll.awaited][poll.name].waiting
-                if is_waiting and self._is_allowed(state, poll):
-                    poll.position = max(poll.position, state.last_id)
-                    self._answer(batch, poll.pack_response(state, []))
-            yield self._timer_us if self._timer_us > self._runner.now_us else None
-        self._timer_us = NEVER_US
+            self._next_timer_us, batch = divmod(timer, 1 << _BATCH_BITS)
+            if self._next_timer_us > self._runner.now_us:
+                yield self._next_timer_us
+                continue
+            self.wake()
+            poll = self._polls[batch]
+            self._timers.remove(timer)
+            poll.timer = 0
+            is_synced = batch in self._groups[poll.wake_range][poll.principal].synced
+            if is_synced and self._authorize(state, poll):
+                poll.advance(state.last_id)
+                self._respond(batch, poll.pack_response(state, []))
+            yield None
+        self._next_timer_us = NEVER_US
 
-    # -- catching up -----------------------------------------------------------------------------
-    def _schedule(self, name: str, keys: KeyRange, group: _Group) -> None:
-        if name not in self._behind:
-            self._behind[name] = OrderedDict()
-            self._runner.start(f"watches of {name}", partial(self._catch_up, name))
-        self._behind[name][keys] = group
+    # -- unsynced polls --------------------------------------------------------------------------
+    def _schedule(self, principal: str, key_range: KeyRange, group: _Group) -> None:
+        if principal not in self._unsynced:
+            self._unsynced[principal] = OrderedDict()
+            self._runner.start(("sync watches", principal), partial(self._sync_polls, principal))
+        self._unsynced[principal][key_range] = group
 
-    def _unschedule(self, poll: _Poll, group: _Group) -> None:
-        del group.behind[poll.batch]
-        if not group.behind:
-            del self._behind[poll.name][poll.awaited]
+    def _remove_unsynced(self, poll: _Poll, group: _Group) -> None:
+        del group.unsynced[poll.batch]
+        if not group.unsynced:
+            del self._unsynced[poll.principal][poll.wake_range]
 
-    def _catch_up(self, name: str, state: State) -> Job:
-        """Groups take turns, so thousands of watchers of one key do not delay other watches."""
-        groups = self._behind[name]
+    def _sync_polls(self, principal: str, state: State) -> Job:
+        """Serve a principal's groups round-robin, so that a hot key cannot delay other watches."""
+        groups = self._unsynced[principal]
         while groups:
             self.wake()
-            keys, group = next(iter(groups.items()))
-            poll = next(iter(group.behind.values()))
-            groups.move_to_end(keys)
-            group.behind.move_to_end(poll.batch)
+            key_range, group = next(iter(groups.items()))
+            poll = next(iter(group.unsynced.values()))
+            groups.move_to_end(key_range)
+            group.unsynced.move_to_end(poll.batch)
             try:
-                if self._is_allowed(state, poll):
-                    self._step(state, poll, group)
-            except OperationRejectedError as refused:
-                self._answer(poll.batch, refused.pack_response(state.revision))
+                if self._authorize(state, poll):
+                    self._sync_step(state, poll, group)
+            except OperationRejectedError as error:
+                self._respond(poll.batch, error.pack_response(state.revision))
             yield None
-        del self._behind[name]
+        del self._unsynced[principal]
 
-    def _step(self, state: State, poll: _Poll, group: _Group) -> None:
+    def _sync_step(self, state: State, poll: _Poll, group: _Group) -> None:
         now_us = self._runner.now_us
-        ids, through = self._find(state, poll)
-        if ids and now_us > poll.deadline_us:  # or all time would go to unwanted answers
-            self._answer(poll.batch, pack_rejection(Code.BUSY, state.revision, _LATE))
+        ids, through_id = self._find_changes(state, poll)
+        if ids and now_us > poll.deadline_us:
+            # Shed the load. Otherwise an overloaded node would spend all its time on responses
+            # that no client is waiting for.
+            self._respond(
+                poll.batch, pack_rejection(Code.BUSY, state.revision, _OVERLOADED_MESSAGE)
+            )
             return
-        events, size = poll.read(state, ids, through)
+        events, size = poll.read(state, ids, through_id)
         state.budget.charge(size // _BYTES_PER_US)
-        has_seen_all = poll.position >= state.last_id
-        extra_us = 0 if has_seen_all else WATCH_MARGIN_MS * MS // 2  # or it would never catch up
-        if events or now_us >= poll.until_us + extra_us:
-            self._answer(poll.batch, poll.pack_response(state, events))
-        elif has_seen_all:
-            self._unschedule(poll, group)
-            self._wait(poll, group)
+        is_synced = poll.position >= state.last_id
+        grace_us = 0 if is_synced else _CATCH_UP_GRACE_US
+        if events or now_us >= poll.wait_until_us + grace_us:
+            self._respond(poll.batch, poll.pack_response(state, events))
+        elif is_synced:
+            self._remove_unsynced(poll, group)
+            self._add_synced(poll, group)
 
-    def _find(self, state: State, poll: _Poll) -> tuple[list[int], int]:
-        """Return the next changes of a poll, and the id up to which there are no others. Raises
-        `OperationRejectedError` if they are compacted."""
+    def _find_changes(self, state: State, poll: _Poll) -> tuple[list[int], int]:
+        """Find a poll's next changes in the cheapest source: the buffer, its keys, or a scan.
+
+        Returns:
+            The version ids of the changes, and the id up to which that list is complete.
+
+        Raises:
+            OperationRejectedError: The changes have been compacted.
+        """
         recent = self._recent
-        is_recent = poll.position >= self._recent_after
-        first = bisect_left(recent, (poll.position + 1,))
-        is_near = is_recent and len(recent) - first <= MAX_DIRECT_LOOKUPS
-        if not is_near and (ids := poll.find_changes_by_key(state)) is not None:
+        is_buffered = poll.position >= self._recent_after_id
+        first = _index_after(recent, poll.position)
+        is_almost_synced = is_buffered and len(recent) - first <= MAX_DIRECT_LOOKUPS
+        if not is_almost_synced and (ids := poll.find_changes_by_key(state)) is not None:
             return ids, state.last_id
-        if is_recent:
-            last = first + MAX_SUB_REVISIONS
-            changes = recent[first:last]
-            through = recent[last][0] - 1 if last < len(recent) else state.last_id
+        if is_buffered:
+            stop = first + _MIN_RECENT_CHANGES
+            changes = recent[first:stop]
+            through_id = recent[stop].version_id - 1 if stop < len(recent) else state.last_id
         elif poll.is_compacted(state, poll.position + 1):
             raise poll.compacted_error(state)
         else:
-            changes, through = self._slice_after(state, poll.position)
-        state.budget.charge(len(changes) // 8)
+            after_id = poll.position
+            segment = self._cached_segment(after_id) or self._read_segment(state, after_id)
+            changes = segment.changes[_index_after(segment.changes, after_id) :]
+            through_id = segment.through_id
+        state.budget.charge(len(changes) // _COMPARISONS_PER_US)
         start, end = poll.range
-        ids = [version_id for version_id, key in changes if start <= key and (not end or key < end)]
-        # A recent change is told even after a compaction, if this replica has not deleted it yet.
+        ids = [
+            change.version_id
+            for change in changes
+            if start <= change.key and (not end or change.key < end)
+        ]
+        # A buffered change is delivered even after a compaction, unless it may have been purged.
         if ids and ids[0] <= state.purging_id and poll.is_compacted(state, ids[0]):
             raise poll.compacted_error(state)
-        return ids, through
+        return ids, through_id
 
-    def _slice_after(self, state: State, after: int) -> tuple[_Changes, int]:
-        """Return the next changes, and the id before the one after them. When a node dies,
-        thousands of polls come here, so they share what was read."""
-        for first, changes, through in self._slices:
-            if first <= after < through:
-                return changes[bisect_left(changes, (after + 1,)) :], through
-        return self._read_history(state, after)
+    def _cached_segment(self, after_id: int) -> _Segment | None:
+        for segment in self._segment_cache:
+            if segment.after_id <= after_id < segment.through_id:
+                return segment
+        return None
 
-    def _read_history(self, state: State, after: int) -> tuple[_Changes, int]:
-        """Read a slice. All polls that are in it and want none of its changes move on at once."""
-        size = WATCH_RESPONSE_BYTES // 4
-        changes = [(version.id, version.key) for version in state.store.scan(after, size)]
-        following = changes and state.store.scan(changes[-1][0], 1)
-        through = following[0].id - 1 if following else state.last_id
-        keys = sorted([key for _id, key in changes])
-        among = [poll for poll in self._polls.values() if after <= poll.position < through]
-        for poll in among:
+    def _read_segment(self, state: State, after_id: int) -> _Segment:
+        """Read the next segment of the history from the store.
+
+        When another node fails, thousands of watches move here and need the same history. The
+        segment is therefore cached, and all polls for which it has no events skip it right away.
+        """
+        versions = state.store.scan(after_id, _SEGMENT_BYTES)
+        next_versions = state.store.scan(versions[-1].id, 1) if versions else []
+        through_id = next_versions[0].id - 1 if next_versions else state.last_id
+        keys = sorted([version.key for version in versions])
+        polls = [poll for poll in self._polls.values() if after_id <= poll.position < through_id]
+        for poll in polls:
             if not contains_any(poll.range, keys):
-                poll.position = through
-        state.budget.charge(size // _BYTES_PER_US + len(self._polls) // 8 + len(among))
-        self._slices.appendleft((after, changes, through))
-        return changes, through
+                poll.advance(through_id)
+        state.budget.charge(
+            _SEGMENT_BYTES // _BYTES_PER_US + len(self._polls) // _COMPARISONS_PER_US + len(polls)
+        )
+        changes = [ChangedKey(version.id, version.key) for version in versions]
+        segment = _Segment(after_id, through_id, changes)
+        self._segment_cache.appendleft(segment)
+        return segment
+
+
+def _index_after(changes: list[ChangedKey], version_id: int) -> int:
+    """Return the index of the first change whose id is greater than `version_id`."""
+    return bisect_right(changes, version_id, key=attrgetter("version_id"))

@@ -1,32 +1,46 @@
-"""The entries that this node has applied last, and what `tail` says about them.
+"""A buffer of recently applied log entries, and their summaries for the `tail` operation.
 
-Keeping an entry costs a few references. It is only read when somebody asks. A description never
-contains the value of a key, and names only operations of the table.
+Buffering an entry only stores references. The entry is decoded when a client requests it. Summaries
+never contain values, or operation names other than the known ones. Because the log can contain
+malformed operations, this module inspects them in their raw form.
 """
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple, NotRequired, TypedDict
+
+from msgspec import Struct
 
 from dkv.errors import Code
 from dkv.kv.apply import EntryResults
 from dkv.kv.response import unpack_response
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import KIND_LABELS, Entry, read_batch
+from dkv.messages.entries import KIND_LABELS, Entry, Request, read_batch
 from dkv.messages.messages import EntryTimes
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import UNKNOWN, operation_name
-from dkv.protocol.schema import Operation
+from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import READS, read_txn
 from dkv.protocol.validation import Validator
 
-_OBJECT_BYTES = 128  # about the memory of a small object; an entry keeps six, each command one
+# Estimates of the memory that Python objects take in addition to payloads and responses.
+_ENTRY_OVERHEAD_BYTES = 768
+_COMMAND_OVERHEAD_BYTES = 128
+# One query decodes only a small part of the buffer, to avoid blocking the event loop.
+_MAX_BYTES_PER_QUERY = TAIL_HISTORY_BYTES // 64
 
 
 class TailQuery(NamedTuple):
-    """Asks for at most `limit` entries after `after`. With `prefix` or `author` (empty: any), only
-    for the commands that match. `brief` leaves the commands out."""
+    """The parameters of a `tail` request.
+
+    Attributes:
+        after: The log index after which to start.
+        limit: The maximum number of entries to examine.
+        prefix: If not empty, only operations on keys with this prefix match.
+        author: If not empty, only operations by this principal match.
+        brief: Whether to omit the list of operations.
+    """
 
     after: int
     limit: int
@@ -35,108 +49,182 @@ class TailQuery(NamedTuple):
     brief: bool
 
 
+class CommandSummary(NamedTuple):
+    """One operation and its outcome. The field order is part of the client protocol."""
+
+    op: str
+    key: bytes
+    author: str
+    revision: int
+    value_bytes: int
+    session: int
+    code: str
+
+
+class EntrySummary(TypedDict):
+    """One item of a `tail` response (see docs/protocol.md).
+
+    `proposed` and `received` are Unix times in milliseconds. The durations are measured from
+    `received`, and are None if this node does not know when it received the entry.
+    """
+
+    index: int
+    term: int
+    kind: str
+    origin: str
+    bytes: int
+    proposed: int
+    received: int | None
+    saved_us: int | None
+    committed_us: int | None
+    applied_us: int | None
+    count: int
+    commands: NotRequired[list[CommandSummary]]
+
+
+class _OperationInfo(NamedTuple):
+    name: str
+    key: bytes = b""
+    value_bytes: int = 0
+
+
+class _BufferedEntry(Struct, frozen=True, gc=False):
+    entry: Entry
+    results: EntryResults
+    times: EntryTimes
+    committed_us: int
+    applied_us: int
+    size_bytes: int
+
+
 class AppliedEntries:
-    """Holds the entries from `first` to `last`, as many as fit into TAIL_HISTORY_BYTES. The state
-    machine adds them; the gateway reads them."""
+    """The most recently applied entries, up to `TAIL_HISTORY_BYTES` in total.
 
-    def __init__(self, limits: ClusterLimits, applied: int) -> None:
-        self._checker = Validator(limits, INT_MAX)
-        self._key_bytes_max = limits.key_bytes_max
-        # By index: size, entry, results, times at consensus, when it was committed and applied.
-        self._kept: dict[int, tuple[int, Entry, EntryResults, EntryTimes, int, int]] = {}
-        self.begin(applied)
+    Attributes:
+        first: The index of the oldest buffered entry.
+        last: The index of the last applied entry.
+    """
 
-    def begin(self, applied: int) -> None:
-        """Forget all entries. The next one follows `applied`."""
-        self.first = applied + 1
-        self.last = applied
-        self._bytes = 0
-        self._kept.clear()
+    def __init__(self, limits: ClusterLimits, applied_index: int) -> None:
+        self._validator = Validator(limits, INT_MAX)
+        self._max_key_bytes = limits.key_bytes_max
+        self._by_index: dict[int, _BufferedEntry] = {}
+        self.reset(applied_index)
+
+    def reset(self, applied_index: int) -> None:
+        """Empty the buffer. The next entry added must follow `applied_index`."""
+        self.first = applied_index + 1
+        self.last = applied_index
+        self._size_bytes = 0
+        self._by_index.clear()
 
     def add(
-        self, entry: Entry, results: EntryResults, times: EntryTimes, taken_us: int, now_us: int
+        self, entry: Entry, results: EntryResults, times: EntryTimes, committed_us: int, now_us: int
     ) -> None:
-        """Keep the entry that was applied at `now_us`. It was handed over at `taken_us`."""
+        """Buffer the entry that was just applied, evicting the oldest entries if necessary.
+
+        Args:
+            entry: The entry that follows `last`.
+            results: The outcome of applying the entry.
+            times: When this node received and persisted the entry.
+            committed_us: When the entry reached the state machine, on the monotonic clock.
+            now_us: The current time on the same clock.
+        """
         size = len(entry.payload) + sum(map(len, results.responses))
-        size += (6 + results.commands) * _OBJECT_BYTES
-        self._kept[entry.index] = size, entry, results, times, taken_us, now_us
+        size += _ENTRY_OVERHEAD_BYTES + results.commands * _COMMAND_OVERHEAD_BYTES
+        self._by_index[entry.index] = _BufferedEntry(
+            entry, results, times, committed_us, now_us, size
+        )
         self.last = entry.index
-        self._bytes += size
-        while self._bytes > TAIL_HISTORY_BYTES and self.first < self.last:
-            self._bytes -= self._kept.pop(self.first)[0]
+        self._size_bytes += size
+        while self._size_bytes > TAIL_HISTORY_BYTES and self.first < self.last:
+            self._size_bytes -= self._by_index.pop(self.first).size_bytes
             self.first += 1
 
-    def describe(self, query: TailQuery, now: Instant) -> tuple[list[dict[str, Any]], int]:
-        """Return the `items` of an answer (docs/protocol.md), and the last entry that was looked
-        at. It looks at a small part of all, so that the turn is short, but at whole entries."""
+    def describe(self, query: TailQuery, now: Instant) -> tuple[list[EntrySummary], int]:
+        """Summarize the next entries that match a query.
+
+        Args:
+            query: The start index and the filters.
+            now: The current time, for converting monotonic timestamps to Unix time.
+
+        Returns:
+            The summaries, and the index of the last entry examined, whether or not it matched.
+        """
         index = max(query.after, self.first - 1)
-        end = index + query.limit
-        room = TAIL_HISTORY_BYTES // 64
-        items = []
-        while index < end and room > 0 and (kept := self._kept.get(index + 1)):
-            size, entry, results, (received_us, saved_us), committed_us, applied_us = kept
-            index = index + 1
-            room = room - size
-            is_filtered = bool(query.prefix or query.author)
-            commands = (
-                [*self._commands(entry, results, query)] if is_filtered or not query.brief else []
-            )
+        last_index = min(index + query.limit, self.last)
+        is_filtered = bool(query.prefix or query.author)
+        size = 0
+        summaries = []
+        while index < last_index and size < _MAX_BYTES_PER_QUERY:
+            index += 1
+            item = self._by_index[index]
+            size += item.size_bytes
+            commands = []
+            if is_filtered or not query.brief:
+                commands = list(self._matching_commands(item, query))
             if is_filtered and not commands:
                 continue
-            item: dict[str, Any] = {
-                "index": index,
-                "term": entry.term,
-                "kind": KIND_LABELS[entry.kind],
-                "origin": results.node,
-                "bytes": len(entry.payload),
-                "proposed": entry.wall_ms,
-                "received": now.wall_ms - (now.us - received_us) // MS if received_us else None,
-                "saved_us": saved_us - received_us if received_us else None,
-                "committed_us": max(committed_us - received_us, 0) if received_us else None,
-                "applied_us": max(applied_us - received_us, 0) if received_us else None,
-                "count": results.commands,
-            }
+            summary = _summarize_entry(item, now)
             if not query.brief:
-                item["commands"] = commands
-            items.append(item)
-        return items, index
+                summary["commands"] = commands
+            summaries.append(summary)
+        return summaries, index
 
-    def _commands(
-        self, entry: Entry, results: EntryResults, query: TailQuery
-    ) -> Iterator[tuple[Any, ...]]:
-        """(op, key, author, revision, bytes of values, session, code) of each matching command"""
-        requests = read_batch(entry.payload).requests if results.commands else ()
-        for (author, session, _first, _lowest, _digest, raw_ops, *_caller), answer in zip(
-            requests, results.responses, strict=False
-        ):
-            if query.author not in ("", author):
-                continue
-            for op, (revision, code) in zip(raw_ops, _outcomes(raw_ops, answer), strict=False):
-                name, key, size = self._summary(op, query.prefix)
-                if key.startswith(query.prefix):
-                    yield name, key, author, revision, size, session, code
+    def _matching_commands(
+        self, item: _BufferedEntry, query: TailQuery
+    ) -> Iterator[CommandSummary]:
+        requests = read_batch(item.entry.payload).requests if item.results.commands else ()
+        for request, response in zip(requests, item.results.responses, strict=False):
+            if query.author in ("", request.author):
+                yield from self._summarize_request(request, response, query.prefix)
 
-    def _summary(self, op: Any, prefix: bytes) -> tuple[str, bytes, int]:
-        """Name, key and bytes of values. The key of a transaction is the first one that it may
-        change, preferably one with the prefix."""
-        name, key = _subject(op)
-        if name.startswith("access_"):  # it changes no key, so no prefix selects it
-            return name, b"" if prefix else self._access_words(op), 0
-        if name not in ("txn", "read"):
-            return name, key if len(key) <= self._key_bytes_max else b"", _value_bytes(op)
+    def _summarize_request(
+        self, request: Request, packed_response: bytes, prefix: bytes
+    ) -> Iterator[CommandSummary]:
+        response = unpack_response(packed_response)
+        codes = {error.op_index: Code(error.code).name.lower() for error in response.errors}
+        request_code = codes.get(None, "ok")
+        for index, (raw_op, result) in enumerate(zip(request.ops, response.results, strict=False)):
+            info = self._describe_operation(raw_op, prefix)
+            if info.key.startswith(prefix):
+                yield CommandSummary(
+                    op=info.name,
+                    key=info.key,
+                    author=request.author,
+                    revision=_operation_revision(info.name, result, response.revision),
+                    value_bytes=info.value_bytes,
+                    session=request.session,
+                    code=codes.get(index, request_code),
+                )
+
+    def _describe_operation(self, raw_op: RawOp, prefix: bytes) -> _OperationInfo:
+        info = _inspect_raw(raw_op)
+        if info.name.startswith("access_"):
+            # An access change affects no key, so a prefix filter must never match it.
+            return _OperationInfo(info.name, b"" if prefix else self._describe_access(raw_op))
+        if info.name in ("txn", "read"):
+            return self._describe_txn(info.name, body=info.key, prefix=prefix)
+        return info if len(info.key) <= self._max_key_bytes else info._replace(key=b"")
+
+    def _describe_txn(self, name: str, body: bytes, prefix: bytes) -> _OperationInfo:
+        """Describe a transaction by the first key that it may write, preferably under `prefix`."""
         try:
-            txn = read_txn(key, self._checker)
-            parts = [part.to_wire() for part in txn.parts() if isinstance(part, Operation)]
+            txn = read_txn(body, self._validator)
         except InvalidRequestError:
-            parts = []
-        keys = [key for kind, key in map(_subject, parts) if key and kind not in READS]
+            return _OperationInfo(name)
+        parts = [
+            _inspect_raw(part.to_wire()) for part in txn.parts() if isinstance(part, Operation)
+        ]
+        keys = [part.key for part in parts if part.key and part.name not in READS]
         keys.sort(key=lambda key: not key.startswith(prefix))
-        return name, keys[0] if keys else b"", sum(map(_value_bytes, parts))
+        value_bytes = sum(part.value_bytes for part in parts)
+        return _OperationInfo(name, keys[0] if keys else b"", value_bytes)
 
-    def _access_words(self, raw_op: Any) -> bytes:
-        """What a change of access is about, in place of a key: `web write apps/*`, `web`, `on`."""
+    def _describe_access(self, raw_op: RawOp) -> bytes:
+        """Return the text that stands in for an access change's key, such as `web write apps/*`."""
         try:
-            op = self._checker.parse(raw_op)
+            op = self._validator.parse(raw_op)
         except InvalidRequestError:
             return b""
         match op:
@@ -159,34 +247,41 @@ class AppliedEntries:
         return b""
 
 
-def _subject(op: Any) -> tuple[str, bytes]:
-    """The name of an operation, and its key or the start of its range. Invalid operations are in
-    the log, too."""
-    match op:
-        case (name, bytes(key), *_) if operation_name(op) != UNKNOWN:
-            return name, key
-    return operation_name(op), b""
+def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:
+    received_us = item.times.received_us
+    return {
+        "index": item.entry.index,
+        "term": item.entry.term,
+        "kind": KIND_LABELS[item.entry.kind],
+        "origin": item.results.node,
+        "bytes": len(item.entry.payload),
+        "proposed": item.entry.wall_ms,
+        "received": now.wall_ms - (now.us - received_us) // MS if received_us else None,
+        "saved_us": item.times.persisted_us - received_us if received_us else None,
+        "committed_us": max(item.committed_us - received_us, 0) if received_us else None,
+        "applied_us": max(item.applied_us - received_us, 0) if received_us else None,
+        "count": item.results.commands,
+    }
 
 
-def _value_bytes(op: Any) -> int:
-    match op:
-        case ("put", _key, bytes(value), *_):
-            return len(value)
-        case _:
-            return 0
+def _inspect_raw(raw_op: RawOp) -> _OperationInfo:
+    """Describe an unvalidated operation, treating a first argument of type bytes as its key."""
+    name = operation_name(raw_op)
+    key = b""
+    match raw_op:
+        case (_, bytes(first_argument), *_) if name != UNKNOWN:
+            key = first_argument
+    match raw_op:
+        case ("put", _, bytes(value), *_):
+            return _OperationInfo(name, key, len(value))
+    return _OperationInfo(name, key)
 
 
-def _outcomes(raw_ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, str]]:
-    """The revision and code of each command of a request. A change has its own revision, the others
-    that of the whole answer."""
-    errors, revision, results = unpack_response(answer)
-    codes = {error.op_index: Code(error.code).name.lower() for error in errors}
-    for place, (op, result) in enumerate(zip(raw_ops, results, strict=False)):
-        code = codes.get(place) or codes.get(None, "ok")
-        match result:
-            case int(own) if 0 < own <= revision and operation_name(op) in ("put", "delete"):
-                yield own, code
-            case (bool(), tuple(), int(own), *_):
-                yield own, code
-            case _:
-                yield revision, code
+def _operation_revision(name: str, result: object, request_revision: int) -> int:
+    """Return the revision in a put's, delete's or transaction's result, or else the request's."""
+    match result:
+        case int(revision) if name in ("put", "delete") and 0 < revision <= request_revision:
+            return revision
+        case (bool(_succeeded), tuple(_results), int(revision), *_):
+            return revision
+    return request_revision

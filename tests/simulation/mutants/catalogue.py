@@ -534,7 +534,7 @@ CATALOGUE = (
         (
             Edit(
                 state_machine.StateMachine,
-                "_check",
+                "_load_state",
                 "check_store(state.store, state.keys)",
                 "check_store(state.store, type(state.keys)())",
             ),
@@ -669,9 +669,9 @@ CATALOGUE = (
         (
             Edit(
                 EntryQueue,
-                "apply",
-                "outcome.node == self._node and outcome.boot_id == self._boot",
-                "outcome.node == self._node",
+                "_finish_entry",
+                "results.node == self._node and results.boot_id == self._boot_id",
+                "results.node == self._node",
             ),
         ),
     ),
@@ -849,12 +849,12 @@ CATALOGUE = (
             Edit(
                 snapshot_sender.SnapshotSender,
                 "read_chunk",
-                "sessions = state.records.packed()",
-                "sessions = []",
+                "records =  state.records.packed()",
+                "records =  []",
             ),
             Edit(
                 snapshot_receiver.SnapshotReceiver,
-                "_whole",
+                "_verify_complete",
                 "    records = Records",
                 "    meta = meta._replace(record_sum=0)\n    records = Records",
             ),

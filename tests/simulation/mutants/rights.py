@@ -53,7 +53,7 @@ RIGHTS = (
         "watch_outlives_its_grant",
         "A poll that waits is not checked again when grants change.",
         play,
-        (Edit(Watches, "_is_allowed", "state.check_access(poll.caller, poll.op)", "None"),),
+        (Edit(Watches, "_authorize", "state.check_access(poll.caller, poll.op)", "None"),),
     ),
     Mutant(
         "retry_reads_without_a_grant",

@@ -11,8 +11,10 @@ from random import Random
 from typing import Any
 
 from dkv.client import Do
+from dkv.kv.version import last_id_in
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_NAMES, MS, SECOND
 from dkv.messages.address import Local
+from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
@@ -148,7 +150,7 @@ def check_made_anew(seed: int) -> None:
         assert world.call("n1", "members").result["cluster"] == cluster
 
         _make_anew(world, backup, CURRENT_RELEASE)
-        _check_while_forming(world, dice, kept["cursor"])
+        _check_while_forming(world, dice)
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
         new.begin("new")
         assert backup or new.lock.token == token == 2  # revisions begin at 1 again
@@ -162,8 +164,8 @@ def check_made_anew(seed: int) -> None:
         assert not new.lock.lost.is_set()
 
 
-def _check_while_forming(world: World, dice: Random, poll: RawOp) -> None:
-    """Send the old cursor to a node that serves clients, but has not applied OPENED yet."""
+def _check_while_forming(world: World, dice: Random) -> None:
+    """Send an old cursor to a node that serves clients but has not applied BOOTSTRAPPED yet."""
     world.run(dice.randrange(1_000) * MS)
     world.restart(dice.choice(world.names))
     late = dice.choice(world.names)
@@ -172,6 +174,9 @@ def _check_while_forming(world: World, dice: Random, poll: RawOp) -> None:
     world.nodes[late].hosted[Local.MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
+    # A predecessor without a nonce has issued cursors with the bare bootstrap id.
+    cursor = Cursor(world.nodes[late].state.incarnation.bootstrap_id, last_id_in(1))
+    poll = operation("watch", cursor=cursor.pack())
     assert not do(world, late, poll).ok, "a node took the old cursor before it knew its cluster"
 
 

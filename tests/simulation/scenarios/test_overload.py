@@ -105,7 +105,7 @@ def entries_in_memory(node: Node) -> int:
     machine = node.hosted[Local.MACHINE]
     held = [
         *node.raft.tail._entries.values(),
-        *(held[1] for held in machine.actor._entries.waiting),
+        *(item.entry for item in machine.actor._entries.waiting),
     ]
     held += [e for msg in machine.mailbox if isinstance(msg, Apply) for e in msg.entries]
     return sum({entry.index: entry_bytes(entry) for entry in held}.values())

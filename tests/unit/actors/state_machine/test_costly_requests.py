@@ -269,7 +269,7 @@ def test_forgotten_polls_take_no_memory_while_others_keep_the_node_busy() -> Non
         node.ask(batch, "reader", 1 + batch % 2)
     gone = [weakref.ref(node.watches._polls[batch]) for batch in (50, 51)]
     for batch in range(3, 100):
-        node.watches.forget(batch)
+        node.watches.remove(batch)
     assert [poll() for poll in gone] == [None, None]
     assert [*node.turn()] == [2]
 

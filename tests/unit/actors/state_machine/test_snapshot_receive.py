@@ -172,14 +172,14 @@ def test_a_state_that_changes_during_the_last_chunks_makes_them_start_again(
 ) -> None:
     """The sessions need several chunks. The sender has lost its copy, so the head differs."""
     receiver = Receiver(source, reopen().stores)
-    while not receiver.staging.sessions:
+    while not receiver.staging.records:
         assert receiver.go_on(1) is None
     receiver.copying = SnapshotSender(CHUNK_BYTES)
     source.put(b"one more", b"")
     meta = receiver.go_on()
     assert meta is not None
     assert meta.applied_index == source.state.applied_index
-    assert len(receiver.staging.sessions) == len(AUTHORS)
+    assert len(receiver.staging.records) == len(AUTHORS)
 
 
 def damaged(chunk: Chunk) -> Iterator[Chunk]:
@@ -260,4 +260,4 @@ def test_copies_of_sessions_do_not_last(source: Replica) -> None:
     assert ask("n0", 1)
     assert ask("n1", 2)
     assert ask("n7", TRANSFER_TIMEOUT_US + 1)
-    assert [*copier._copies] == ["n1", "n7"]
+    assert [*copier._copies_by_member] == ["n1", "n7"]

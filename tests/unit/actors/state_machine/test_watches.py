@@ -55,7 +55,7 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
             wait_ms = dice.choice((0, 50, 1_000))
             watches.add(AwaitChanges(batch, wait_ms, pack([op]), Caller(dice.choice("ab")), 60_000))
         if asked and dice.random() < 0.5:
-            watches.forget(forgotten := dice.choice([*asked]))
+            watches.remove(forgotten := dice.choice([*asked]))
             del asked[forgotten]
         runner.now_us += 50 * MS
         for _ in range(10):
