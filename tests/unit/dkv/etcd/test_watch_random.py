@@ -106,7 +106,9 @@ class Reader:
             "filters": rng.choice(([], [], [0], [1])),
             **{name: rng.random() < 0.5 for name in ("prev_kv", "progress_notify")},
         }
-        prefixes = {x for x in PREFIXES if self.user and start[:1] <= x <= (end or start)[:1]}
+        prefixes = {
+            prefix for prefix in PREFIXES if self.user and start[:1] <= prefix <= (end or start)[:1]
+        }
         self.pending_creates.append((Watch(request, prefixes), self.store.revision))
         self.stream.send(create_request=request)
 
@@ -155,11 +157,13 @@ class Reader:
             not in request["filters"]
         ]
         pairs = [event["kv"] for event in events]
-        assert [(x["mod_revision"], x["key"], x.get("value")) for x in pairs] == [
+        assert [(pair["mod_revision"], pair["key"], pair.get("value")) for pair in pairs] == [
             (change.revision, change.key, change.value) for change in expected
         ]
         for event, (revision, _key, _value, before) in zip(events, expected, strict=True):
-            assert all(revision <= store.revoked_at.get(x, revision) for x in watch.prefixes)
+            assert all(
+                revision <= store.revoked_at.get(prefix, revision) for prefix in watch.prefixes
+            )
             if "prev_kv" in event or (request["prev_kv"] and revision > store.compacted):
                 assert request["prev_kv"]
                 assert event.get("prev_kv", {}).get("value") == before
