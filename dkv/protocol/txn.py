@@ -131,19 +131,8 @@ class WriteFlags(Struct, frozen=True):
         return self.reads or self.is_heavy
 
 
-def _typed(txn: Any) -> Txn:
-    def convert(op: Any) -> Any:
-        if type(op) is tuple:
-            op = op[1] if op[0] == "txn" else ops.from_wire(op)
-        return _typed(op) if isinstance(op, Txn) else op
-
-    compares = tuple(Compare(*c) if type(c) is tuple else c for c in txn.compares)
-    return Txn(compares, tuple(map(convert, txn.then)), tuple(map(convert, txn.otherwise)))
-
-
 def classify_txn(txn: Txn) -> WriteFlags:
     """Return what a transaction may do."""
-    txn = _typed(txn)
     writes = False
     needs_space = False
     reads = False
@@ -175,7 +164,6 @@ def copies_values(op: Operation) -> bool:
 
 def pack_txn(txn: Txn) -> bytes:
     """Encode a transaction as the `body` of `ops.Txn` or `ops.Read`."""
-    txn = _typed(txn)
     compares = [compare.to_wire() for compare in txn.compares]
     return pack((compares, _branch_to_wire(txn.then), _branch_to_wire(txn.otherwise)))
 
