@@ -750,7 +750,7 @@ class SyncMethods(ABC):
         Args:
             op: The name of an operation in docs/protocol.md.
             timeout: The timeout for this call, in seconds. Default: the client's.
-            **kwargs: The arguments. A transaction's `body` may be a `dkv.protocol.txn.Txn`.
+            **kwargs: The arguments. A transaction's `body` may be a `dkv.protocol.txn.TxnBody`.
 
         Returns:
             The raw result and the revision.

@@ -25,7 +25,7 @@ from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.txn import Compare as ProtocolCompare
-from dkv.protocol.txn import Txn, WriteFlags, classify_txn, pack_txn
+from dkv.protocol.txn import TxnBody, WriteFlags, classify_txn, pack_txn
 
 T = TypeVar("T")
 
@@ -234,13 +234,13 @@ class Do:
     """An operation of a transaction. Its result appears in `Outcome.results`."""
 
     def __init__(
-        self, op: ops.Operation | Txn, parse: Callable[[CallResult], Any] = calls.raw_result
+        self, op: ops.Operation | TxnBody, parse: Callable[[CallResult], Any] = calls.raw_result
     ) -> None:
         self._op = op
         self._parse = parse
 
     def __repr__(self) -> str:
-        return f"Do({self._op})" if isinstance(self._op, Txn) else f"Do{self._op.to_wire()}"
+        return f"Do({self._op})" if isinstance(self._op, TxnBody) else f"Do{self._op.to_wire()}"
 
     @staticmethod
     def put(
@@ -427,7 +427,7 @@ class Do:
             )
             return Outcome(succeeded, results, response.revision)
 
-        body = Txn(
+        body = TxnBody(
             compares=tuple(part for condition in conditions for part in condition._parts()),
             then=tuple(step._op for step in then),
             otherwise=tuple(step._op for step in otherwise),
@@ -447,7 +447,7 @@ def _validate_list(argument: object, element_type: type[T], name: str) -> tuple[
 
 def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
     """Build the call for a `Do.txn`. A read-only transaction bypasses the Raft log."""
-    assert isinstance(transaction._op, Txn)
+    assert isinstance(transaction._op, TxnBody)
     flags = classify_txn(transaction._op)
     body = pack_txn(transaction._op)
 
@@ -470,13 +470,13 @@ def _choose_kind(flags: WriteFlags) -> str:
 
 
 def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[Response]:
-    """Build the call for `Client.request`, encoding the argument `body` if it is a `Txn`."""
+    """Build the call for `Client.request`, encoding the argument `body` if it is a `TxnBody`."""
     body = kwargs.get("body")
-    if isinstance(body, Txn):
+    if isinstance(body, TxnBody):
         kwargs["body"] = pack_txn(body)
     call = calls.execute(op, (), kwargs)
     kind = call.kind
-    if op == "txn" and isinstance(body, Txn):
+    if op == "txn" and isinstance(body, TxnBody):
         kind = _choose_kind(classify_txn(body))
     return CallSpec(call.op, _parse_response, kind=kind, wait_us=call.wait_us, timeout=timeout)
 

@@ -24,7 +24,7 @@ from dkv.protocol import ops
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Operation, OperationKind, Scope
-from dkv.protocol.txn import TARGETS, Compare, Txn
+from dkv.protocol.txn import TARGETS, Compare, TxnBody
 from dkv.security.certificate import CLIENT_ROLES
 
 # What each principal and grant counts toward `MAX_GRANT_BYTES`, in addition to its strings.
@@ -310,7 +310,10 @@ class Access:
         return self.permissions_for(caller) is not None
 
     def check(
-        self, caller: Caller, op: Operation | Txn, leases: Mapping[int, LeaseRecord] = _NO_LEASES
+        self,
+        caller: Caller,
+        op: Operation | TxnBody,
+        leases: Mapping[int, LeaseRecord] = _NO_LEASES,
     ) -> Denial | None:
         """Authorize an operation. The gateway has already checked the caller's role.
 
@@ -338,7 +341,7 @@ class Access:
                 return denial
         return None
 
-    def denial_reason(self, caller: Caller, op: Operation | Txn) -> str:
+    def denial_reason(self, caller: Caller, op: Operation | TxnBody) -> str:
         """Return the message of `check`'s denial, or "" if the operation is permitted."""
         denial = self.check(caller, op)
         return denial.message() if denial else ""

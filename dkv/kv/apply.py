@@ -40,7 +40,7 @@ from dkv.packing import pack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import Txn, read_txn
+from dkv.protocol.txn import TxnBody, read_txn
 from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 
 # The approximate memory overhead of a version that is not yet written to disk.
@@ -109,7 +109,7 @@ class Applier:
             ops.KeepAlive: self._keep_alive,
             ops.CloseSession: self._close_session,
             ops.Renew: self._renew,
-            Txn: self._transact,
+            TxnBody: self._transact,
             **dict.fromkeys((ops.Add, ops.Copy, ops.Grant, ops.Revoke), self._execute_as_txn),
             **dict.fromkeys(get_args(_AccessChange), self._change_access),
             ops.AccessTokenKey: self._set_token_key,
@@ -280,7 +280,7 @@ class Applier:
         self._changed_key_count = 0
         results = []
         errors = []
-        op: Operation | Txn
+        op: Operation | TxnBody
         for index, raw_op in enumerate(raw_ops):
             if budget.spent_us >= self._yield_at_us:
                 yield
@@ -461,16 +461,16 @@ class Applier:
         state.budget.charge(len(access.principals) + len(access.users) + len(access.revoked))
 
     # -- transactions ----------------------------------------------------------------------------
-    def _parse_txn(self, body: bytes) -> Txn:
+    def _parse_txn(self, body: bytes) -> TxnBody:
         txn = read_txn(body, self._state.validator)
         self._state.budget.charge(len(body) // _TXN_BYTES_PARSED_PER_US)
         return txn
 
     def _execute_as_txn(self, op: Operation) -> object:
-        (result,) = self._transact(Txn(compares=(), then=(op,), otherwise=())).results
+        (result,) = self._transact(TxnBody(compares=(), then=(op,), otherwise=())).results
         return result
 
-    def _transact(self, txn: Txn) -> TxnResult:
+    def _transact(self, txn: TxnBody) -> TxnResult:
         state = self._state
         evaluator = TxnEvaluator(state, self._cached_value_prefix, self._caller)
         branch = evaluator.evaluate(txn)

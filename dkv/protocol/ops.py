@@ -63,7 +63,7 @@ _Key = Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.KEY)]
 _RangeStart = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.RANGE)]
 _RangeEnd = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)]
 _LeaseId = Annotated[int, Rules(1, MAX_LEASE_ID, scope=Scope.LEASE)]
-_TxnBody = Annotated[bytes, Rules(0, "request_bytes_max", scope=Scope.BODY)]
+_EncodedTxn = Annotated[bytes, Rules(0, "request_bytes_max", scope=Scope.BODY)]
 _PageToken = Annotated[bytes, Rules(0, 2 * 4096, scope=Scope.NOTHING)]
 _Bytes32 = Annotated[bytes, Rules(32, 32, scope=Scope.NOTHING)]
 _Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
@@ -158,7 +158,7 @@ class Txn(Operation, frozen=True):
 
     kind = replace(_WRITE, returns=_TXN_RESULT, level=TXN_LEVEL)
 
-    body: _TxnBody
+    body: _EncodedTxn
 
 
 @register
@@ -399,7 +399,7 @@ class Read(Operation, frozen=True):
 
     kind = replace(_READ, returns=_TXN_RESULT, level=TXN_LEVEL)
 
-    body: _TxnBody
+    body: _EncodedTxn
     serializable: bool = False
 
 

@@ -79,7 +79,7 @@ class Compare(Struct, frozen=True):
         return fields if self.end is None else (*fields, self.end)
 
 
-class Txn(Struct, frozen=True):
+class TxnBody(Struct, frozen=True):
     """The parsed body of a transaction.
 
     Attributes:
@@ -89,14 +89,14 @@ class Txn(Struct, frozen=True):
     """
 
     compares: tuple[Compare, ...] = ()
-    then: "tuple[Operation | Txn, ...]" = ()
-    otherwise: "tuple[Operation | Txn, ...]" = ()
+    then: "tuple[Operation | TxnBody, ...]" = ()
+    otherwise: "tuple[Operation | TxnBody, ...]" = ()
 
     def parts(self) -> Iterator[Compare | Operation]:
         """Yield the compares and the operations of both branches, flattening nested bodies."""
         yield from self.compares
         for op in self.then + self.otherwise:
-            if isinstance(op, Txn):
+            if isinstance(op, TxnBody):
                 yield from op.parts()
             else:
                 yield op
@@ -131,7 +131,7 @@ class WriteFlags(Struct, frozen=True):
         return self.reads or self.is_heavy
 
 
-def classify_txn(txn: Txn) -> WriteFlags:
+def classify_txn(txn: TxnBody) -> WriteFlags:
     """Return what a transaction may do."""
     writes = False
     needs_space = False
@@ -162,18 +162,18 @@ def copies_values(op: Operation) -> bool:
     return type(op) is ops.Copy or (type(op) is ops.Put and op.keep_value)
 
 
-def pack_txn(txn: Txn) -> bytes:
+def pack_txn(txn: TxnBody) -> bytes:
     """Encode a transaction as the `body` of `ops.Txn` or `ops.Read`."""
     compares = [compare.to_wire() for compare in txn.compares]
     return pack((compares, _branch_to_wire(txn.then), _branch_to_wire(txn.otherwise)))
 
 
-def _branch_to_wire(branch: tuple[Operation | Txn, ...]) -> list[RawOp]:
-    operations = [ops.Txn(pack_txn(op)) if isinstance(op, Txn) else op for op in branch]
+def _branch_to_wire(branch: tuple[Operation | TxnBody, ...]) -> list[RawOp]:
+    operations = [ops.Txn(pack_txn(op)) if isinstance(op, TxnBody) else op for op in branch]
     return [op.to_wire() for op in operations]
 
 
-def read_txn(body: bytes, validator: Validator) -> Txn:
+def read_txn(body: bytes, validator: Validator) -> TxnBody:
     """Parse and validate the body of a transaction.
 
     Args:
@@ -194,19 +194,19 @@ class _Parser:
         self._compare_count = 0
         self._op_count = 0
 
-    def parse(self, body: bytes, depth: int) -> Txn:
+    def parse(self, body: bytes, depth: int) -> TxnBody:
         compares, then, otherwise = _unpack_body(body)
         self._compare_count += len(compares)
         self._op_count += len(then) + len(otherwise)
         if max(self._compare_count, self._op_count) > MAX_TXN_PARTS or depth > MAX_TXN_DEPTH:
             raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE_MESSAGE)
-        return Txn(
+        return TxnBody(
             compares=tuple(map(_parse_compare, compares)),
             then=tuple([self._parse_operation(raw, depth) for raw in then]),
             otherwise=tuple([self._parse_operation(raw, depth) for raw in otherwise]),
         )
 
-    def _parse_operation(self, raw: RawOp, depth: int) -> Operation | Txn:
+    def _parse_operation(self, raw: RawOp, depth: int) -> Operation | TxnBody:
         op = self._validator.parse(raw)
         if type(op) is ops.Txn:
             return self.parse(op.body, depth + 1)

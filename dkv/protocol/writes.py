@@ -10,7 +10,7 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import (
-    Txn,
+    TxnBody,
     WriteFlags,
     classify_txn,
     copies_values,
@@ -76,5 +76,5 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
     return WriteFlags(needs_space=needs_space, revokes=revokes, parts=parts)
 
 
-def _count_deleted_key_bytes(txn: Txn) -> int:
+def _count_deleted_key_bytes(txn: TxnBody) -> int:
     return sum(len(part.key) for part in txn.parts() if isinstance(part, ops.Delete))

@@ -26,7 +26,7 @@ from dkv.etcd.services.watch import watch
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.txn import Compare, Txn
+from dkv.protocol.txn import Compare, TxnBody
 
 _DEFAULT_LEASE_TTL_S = 60  # For requests without a lease, as in etcd.
 _RETRY_S = 0.1
@@ -241,7 +241,7 @@ async def _acquire(
 
 async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _Contender:
     """Create a contender's key, or take over the key of an earlier call with the same lease."""
-    txn = Txn(
+    txn = TxnBody(
         compares=(Compare("created", "=", 0, key),),
         then=(ops.Put(key=key, value=value or b"", lease=lease),),
         otherwise=(ops.Get(key),),
@@ -275,8 +275,8 @@ async def _dequeue(
             is_same_key = Compare("created", "=", contender.create_revision, key)
             has_lost_lease = Compare("lease", "!=", lease, key)
             delete = ops.Delete(key)
-            fallback = Txn(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
-            txn = Txn(compares=(is_unchanged,), then=(delete,), otherwise=(fallback,))
+            fallback = TxnBody(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
+            txn = TxnBody(compares=(is_unchanged,), then=(delete,), otherwise=(fallback,))
             async with call.window(RequestKind.WRITE):
                 await call.kv.request("txn", body=txn)
 
@@ -333,7 +333,7 @@ async def _write_if_created_at(
         Compare("created", "=", max(create_revision, 0), op.key),
         Compare("version", ">", 0, op.key),
     )
-    reply = await call.request("txn", body=Txn(compares=compares, then=(op,), otherwise=()))
+    reply = await call.request("txn", body=TxnBody(compares=compares, then=(op,), otherwise=()))
     return TxnResult(*reply.result)
 
 

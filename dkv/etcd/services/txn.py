@@ -19,7 +19,7 @@ from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
 from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
 from dkv.protocol import ops
-from dkv.protocol.txn import Compare, Txn, classify_txn
+from dkv.protocol.txn import Compare, TxnBody, classify_txn
 
 _TARGETS = {
     pb.Compare.VERSION: "version",
@@ -112,8 +112,8 @@ def _is_serializable(request: pb.TxnRequest) -> bool:
     return bool(all_ops) and all(op.request_range.serializable for op in all_ops)
 
 
-def _translate_txn(request: pb.TxnRequest, max_key_bytes: int) -> Txn:
-    return Txn(
+def _translate_txn(request: pb.TxnRequest, max_key_bytes: int) -> TxnBody:
+    return TxnBody(
         compares=tuple(_translate_compare(compare, max_key_bytes) for compare in request.compare),
         then=tuple(_translate_branch(request.success, max_key_bytes)),
         otherwise=tuple(_translate_branch(request.failure, max_key_bytes)),
@@ -149,7 +149,7 @@ def _get_operand(compare: pb.Compare) -> int | bytes:
 
 def _translate_branch(
     branch: Iterable[pb.RequestOp], max_key_bytes: int
-) -> Iterator[ops.Operation | Txn]:
+) -> Iterator[ops.Operation | TxnBody]:
     """Yield one dkv operation per etcd operation, but skip deletions of empty ranges."""
     for op in branch:
         if op.HasField("request_put"):

@@ -30,7 +30,7 @@ from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Operation
-from dkv.protocol.txn import Txn
+from dkv.protocol.txn import TxnBody
 
 _decode_gets = Decoder(tuple[ops.Get, ...]).decode
 
@@ -47,7 +47,7 @@ def decode_reads(packed: bytes) -> tuple[Operation | Fill, ...]:
     return tuple(map(ops.from_wire, raw_ops))
 
 
-def execute_read(state: State, op: Operation | Txn | Fill, caller: Caller) -> Steps[bytes]:
+def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -> Steps[bytes]:
     """Execute one read, in as many steps as it needs.
 
     Gets at the current revision take the faster path in `dkv.kv.reads.get` instead.
@@ -108,7 +108,7 @@ _SINGLE_STEP_READS: dict[type, Callable[[State, Any], bytes]] = {
 _MULTI_STEP_READS: dict[type, Callable[[State, Any], Steps[bytes]]] = {
     ops.Get: get_at_revision,
     ops.List: list_keys,
-    Txn: execute_read_only_txn,
+    TxnBody: execute_read_only_txn,
     ops.History: read_history,
     ops.Space: read_space_usage,
 }

@@ -24,7 +24,7 @@ from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.txn import Txn, classify_txn, read_txn
+from dkv.protocol.txn import TxnBody, classify_txn, read_txn
 
 # The operation name under which the gateway sends a `Fill`. Clients cannot use it.
 FILL = "fill"
@@ -57,7 +57,7 @@ def get_at_revision(state: State, op: ops.Get) -> Steps[bytes]:
     return pack_response(page.revision, [_to_get_result(page)])
 
 
-def parse_txn(state: State, body: bytes) -> Txn:
+def parse_txn(state: State, body: bytes) -> TxnBody:
     """Parse a transaction with `read_txn`, and charge the work budget."""
     txn = read_txn(body, state.validator)
     state.budget.charge(sum(OPERATION_US for _part in txn.parts()))
@@ -86,7 +86,7 @@ def fill_applied_txn(state: State, fill: Fill, caller: Caller) -> Steps[bytes]:
         raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
 
 
-def execute_read_only_txn(state: State, txn: Txn) -> Steps[bytes]:
+def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
     """Return the serialized response to an authorized transaction that bypasses the log.
 
     Raises:
@@ -100,7 +100,7 @@ def execute_read_only_txn(state: State, txn: Txn) -> Steps[bytes]:
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
 
 
-def _find_reads(txn: Txn, txn_result: object) -> Iterator[_PendingRead]:
+def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_PendingRead]:
     """Yield the reads in the executed branches, given a `BranchResult` or its decoded array.
 
     The result's shape is validated, because after a digest collision a session can return the
@@ -114,7 +114,7 @@ def _find_reads(txn: Txn, txn_result: object) -> Iterator[_PendingRead]:
     if len(results) != len(branch):
         raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE)
     for index, (op, result) in enumerate(zip(branch, results, strict=True)):
-        if isinstance(op, Txn):
+        if isinstance(op, TxnBody):
             yield from _find_reads(op, result)
         elif isinstance(op, ops.Get | ops.List):
             if type(result) is not int or result < 0:

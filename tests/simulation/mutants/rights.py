@@ -5,7 +5,7 @@ from dkv.kv import access
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
-from dkv.protocol.txn import Txn
+from dkv.protocol.txn import TxnBody
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.permissions.play import play
@@ -17,7 +17,7 @@ RIGHTS = (
         "inner_transaction_unchecked",
         "The check of rights does not look into a transaction inside a transaction.",
         play,
-        (Edit(Txn, "parts", "yield from op.parts()", "pass"),),
+        (Edit(TxnBody, "parts", "yield from op.parts()", "pass"),),
     ),
     Mutant(
         "range_without_an_end_allowed",

@@ -21,7 +21,7 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import Put, from_wire, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Argument, OperationKind, RawOp, Scope
-from dkv.protocol.txn import Txn, pack_txn
+from dkv.protocol.txn import TxnBody, pack_txn
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, curve, pair_of, text_of
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -47,7 +47,7 @@ def store_data(node: SharedNode) -> None:
         kv.put(ATTACKER_PREFIX + b"data/", bytes(256 * KIB))
         for batch in range(10):
             keys = [b"%bdata/%d/%d" % (ATTACKER_PREFIX, batch, n) for n in range(_TXN_OPERATIONS)]
-            kv.execute("txn", pack_txn(Txn((), tuple(Put(key, b"v") for key in keys), ())))
+            kv.execute("txn", pack_txn(TxnBody((), tuple(Put(key, b"v") for key in keys), ())))
         if not kv.renew(LEASE):
             kv.execute("grant", LEASE, 3_600_000)
 
@@ -63,7 +63,7 @@ def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
     if argument.scope is Scope.BODY:
         keys = [b"%b0/%d" % (data, n) for n in range(_TXN_OPERATIONS)]
         ops = [("put", key, b"v") if kind.route == "write" else ("get", key) for key in keys]
-        return pack_txn(Txn((), tuple(map(from_wire, ops)), ()))
+        return pack_txn(TxnBody((), tuple(map(from_wire, ops)), ()))
     if argument.name == "to":
         return prefix + b"copy/"
     if argument.name == "end":

@@ -6,7 +6,7 @@ from dkv.limits import MAX_LEASES
 from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.protocol import ops
 from dkv.protocol.ops import operation
-from dkv.protocol.txn import Txn, pack_txn
+from dkv.protocol.txn import TxnBody, pack_txn
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 
@@ -31,7 +31,9 @@ def granted(replica: Replica, author: str, count: int = 1) -> int:
 def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     replica = replica_at(FEATURE_LEVEL_3)
     assert granted(replica, "greedy", HALF - 1) == HALF - 1
-    two = pack_txn(Txn((), (ops.Grant(MAX_LEASES, 5_000), ops.Grant(MAX_LEASES + 1, 5_000)), ()))
+    two = pack_txn(
+        TxnBody((), (ops.Grant(MAX_LEASES, 5_000), ops.Grant(MAX_LEASES + 1, 5_000)), ())
+    )
     assert replica.request(operation("txn", body=two), author="greedy")[0].code == Code.LEASES_FULL
     assert granted(replica, "greedy", 2) == 1
     replica.request(("renew", 1), author="greedy")

@@ -12,7 +12,7 @@ from dkv.kv.access import UNRESTRICTED, _argument_scopes
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import OPERATIONS, from_wire
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
-from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, Txn
+from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, TxnBody
 
 _HARMLESS = {
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
@@ -75,7 +75,7 @@ def parts() -> list[tuple[str, Any]]:
         values = [b"k" if x.type is bytes else 1 for x in OPERATIONS[name].arguments if x.required]
         found += [
             (field, from_wire((name, *values)))
-            for field in Txn.__struct_fields__
+            for field in TxnBody.__struct_fields__
             if field != "compares"
         ]
     return found
@@ -84,7 +84,7 @@ def parts() -> list[tuple[str, Any]]:
 def test_no_part_of_a_transaction_is_open_to_a_name_without_grants() -> None:
     access = UNRESTRICTED.require(True)
     caller = Caller("web")
-    empty = Txn((), (), ())
+    empty = TxnBody((), (), ())
     assert not access.denial_reason(caller, empty)
     for field, part in parts():
         alone = replace(empty, **{field: (part,)})
