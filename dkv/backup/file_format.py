@@ -54,7 +54,7 @@ class BackupError(Misconfigured):
     those that the store had."""
 
 
-class Origin(NamedTuple):
+class BackupHeader(NamedTuple):
     """The cluster and the moment that a backup is of. The field names are the keys in the file.
 
     `index` and `term` are those of the last entry that the store had applied, `revision` is the
@@ -88,27 +88,27 @@ class Origin(NamedTuple):
         return pack(fields)
 
 
-def origin_of(fields: Mapping[str, Any], wall: int = 0) -> Origin:
+def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     """Read an `Origin` from a map: from a node's reply, which lacks `wall`, or from a file's head.
 
     Unknown fields come from a newer version and are ignored. Unknown limits are an error, because
     limits decide what a command means. Raises KeyError, TypeError or ValueError."""
     known: dict[str, Any] = {"wall": wall}
-    known |= {name: fields[name] for name in Origin._fields if name in fields}
+    known |= {name: fields[name] for name in BackupHeader._fields if name in fields}
     limits = dict(fields["limits"])
     limits.pop(ACCESS_LIMIT, None)
     known["limits"] = ClusterLimits(**limits)
     known["leases"] = tuple(_lease_of(*lease) for lease in fields.get("leases", ()))
     known["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
-    origin = Origin(**known)
-    for value, (name, kind) in zip(origin, Origin.__annotations__.items(), strict=True):
+    header = BackupHeader(**known)
+    for value, (name, kind) in zip(header, BackupHeader.__annotations__.items(), strict=True):
         if name not in ("leases", "gaps") and type(value) is not kind:
             raise TypeError(f"{value!r} is not of type {kind.__name__}")
-    for first, last in origin.gaps:
-        if not (type(first) is type(last) is int and 0 < first <= last <= origin.revision):
+    for first, last in header.gaps:
+        if not (type(first) is type(last) is int and 0 < first <= last <= header.revision):
             raise ValueError("a revision gap is malformed")
-    unpack_access(origin.access)
-    return origin
+    unpack_access(header.access)
+    return header
 
 
 def _lease_of(lease: Any, ttl_ms: Any, owner: Any, *_later: Any) -> tuple[int, int, str]:
@@ -118,17 +118,17 @@ def _lease_of(lease: Any, ttl_ms: Any, owner: Any, *_later: Any) -> tuple[int, i
     return lease, ttl_ms, owner
 
 
-class Contents(NamedTuple):
+class BackupSummary(NamedTuple):
     """Summary of a backup that was read to its end and verified. `tick` is the cluster time (ms) of
     its last version. `row_sum` is as in `Meta`. `orphans` are the keys whose lease is not in the
     backup; a restored cluster deletes them.
-    `gaps` are those of `origin` and those that the versions show, unless they are compacted."""
+    `gaps` are those of `header` and those that the versions show, unless they are compacted."""
 
-    origin: Origin
+    header: BackupHeader
     row_sum: int
     versions: int
     keys: int
-    tick: int
+    cluster_time_ms: int
     size: int  # bytes of the file
     digest: bytes
     orphans: tuple[bytes, ...] = ()
@@ -136,10 +136,10 @@ class Contents(NamedTuple):
 
 
 # -- writing -------------------------------------------------------------------------------------
-def pack_backup(origin: Origin, parts: Iterable[list[Version]]) -> Iterator[bytes]:
+def pack_backup(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[bytes]:
     """Yield the first line of a backup, and then each record. No part may be empty."""
-    start = _MAGIC + b"%d\n" % origin.format
-    head = _pack_record(_HEAD, origin.pack())
+    start = _MAGIC + b"%d\n" % header.format
+    head = _pack_record(_HEAD, header.pack())
     digest = blake2b(start + head, digest_size=BACKUP_DIGEST_BYTES)
     count = 0
     yield from (start, head)
@@ -160,7 +160,7 @@ def _pack_record(kind: int, content: bytes) -> bytes:
 class BackupReader:
     """Reads a backup from the beginning of an open file. `name` stands for the file in errors.
 
-    `origin` is known at once. Hash and sum are verified at the end of `versions`."""
+    `header` is known at once. Hash and sum are verified at the end of `versions`."""
 
     def __init__(self, file: IO[bytes], name: str) -> None:
         self._file = file
@@ -174,7 +174,7 @@ class BackupReader:
             raise self._error("its first record is not a head")
         try:
             head = unpack(content)
-            self.origin = origin_of(head)
+            self.header = parse_header(head)
             self.knows_leases = "leases" in head  # optional in format 2
         except (ValueError, TypeError, KeyError) as error:
             message = (
@@ -217,9 +217,9 @@ class BackupReader:
             raise self._error("its hash does not match its content: it was changed")
         if self._file.read(1):
             raise self._error(f"data follows its end, at byte {self.offset}")
-        if row_sum & SUM_MASK != self.origin.row_sum:
+        if row_sum & SUM_MASK != self.header.row_sum:
             raise BackupError(
-                f"the versions are not those that the store had at entry {self.origin.index}: "
+                f"the versions are not those that the store had at entry {self.header.index}: "
                 "their sum differs, so some are missing or changed"
             )
         self.digest = before
@@ -280,11 +280,11 @@ class _GapFinder:
     it, where the restored cluster began.
     """
 
-    def __init__(self, origin: Origin) -> None:
-        self._origin = origin
+    def __init__(self, header: BackupHeader) -> None:
+        self._origin = header
         # A watcher that resumes at the compacted revision has seen the one before it.
-        self._expected = max(origin.compacted - 1, 1)
-        self._gaps = [gap for gap in origin.gaps if gap.last >= self._expected]
+        self._expected = max(header.compacted - 1, 1)
+        self._gaps = [gap for gap in header.gaps if gap.last >= self._expected]
 
     def add(self, revision: int) -> None:
         """Note the revision of the next version."""
@@ -298,25 +298,25 @@ class _GapFinder:
         return merge_gaps(self._gaps)
 
 
-def examine(reader: BackupReader) -> Contents:
+def verify_backup(reader: BackupReader) -> BackupSummary:
     """Read the whole backup and verify the hash, the sum and the order of its versions. Raises
     `BackupError`."""
-    origin = reader.origin
+    header = reader.header
     keys = Keys()
     versions = tick = 0
-    gap_finder = _GapFinder(origin)
+    gap_finder = _GapFinder(header)
     try:
         for found in reader.versions():
-            keys.load(found, last_compacted_id(origin.compacted))
+            keys.load(found, last_compacted_id(header.compacted))
             versions = versions + len(found)
             tick = found[-1].cluster_time_ms
             for version in found:
                 gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
-    if keys.last_loaded_id // MAX_SUB_REVISIONS > origin.revision:
-        raise BackupError(f"it has versions beyond its revision, {origin.revision}")
-    leases = {lease for lease, _ttl_ms, _owner in origin.leases}
+    if keys.last_loaded_id // MAX_SUB_REVISIONS > header.revision:
+        raise BackupError(f"it has versions beyond its revision, {header.revision}")
+    leases = {lease for lease, _ttl_ms, _owner in header.leases}
     orphans = tuple(
         sorted(k for k, lease in keys.leased.lease_by_key.items() if lease not in leases)
     )
@@ -325,16 +325,20 @@ def examine(reader: BackupReader) -> Contents:
     live = sum(is_live(latest) for _key, latest in keys.index.items())
     size = reader.offset
     gaps = gap_finder.finish()
-    return Contents(origin, keys.id_sum, versions, live, tick, size, reader.digest, orphans, gaps)
+    return BackupSummary(
+        header, keys.id_sum, versions, live, tick, size, reader.digest, orphans, gaps
+    )
 
 
 # -- saving --------------------------------------------------------------------------------------
-def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[Version]]) -> Contents:
+def save_backup(
+    file: IO[bytes], header: BackupHeader, parts: Iterable[list[Version]]
+) -> BackupSummary:
     """Write a backup, and `examine` its bytes meanwhile, also if `file` is a pipe. So this returns
     only if the file can be restored; else it raises `BackupError`. No part may be empty."""
-    saving = cast(IO[bytes], _Tee(pack_backup(origin, parts), file))
+    saving = cast(IO[bytes], _Tee(pack_backup(header, parts), file))
     try:
-        return examine(BackupReader(saving, "the backup"))
+        return verify_backup(BackupReader(saving, "the backup"))
     except BackupError as error:
         message = f"no backup was saved, because it could not be restored ({error})"
         advice = "Run `dkvctl check hash`, and save from one node with --endpoint ADDRESS --pin"

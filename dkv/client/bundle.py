@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.ids import parse_address, split_addresses
-from dkv.security.armor import unarmored
-from dkv.security.certificate import CLIENT_ROLES, LABEL, Certificate, open_certificate
-from dkv.security.errors import CertificateError, Damaged
+from dkv.security.armor import decode_pem
+from dkv.security.certificate import CLIENT_ROLES, LABEL, Certificate, decode_certificate
+from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
-from dkv.security.identity import AUTHORITY_KEY, KIND, Identity
+from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, Identity
 from dkv.security.secrets import LABEL as KEY_LABEL
-from dkv.security.secrets import curve_pair, open_secret
+from dkv.security.secrets import decode_secret, derive_curve_pair
 from dkv.security.trust_file import AUTHORITY_LABEL, Trust, read_trust
 
 MAX_BUNDLE_BYTES = 64 * 1024
@@ -93,7 +93,9 @@ class Bundle(NamedTuple):
             CertificateError: The certificate is invalid, or the key is unreadable or mismatched.
         """
         self.check(now_s, roles)
-        pair = curve_pair(open_secret(self.text, str(self.path), KIND, passphrase))
+        pair = derive_curve_pair(
+            decode_secret(self.text, str(self.path), CURVE_KEY_KIND, passphrase)
+        )
         if pair.public != self.certificate.curve_key:
             raise CertificateError(f"{self.path}: its key is not the key of its certificate")
         return Identity(self.certificate, pair, self.trust)
@@ -101,7 +103,7 @@ class Bundle(NamedTuple):
     def check(self, now_s: int, roles: tuple[str, ...] = CLIENT_ROLES) -> None:
         """Raise `CertificateError` unless the certificate is valid now and has one of `roles`."""
         try:
-            self.trust.read(self.certificate.text, str(self.path), now_s, roles)
+            self.trust.verify_certificate(self.certificate.text, str(self.path), now_s, roles)
         except CertificateError as error:
             if error.code is not Code.CERTIFICATE_EXPIRED:
                 raise
@@ -109,7 +111,9 @@ class Bundle(NamedTuple):
             role = self.certificate.role
             file = self.path.name if isinstance(self.path, Path) else f"{name}.dkvkey"
             command = f"dkvctl certs client {name} --role {role} --bundle {file}"
-            message = f"{error}: where {AUTHORITY_KEY} is, type `{command}`, then copy that file"
+            message = (
+                f"{error}: where {AUTHORITY_KEY_FILE} is, type `{command}`, then copy that file"
+            )
             raise CertificateError(message, error.code) from error
 
 
@@ -136,9 +140,9 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
     if isinstance(path, BundleText):
         text = path.content
     else:
-        text = read_file(path, private=True, bytes_max=MAX_BUNDLE_BYTES)
+        text = read_file(path, private=True, max_bytes=MAX_BUNDLE_BYTES)
     if not is_bundle(text):
-        raise Damaged(
+        raise CorruptFileError(
             f"{path} is not a bundle, which has a certificate, its key and the trust file: "
             "`dkvctl certs client NAME --bundle FILE` makes one"
         )
@@ -146,7 +150,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
         line for line in text.decode(errors="replace").splitlines() if line.startswith(_ENDPOINTS)
     ]
     if len(lines) > 1:
-        raise Damaged(f"{path} has {len(lines)} lines of endpoints: join them with commas")
+        raise CorruptFileError(f"{path} has {len(lines)} lines of endpoints: join them with commas")
     addresses = split_addresses("".join(lines).removeprefix(_ENDPOINTS), f"{path}: endpoint")
     endpoints = [
         str(parse_address(address.strip(), f"{path}: endpoint"))
@@ -154,7 +158,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
         if address.strip()
     ]
     trust = read_trust(text, label)
-    certificate = open_certificate(unarmored(LABEL, text, label)[0], trust.authority, label)
+    certificate = decode_certificate(decode_pem(LABEL, text, label)[0], trust.authority, label)
     return Bundle(path, tuple(endpoints), certificate, trust, text)
 
 

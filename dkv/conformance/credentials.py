@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv.security.certificate import Certificate
-from dkv.security.identity import KIND
+from dkv.security.identity import CURVE_KEY_KIND
+from dkv.security.issuing.authority import Authority, create_authority
+from dkv.security.issuing.writing import create_file, generate_curve_pair, write_secret
 from dkv.security.secrets import CurvePair
 from dkv.security.trust_file import Trust
-from dkv_cli.certs.authority import Authority, create_authority
-from dkv_cli.certs.writing import draw_curve_pair, write_new, write_secret
 
 _DAYS = 2
 
@@ -47,24 +47,24 @@ class TestCredentials:
     def __init__(self, directory: Path, now_ms: int) -> None:
         self.directory = directory
         authority = create_authority(directory / "authority.key", None)
-        founded = authority.found(now_ms // 1_000, _DAYS)
-        self.old = draw_curve_pair()
-        self.new = draw_curve_pair()
-        self.gone = draw_curve_pair()
+        founded = authority.create_trust(now_ms // 1_000, _DAYS)
+        self.old = generate_curve_pair()
+        self.new = generate_curve_pair()
+        self.gone = generate_curve_pair()
         old = _server(authority, self.old, now_ms)
         new = _server(authority, self.new, now_ms + 1_000)
         late = authority.certify("server", self.gone.public, "server", now_ms + 2_000, -1)
-        client = draw_curve_pair()
+        client = generate_curve_pair()
         self.client = authority.certify("app", client.public, "writer", now_ms, _DAYS)
         key = directory / "app.key"
         certificate = directory / "app.cert"
-        write_secret(key, KIND, client.secret, None)
-        write_new(certificate, self.client.text, 0o644)
+        write_secret(key, CURVE_KEY_KIND, client.secret, None)
+        create_file(certificate, self.client.text, 0o644)
         self.original = TestIdentity(self.client, key.read_bytes())
         renewed = authority.certify("app", client.public, "writer", now_ms + 1, _DAYS)
         self.renewed = self.original._replace(certificate=renewed)
-        new_pair = draw_curve_pair()
-        write_secret(directory / "new.key", KIND, new_pair.secret, None)
+        new_pair = generate_curve_pair()
+        write_secret(directory / "new.key", CURVE_KEY_KIND, new_pair.secret, None)
         replaced = authority.certify("app", new_pair.public, "writer", now_ms + 2, _DAYS)
         self.replaced = TestIdentity(replaced, (directory / "new.key").read_bytes())
         self.plain = TestFiles(self._trust("trust", founded, old), certificate, key)
@@ -76,10 +76,10 @@ class TestCredentials:
         self.unsigned = self.plain._replace(trust=unsigned)
         writer = authority.certify("server", self.old.public, "writer", now_ms, _DAYS)
         self.misused = self.plain._replace(trust=self._trust("misused", founded, writer))
-        ended = self._trust("ended", authority.found(now_ms // 1_000, -1), old)
+        ended = self._trust("ended", authority.create_trust(now_ms // 1_000, -1), old)
         self.ended = self.plain._replace(trust=ended)
         self.open_key = self.plain._replace(key=directory / "open.key")
-        write_new(self.open_key.key, key.read_bytes(), 0o644)
+        create_file(self.open_key.key, key.read_bytes(), 0o644)
         self.open_key.key.chmod(0o644)  # whatever the umask says
 
     def bundle(self, endpoints: str, mode: int = 0o600) -> Path:
@@ -87,20 +87,20 @@ class TestCredentials:
         trust, certificate, key = (path.read_bytes() for path in self.plain)
         head = f"# a bundle of the conformance kit\nendpoints: {endpoints}\n".encode()
         path = Path(tempfile.mkdtemp(dir=self.directory), "app.dkvkey")
-        write_new(path, head + certificate + key + trust, mode)
+        create_file(path, head + certificate + key + trust, mode)
         path.chmod(mode)  # whatever the umask says
         return path
 
     def _trust(self, name: str, founded: Trust, *servers: Certificate) -> Path:
         path = self.directory / name
-        write_new(path, founded._replace(server_certificates=servers).text, 0o644)
+        create_file(path, founded._replace(server_certificates=servers).text, 0o644)
         return path
 
     def _forged(self, authority: Authority, now_ms: int) -> Path:
         """Return a trust file whose server key is right, but signed by another authority."""
         other = create_authority(self.directory / "other.key", None)
         stranger = _server(other, self.old, now_ms)
-        return self._trust("forged", authority.found(now_ms // 1_000, _DAYS), stranger)
+        return self._trust("forged", authority.create_trust(now_ms // 1_000, _DAYS), stranger)
 
 
 def _server(authority: Authority, pair: CurvePair, now_ms: int) -> Certificate:

@@ -24,9 +24,9 @@ from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import classify_txn, read_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
-from dkv.security.armor import unarmored
+from dkv.security.armor import decode_pem
 from dkv.security.certificate import LABEL, Certificate
-from dkv.security.errors import Damaged
+from dkv.security.errors import CorruptFileError
 
 _CHECKER = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # a poll stops waiting so long before the end of its `ttl_ms`
@@ -108,10 +108,10 @@ def refusal(code: str, applied: str = "no", leader: str = "", **more: Any) -> di
 def _is_same(present: Seen, certificate: bytes) -> bool:
     """Return whether `present` shows this certificate and no other. Comments do not count."""
     try:
-        shown = unarmored(LABEL, present.arguments["certificate"], "present")
-    except Damaged:
+        shown = decode_pem(LABEL, present.arguments["certificate"], "present")
+    except CorruptFileError:
         return False
-    return shown == unarmored(LABEL, certificate, "the certificate")
+    return shown == decode_pem(LABEL, certificate, "the certificate")
 
 
 def _must_wait(asked: Seen, reply: FakeReply, now_s: float) -> bool:

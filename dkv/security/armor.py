@@ -8,12 +8,12 @@ import base64
 import binascii
 from collections.abc import Iterable
 
-from dkv.security.errors import Damaged
+from dkv.security.errors import CorruptFileError
 
 _WIDTH = 64
 
 
-def armored(label: str, blob: bytes, comments: Iterable[str]) -> bytes:
+def encode_pem(label: str, blob: bytes, comments: Iterable[str]) -> bytes:
     """Return the text of one block, with comment lines before it."""
     lines = [f"# {comment}" for comment in comments]
     lines.append(f"-----BEGIN {label}-----")
@@ -23,7 +23,7 @@ def armored(label: str, blob: bytes, comments: Iterable[str]) -> bytes:
     return ("\n".join(lines) + "\n").encode()
 
 
-def unarmored(label: str, text: bytes, where: str) -> list[bytes]:
+def decode_pem(label: str, text: bytes, where: str) -> list[bytes]:
     """Return the content of every block with this label, in order. `where` names the text in
     errors. Raises `Damaged`."""
     begin = f"-----BEGIN {label}-----".encode()
@@ -35,8 +35,8 @@ def unarmored(label: str, text: bytes, where: str) -> list[bytes]:
         try:
             blob = base64.b64decode(b"".join(body.split()), validate=True)
         except binascii.Error as error:
-            raise Damaged(f"{where} is damaged: its base64 cannot be read") from error
+            raise CorruptFileError(f"{where} is damaged: its base64 cannot be read") from error
         if not found or not blob:
-            raise Damaged(f"{where} is damaged: a block {label} has no end or is empty")
+            raise CorruptFileError(f"{where} is damaged: a block {label} has no end or is empty")
         blobs.append(blob)
     return blobs

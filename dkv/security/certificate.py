@@ -21,14 +21,14 @@ from dkv.errors import Code
 from dkv.ids import is_valid_name
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
-from dkv.security.armor import armored, unarmored
-from dkv.security.dates import day
-from dkv.security.errors import CertificateError, Damaged
-from dkv.security.files import FILE_BYTES_MAX
+from dkv.security.armor import decode_pem, encode_pem
+from dkv.security.dates import format_date
+from dkv.security.errors import CertificateError, CorruptFileError
+from dkv.security.files import MAX_FILE_BYTES
 
 ROLES = ("node", "server", "admin", "writer", "reader")
 CLIENT_ROLES = ("admin", "writer", "reader")
-PREFIX = b"dkv certificate 1\0"
+SIGNATURE_PREFIX = b"dkv certificate 1\0"
 LABEL = "DKV CERTIFICATE"
 SIGNATURE_BYTES = 64
 PUBLIC_KEY_BYTES = 32  # of Ed25519 and of Curve25519
@@ -51,57 +51,57 @@ class Certificate(NamedTuple):
         comments = (
             "dkv certificate (public)",
             f"name {self.name}, role {self.role}, serial {self.serial}",
-            f"valid {day(self.not_before)} to {day(self.not_after)}",
+            f"valid {format_date(self.not_before)} to {format_date(self.not_after)}",
         )
-        return armored(LABEL, self.blob, comments)
+        return encode_pem(LABEL, self.blob, comments)
 
-    def at_least(self, now_s: int) -> int:
+    def adjust_clock(self, now_s: int) -> int:
         """Return `now_s`, or the time at which the certificate was made if that is later."""
         return max(now_s, self.serial // 1_000)
 
     def is_valid(self, now_s: int) -> bool:
-        return self.not_before <= self.at_least(now_s) <= self.not_after
+        return self.not_before <= self.adjust_clock(now_s) <= self.not_after
 
     def check_time(self, now_s: int, where: str = "") -> None:
         """Raise `CertificateError` unless it is valid now."""
         if self.is_valid(now_s):
             return
         what = where or f"the certificate of {self.name}"
-        if self.at_least(now_s) < self.not_before:
-            message = f"{what} is valid only from {day(self.not_before)}"
+        if self.adjust_clock(now_s) < self.not_before:
+            message = f"{what} is valid only from {format_date(self.not_before)}"
         else:
-            message = f"{what} expired on {day(self.not_after)}"
+            message = f"{what} expired on {format_date(self.not_after)}"
         raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
 
 def read_certificate(text: bytes, authority: bytes, where: str = "certificate") -> Certificate:
     """Read the certificate in the text of a file or message, and verify its signature, but not its
     dates. Raises `CertificateError`."""
-    if len(text) > FILE_BYTES_MAX:
+    if len(text) > MAX_FILE_BYTES:
         raise CertificateError(f"{where} is too long to be a certificate")
-    blobs = unarmored(LABEL, text, where)
+    blobs = decode_pem(LABEL, text, where)
     if len(blobs) != 1:
-        raise Damaged(f"{where} holds {len(blobs)} certificates, not one")
-    return open_certificate(blobs[0], authority, where)
+        raise CorruptFileError(f"{where} holds {len(blobs)} certificates, not one")
+    return decode_certificate(blobs[0], authority, where)
 
 
-def serial_of(text: bytes) -> int:
+def read_serial(text: bytes) -> int:
     """The serial of a certificate whose signature was checked before; 0 if it is none."""
     try:
-        (blob,) = unarmored(LABEL, text, "certificate")
+        (blob,) = decode_pem(LABEL, text, "certificate")
         serial = unpack(blob[SIGNATURE_BYTES:])[-1]
     except Exception:  # another node may have passed it on unchecked
         return 0
     return serial if type(serial) is int else 0
 
 
-def open_certificate(blob: bytes, authority: bytes, where: str) -> Certificate:
+def decode_certificate(blob: bytes, authority: bytes, where: str) -> Certificate:
     """Verify and unpack a certificate. Raises `CertificateError` unless this authority signed it
     and it is well formed. `where` names it in errors."""
     signature = blob[:SIGNATURE_BYTES]
     body = blob[SIGNATURE_BYTES:]
     try:
-        VerifyKey(authority).verify(PREFIX + body, signature)
+        VerifyKey(authority).verify(SIGNATURE_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
         raise CertificateError(
             f"{where} is not signed by this cluster's authority: it belongs to another cluster, "

@@ -14,5 +14,5 @@ class CertificateError(Misconfigured):
         self.code = code
 
 
-class Damaged(CertificateError):
+class CorruptFileError(CertificateError):
     """The content of a file is invalid: it is empty, cut short or overwritten."""

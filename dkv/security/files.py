@@ -10,7 +10,7 @@ from pathlib import Path
 from dkv.host.files import FileError, open_input
 from dkv.security.errors import CertificateError
 
-FILE_BYTES_MAX = 4_096
+MAX_FILE_BYTES = 4_096
 _GROUP_READS = 0o040
 _MOUNTED = (
     "mount it with mode 0440 and root as its owner, or 0400 and this user (docs/security.md, "
@@ -18,13 +18,13 @@ _MOUNTED = (
 )
 
 
-def read_file(path: Path, *, private: bool = False, bytes_max: int = FILE_BYTES_MAX) -> bytes:
+def read_file(path: Path, *, private: bool = False, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     """Return the content of a file. Raises `CertificateError` if it is missing, unreadable or too
     long, or if it is `private` and other users may read it."""
     try:
         with open_input(path) as stream:
             status = os.fstat(stream.fileno())
-            data = stream.read(bytes_max + 1)
+            data = stream.read(max_bytes + 1)
     except FileError as error:
         raise CertificateError(str(error)) from error
     if private and is_exposed(status.st_mode, status.st_uid):
@@ -32,7 +32,7 @@ def read_file(path: Path, *, private: bool = False, bytes_max: int = FILE_BYTES_
         raise CertificateError(
             f"{path} can be read by others (mode {stat.S_IMODE(status.st_mode):04o}): {cure}"
         )
-    if len(data) > bytes_max:
+    if len(data) > max_bytes:
         raise CertificateError(f"{path} is too long to be what it should be")
     return data
 

@@ -7,11 +7,11 @@ from dkv.errors import Code
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.secrets import CurvePair, curve_pair, read_secret
+from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv.security.trust_file import Trust, load_trust
 
-KIND = "curve"
-AUTHORITY_KEY = "authority.key"
+CURVE_KEY_KIND = "curve"
+AUTHORITY_KEY_FILE = "authority.key"
 
 
 class Identity(NamedTuple):
@@ -41,7 +41,7 @@ def load_identity(
     key does not belong to it."""
     known = load_trust(trust)
     certificate = load_certificate(cert, known, now_s, roles)
-    pair = curve_pair(read_secret(key, KIND, passphrase))
+    pair = derive_curve_pair(read_secret(key, CURVE_KEY_KIND, passphrase))
     if pair.public != certificate.curve_key:
         raise CertificateError(f"{key} is not the key of {cert}: they belong to different pairs")
     return Identity(certificate, pair, known)
@@ -50,18 +50,20 @@ def load_identity(
 def load_certificate(
     path: Path, trust: Trust, now_s: int | None, roles: tuple[str, ...]
 ) -> Certificate:
-    """Read a certificate file with `Trust.read`. If it has expired, the error says how to renew
+    """Read a certificate file with `Trust.verify_certificate`. If it has expired, the error says how to renew
     it."""
     text = read_file(path)
     try:
-        return trust.read(text, str(path), now_s, roles)
+        return trust.verify_certificate(text, str(path), now_s, roles)
     except CertificateError as error:
         if error.code is Code.CERTIFICATE_EXPIRED:
-            raise CertificateError(f"{error}: {how_to_renew(path.parent)}", error.code) from error
+            raise CertificateError(f"{error}: {renewal_hint(path.parent)}", error.code) from error
         raise
 
 
-def certificates_beside(directory: Path, trust: Trust) -> tuple[dict[str, Certificate], list[str]]:
+def load_node_certificates(
+    directory: Path, trust: Trust
+) -> tuple[dict[str, Certificate], list[str]]:
     """Return the newest node certificate of each name in a folder, whatever its dates, and the
     reasons why other files were ignored.
 
@@ -75,7 +77,7 @@ def certificates_beside(directory: Path, trust: Trust) -> tuple[dict[str, Certif
         raise CertificateError(f"{directory} cannot be read: {error.strerror}") from error
     for path in paths:
         try:
-            certificate = trust.read(read_file(path), str(path), None, ROLES)
+            certificate = trust.verify_certificate(read_file(path), str(path), None, ROLES)
         except CertificateError as error:
             passed_over.append(str(error))
             continue
@@ -85,12 +87,12 @@ def certificates_beside(directory: Path, trust: Trust) -> tuple[dict[str, Certif
     return found, passed_over
 
 
-def how_to_renew(directory: Path) -> str:
+def renewal_hint(directory: Path) -> str:
     """Return the advice, in words, on how to renew a certificate in this folder."""
     directory = directory.absolute()
-    if (directory / AUTHORITY_KEY).exists():
+    if (directory / AUTHORITY_KEY_FILE).exists():
         return f"type `dkvctl certs renew --dir {directory}`"
     return (
-        f"where {AUTHORITY_KEY} is, type `dkvctl certs renew --dir` and its folder, then copy the "
+        f"where {AUTHORITY_KEY_FILE} is, type `dkvctl certs renew --dir` and its folder, then copy the "
         f"files that it names to {directory}"
     )

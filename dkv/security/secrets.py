@@ -13,8 +13,8 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey
 
 from dkv.packing import unpack
-from dkv.security.armor import unarmored
-from dkv.security.errors import CertificateError, Damaged
+from dkv.security.armor import decode_pem
+from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
 
 KEY_BYTES = 32
@@ -34,7 +34,7 @@ class CurvePair(NamedTuple):
         return f"CurvePair(public={self.public!r})"  # without the secret key
 
 
-def curve_pair(secret_key: bytes) -> CurvePair:
+def derive_curve_pair(secret_key: bytes) -> CurvePair:
     """Return the pair that a secret key belongs to."""
     return CurvePair(bytes(PrivateKey(secret_key).public_key), secret_key)
 
@@ -42,25 +42,25 @@ def curve_pair(secret_key: bytes) -> CurvePair:
 def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
     """Return the key (32 bytes) in a file of this kind: "curve" or "authority". Raises
     `CertificateError`."""
-    return open_secret(read_file(path, private=True), path, kind, passphrase)
+    return decode_secret(read_file(path, private=True), path, kind, passphrase)
 
 
-def open_secret(data: bytes, path: Path | str, kind: str, passphrase: str | None) -> bytes:
+def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | None) -> bytes:
     """Return the key in the text of a file, as `read_secret` does."""
-    blob, *more = unarmored(LABEL, data, str(path)) or [b""]
+    blob, *more = decode_pem(LABEL, data, str(path)) or [b""]
     if more or not blob:
-        raise Damaged(f"{path} is not a key file of dkv")
+        raise CorruptFileError(f"{path} is not a key file of dkv")
     try:
         version, found, ops, memory, salt, payload = unpack(blob)
         is_valid = version == 1 and type(found) is str and type(payload) is bytes
     except Exception as error:
-        raise Damaged(f"{path} is damaged: restore it, or make a new key") from error
+        raise CorruptFileError(f"{path} is damaged: restore it, or make a new key") from error
     if not is_valid or found != kind:
         raise CertificateError(f"{path} holds no {kind} key, but one of kind {found!r}")
     if ops:
         payload = _unlock(path, passphrase, ops, memory, salt, payload)
     if len(payload) != KEY_BYTES:
-        raise Damaged(f"{path} is damaged: restore it, or make a new key")
+        raise CorruptFileError(f"{path} is damaged: restore it, or make a new key")
     return bytes(payload)
 
 
@@ -84,13 +84,15 @@ def _unlock(
             f"{path} would need {memory} bytes of memory to unlock: dkv did not write it"
         )
     try:
-        return bytes(secret.SecretBox(stretch(passphrase, salt, ops, memory)).decrypt(box))
+        return bytes(
+            secret.SecretBox(derive_encryption_key(passphrase, salt, ops, memory)).decrypt(box)
+        )
     except (CryptoError, ValueError, TypeError) as error:
         raise CertificateError(f"{path}: the passphrase does not open it") from error
 
 
 @lru_cache(maxsize=1)  # a client reads files that it cannot use again at each refusal
-def stretch(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
+def derive_encryption_key(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
     """Return the key that a passphrase stands for. `memory` is in bytes."""
     size = secret.SecretBox.KEY_SIZE
     return pwhash.argon2id.kdf(size, passphrase.encode(), salt, opslimit=ops, memlimit=memory)

@@ -13,17 +13,17 @@ from nacl.signing import VerifyKey
 from dkv.errors import Code
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
-from dkv.security.armor import armored, unarmored
+from dkv.security.armor import decode_pem, encode_pem
 from dkv.security.certificate import (
     LABEL,
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
     Certificate,
-    open_certificate,
+    decode_certificate,
     read_certificate,
 )
-from dkv.security.dates import day
-from dkv.security.errors import CertificateError, Damaged
+from dkv.security.dates import format_date
+from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
 
 AUTHORITY_PREFIX = b"dkv authority 1\0"
@@ -46,9 +46,9 @@ class Trust(NamedTuple):
         """The text of the file."""
         comments = (
             "dkv trust file (public): the authority, and the servers it vouches for",
-            f"authority valid {day(self.not_before)} to {day(self.not_after)}",
+            f"authority valid {format_date(self.not_before)} to {format_date(self.not_after)}",
         )
-        authority = armored(AUTHORITY_LABEL, self.blob, comments)
+        authority = encode_pem(AUTHORITY_LABEL, self.blob, comments)
         return authority + b"".join(b"\n" + c.text for c in self.server_certificates)
 
     def servers(self, now_s: int) -> tuple[Certificate, ...]:
@@ -60,19 +60,19 @@ class Trust(NamedTuple):
         """Raise `CertificateError` unless the authority is valid now."""
         if not self.not_before <= now_s <= self.not_after:
             raise CertificateError(
-                f"{where}: its authority is valid from {day(self.not_before)} to "
-                f"{day(self.not_after)} only",
+                f"{where}: its authority is valid from {format_date(self.not_before)} to "
+                f"{format_date(self.not_after)} only",
                 Code.CERTIFICATE_EXPIRED,
             )
 
-    def read(
+    def verify_certificate(
         self, text: bytes, where: str, now_s: int | None, roles: tuple[str, ...]
     ) -> Certificate:
         """Read a certificate from text. Raises `CertificateError` unless this authority signed it,
         it has one of `roles`, and it is valid at `now_s` (None: dates are not checked)."""
         certificate = read_certificate(text, self.authority, where)
         if now_s is not None:
-            self.check_time(certificate.at_least(now_s), where)
+            self.check_time(certificate.adjust_clock(now_s), where)
             certificate.check_time(now_s, where)
         if certificate.role not in roles:
             raise CertificateError(
@@ -83,15 +83,15 @@ class Trust(NamedTuple):
 
 def load_trust(path: Path) -> Trust:
     """Read and verify the file. Raises `CertificateError`."""
-    return read_trust(read_file(path, bytes_max=_BYTES_MAX), str(path))
+    return read_trust(read_file(path, max_bytes=_BYTES_MAX), str(path))
 
 
 def read_trust(text: bytes, where: str) -> Trust:
     """Read and verify the text of a trust file. `where` names it in errors. Raises
     `CertificateError`."""
-    blobs = unarmored(AUTHORITY_LABEL, text, where)
+    blobs = decode_pem(AUTHORITY_LABEL, text, where)
     if len(blobs) != 1:
-        raise Damaged(f"{where} is not a trust file of dkv")
+        raise CorruptFileError(f"{where} is not a trust file of dkv")
     signature = blobs[0][:SIGNATURE_BYTES]
     body = blobs[0][SIGNATURE_BYTES:]
     try:
@@ -100,13 +100,13 @@ def read_trust(text: bytes, where: str) -> Trust:
             type(n) is int and 0 <= n <= INT_MAX for n in (not_before, not_after)
         )
     except Exception as error:
-        raise Damaged(f"{where} is damaged: its authority cannot be read") from error
+        raise CorruptFileError(f"{where} is damaged: its authority cannot be read") from error
     if version != 1 or not is_valid or len(key) != PUBLIC_KEY_BYTES:
         raise CertificateError(f"{where} is damaged, or made by a newer dkv")
     try:
         VerifyKey(key).verify(AUTHORITY_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
-        raise Damaged(f"{where} is damaged: its authority's signature is wrong") from error
-    found = (open_certificate(b, key, where) for b in unarmored(LABEL, text, where))
+        raise CorruptFileError(f"{where} is damaged: its authority's signature is wrong") from error
+    found = (decode_certificate(b, key, where) for b in decode_pem(LABEL, text, where))
     servers = tuple(c for c in found if c.role == "server")
     return Trust(key, not_before, not_after, blobs[0], servers)

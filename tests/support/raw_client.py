@@ -15,8 +15,8 @@ from dkv.ids import parse_address
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.security.identity import Identity
+from dkv.security.issuing.writing import generate_curve_pair
 from dkv.security.secrets import CurvePair
-from dkv_cli.certs.writing import draw_curve_pair
 
 Error = dict[str, Any]
 
@@ -149,7 +149,7 @@ class RawClient:
     def guest(self) -> Any:
         """Open a connection with a key that the node has never seen, or without any key in a
         cluster without security."""
-        return self._connected(draw_curve_pair() if self.identity is not None else None)
+        return self._connected(generate_curve_pair() if self.identity is not None else None)
 
     @contextmanager
     def _connected(self, pair: CurvePair | None) -> Iterator[Caller]:

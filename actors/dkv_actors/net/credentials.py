@@ -21,9 +21,9 @@ from dkv.messages.messages import MemberCertificate, PeerList
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Role
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
-from dkv.security.dates import end_in_words
+from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
-from dkv.security.identity import Identity, certificates_beside, how_to_renew, load_identity
+from dkv.security.identity import Identity, load_identity, load_node_certificates, renewal_hint
 from dkv.security.trust_file import Trust
 from dkv_actors.gateway.principal import ETCD_PORT, Principal
 from dkv_actors.net.sockets import KeyPair
@@ -152,7 +152,7 @@ class NodeCredentials:
         if files is None:
             return ""
         expiries = (
-            (description, end_in_words(expiry_s, now_s))
+            (description, describe_expiry(expiry_s, now_s))
             for description, expiry_s in keys.expiries.items()
         )
         warnings = [
@@ -161,7 +161,7 @@ class NodeCredentials:
             if message
         ]
         if warnings:
-            warnings[-1] += f": {how_to_renew(files.peer_cert.parent)}"
+            warnings[-1] += f": {renewal_hint(files.peer_cert.parent)}"
         late_s = keys.newest_issued_s - now_s
         if late_s > _MAX_CLOCK_SKEW_S:
             warnings.append(
@@ -258,7 +258,7 @@ class NodeCredentials:
         server = load_identity(
             files.server_cert, files.server_key, files.trust, None, roles=("server",)
         )
-        node_certs, ignored_files = certificates_beside(files.peer_cert.parent, node.trust)
+        node_certs, ignored_files = load_node_certificates(files.peer_cert.parent, node.trust)
         node_certs[node.certificate.name] = node.certificate
         expiries = {str(files.peer_cert): node.certificate.not_after}
         expiries[str(files.server_cert)] = server.certificate.not_after

@@ -1,6 +1,6 @@
 """The interface that a node uses to join a running cluster.
 
-`dkv_cli.node.join` implements it by connecting to a member's client port with the node's
+`dkv_actors.process.join_client` implements it by connecting to a member's client port with the node's
 certificate. Joining takes two steps:
 
 1. `discover` fetches the cluster's identity, which is needed to create the data directory.

@@ -18,7 +18,7 @@ from dkv.ids import ClusterSeed
 from dkv.messages.entries import genesis
 from dkv.messages.messages import LogLine, PeerList
 from dkv.raft.configuration import Configuration
-from dkv.security.certificate import serial_of
+from dkv.security.certificate import read_serial
 from dkv_actors.assembly import Actors, Plan, assemble, has_configuration, lacks_own_entry, open_log
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import ClusterInfo, JoinClient, JoinPendingError
@@ -116,7 +116,7 @@ def start(
     )
     if credentials.is_secure:
         plan = plan._replace(
-            verify=credentials.verify, read_key=credentials.read_member, read_serial=serial_of
+            verify=credentials.verify, read_key=credentials.read_member, read_serial=read_serial
         )
     actors = assemble(plan, log_store, watermark_store, disk_space, directory, SystemRandom())
     log_store.preallocate_wal(disk_space.limit_preallocation(WAL_BYTES))

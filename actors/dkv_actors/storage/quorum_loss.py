@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from dkv.backup.file_format import origin_of, save_backup
+from dkv.backup.file_format import parse_header, save_backup
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
@@ -223,10 +223,10 @@ def save(state: State, file: IO[bytes], wall_ms: int, unconfirmed: Gap | None = 
             "this node had joined and not received any data yet, so there is nothing to save. Use "
             "another directory"
         )
-    origin = origin_of(backup_metadata(state), wall_ms)
+    header = parse_header(backup_metadata(state), wall_ms)
     if unconfirmed is not None:
-        origin = origin._replace(gaps=(*origin.gaps, unconfirmed))
-    save_backup(file, origin, _all_versions(state))
+        header = header._replace(gaps=(*header.gaps, unconfirmed))
+    save_backup(file, header, _all_versions(state))
 
 
 def _all_versions(state: State) -> Iterator[list[Version]]:

@@ -22,7 +22,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from random import Random
 
-from dkv.backup.file_format import Contents
+from dkv.backup.file_format import BackupSummary
 from dkv.errors import FatalError, Misconfigured
 from dkv.host.files import sync_directory
 from dkv.ids import ClusterSeed, generate_id
@@ -54,7 +54,7 @@ def restore(
     directory: Path,
     name: str,
     seed: ClusterSeed,
-    contents: Contents,
+    summary: BackupSummary,
     parts: Iterable[list[Version]],
     rng: Random,
 ) -> bool:
@@ -64,7 +64,7 @@ def restore(
         directory: The data directory to create.
         name: The member's name.
         seed: The identity of the new cluster.
-        contents: The backup's verified metadata.
+        summary: The backup's verified metadata.
         parts: The backup's key versions, in batches and in ascending order.
         rng: Generates the directory's disk id.
 
@@ -75,20 +75,20 @@ def restore(
         Misconfigured: The directory may contain other data, or the backup's revision is too high.
         FatalError: The directory is in use or cannot be written.
     """
-    if not 0 <= contents.origin.revision <= MAX_RESTORABLE_REVISION:
+    if not 0 <= summary.header.revision <= MAX_RESTORABLE_REVISION:
         raise Misconfigured(
-            f"the backup is at revision {contents.origin.revision}, which leaves no room for new "
+            f"the backup is at revision {summary.header.revision}, which leaves no room for new "
             "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
         )
     keep_directory = directory.exists()
     with closing(DataDirectory(directory)) as data_directory:
         if (directory / _UNFINISHED).exists():
             _clear_locked(directory)
-        if _is_already_restored(data_directory, name, seed, contents):
+        if _is_already_restored(data_directory, name, seed, summary):
             return False
         check_no_node_files(directory)
         try:
-            _fill_directory(data_directory, name, seed, contents, parts, generate_id(rng))
+            _fill_directory(data_directory, name, seed, summary, parts, generate_id(rng))
         except BaseException as error:
             _undo(directory, keep_directory=keep_directory)
             if isinstance(error, SqliteStateStore.errors):
@@ -143,7 +143,7 @@ def _discard(directory: Path) -> None:
 
 
 def _is_already_restored(
-    data_directory: DataDirectory, name: str, seed: ClusterSeed, contents: Contents
+    data_directory: DataDirectory, name: str, seed: ClusterSeed, summary: BackupSummary
 ) -> bool:
     """Return whether the same restore created this directory, even if its node has run since."""
     if not (data_directory.path / "log.db").exists():
@@ -153,7 +153,7 @@ def _is_already_restored(
             hard_state = log_store.hard_state()
     except FatalError:
         return False  # A corrupt or incompatible log is not the result of this restore.
-    genesis_entry = _genesis(seed, contents)
+    genesis_entry = _genesis(seed, summary)
     return hard_state is not None and (hard_state.name, hard_state.genesis_checksum) == (
         name,
         genesis_entry.checksum,
@@ -164,7 +164,7 @@ def _fill_directory(
     data_directory: DataDirectory,
     name: str,
     seed: ClusterSeed,
-    contents: Contents,
+    summary: BackupSummary,
     parts: Iterable[list[Version]],
     disk_id: int,
 ) -> None:
@@ -177,32 +177,32 @@ def _fill_directory(
         state_store = data_directory.state_store(disk_id)
         for store in (log_store, watermark_store, state_store):
             exit_stack.callback(store.close)
-        write_state(state_store, seed, contents, parts)
+        write_state(state_store, seed, summary, parts)
         marker.unlink()
         # The marker must be gone before the log exists, because nothing removes it afterwards.
         sync_directory(data_directory.path)
-        create_log(log_store, watermark_store, name, disk_id, seed, contents)
+        create_log(log_store, watermark_store, name, disk_id, seed, summary)
 
 
-def _provisional_revision(seed: ClusterSeed, contents: Contents) -> int:
-    return fallback_revision(contents.origin.revision, int.from_bytes(seed.cluster_id()))
+def _provisional_revision(seed: ClusterSeed, summary: BackupSummary) -> int:
+    return fallback_revision(summary.header.revision, int.from_bytes(seed.cluster_id()))
 
 
-def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
-    jump = Gap(contents.origin.revision + 1, _provisional_revision(seed, contents) - 1)
-    gaps = RevisionGaps((*contents.gaps, jump))
-    return genesis(seed._replace(backup=contents.digest + gaps.pack()), contents.origin.limits)
+def _genesis(seed: ClusterSeed, summary: BackupSummary) -> Entry:
+    jump = Gap(summary.header.revision + 1, _provisional_revision(seed, summary) - 1)
+    gaps = RevisionGaps((*summary.gaps, jump))
+    return genesis(seed._replace(backup=summary.digest + gaps.pack()), summary.header.limits)
 
 
-def base_position(seed: ClusterSeed, contents: Contents) -> LogPosition:
+def base_position(seed: ClusterSeed, summary: BackupSummary) -> LogPosition:
     """Return the position after which the new cluster's log starts on every member."""
-    origin = contents.origin
-    genesis_entry = _genesis(seed, contents)
-    return LogPosition(origin.index, origin.term, genesis_entry.checksum)
+    header = summary.header
+    genesis_entry = _genesis(seed, summary)
+    return LogPosition(header.index, header.term, genesis_entry.checksum)
 
 
 def write_state(
-    store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[Version]]
+    store: Store, seed: ClusterSeed, summary: BackupSummary, parts: Iterable[list[Version]]
 ) -> None:
     """Write the backup into an empty store. `restore` describes the arguments.
 
@@ -219,29 +219,29 @@ def write_state(
             store.commit(initial_meta, (), ())
     records = Records({})
     leases = Leases(records)
-    for lease, ttl_ms, owner in contents.origin.leases:
-        leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
-    if contents.origin.access:
-        records.put(ACCESS_RECORD, unpack_access(contents.origin.access))
-    meta = _restored_meta(initial_meta.disk_id, seed, contents)._replace(
+    for lease, ttl_ms, owner in summary.header.leases:
+        leases.set(lease, LeaseRecord(ttl_ms, summary.cluster_time_ms + ttl_ms, owner))
+    if summary.header.access:
+        records.put(ACCESS_RECORD, unpack_access(summary.header.access))
+    meta = _restored_meta(initial_meta.disk_id, seed, summary)._replace(
         record_sum=records.checksum()
     )
     store.commit(meta, *records.take_changes())
     store.poll_commit(wait=True)
 
 
-def _restored_meta(disk_id: int, seed: ClusterSeed, contents: Contents) -> Meta:
-    origin = contents.origin
-    base = base_position(seed, contents)
+def _restored_meta(disk_id: int, seed: ClusterSeed, summary: BackupSummary) -> Meta:
+    header = summary.header
+    base = base_position(seed, summary)
     return Meta(
         disk_id=disk_id,
         applied_index=base.index,
         term=base.term,
         checksum=base.checksum,
-        revision=_provisional_revision(seed, contents),
-        compacted_revision=origin.compacted,
-        id_sum=contents.row_sum,
-        state_hash=origin.state_hash,
+        revision=_provisional_revision(seed, summary),
+        compacted_revision=header.compacted,
+        id_sum=summary.row_sum,
+        state_hash=header.state_hash,
         last_session_id=_session_id_base(seed),
     )
 
@@ -257,14 +257,14 @@ def create_log(
     name: str,
     disk_id: int,
     seed: ClusterSeed,
-    contents: Contents,
+    summary: BackupSummary,
 ) -> None:
     """Write the watermark and an empty log that starts after `base_position`.
 
     This makes the directory usable by a node, so it must be the last step of a restore.
     """
-    base = base_position(seed, contents)
-    genesis_entry = _genesis(seed, contents)
+    base = base_position(seed, summary)
+    genesis_entry = _genesis(seed, summary)
     watermark_store.write(
         Watermark(
             index=base.index,
@@ -283,6 +283,6 @@ def create_log(
         genesis_checksum=genesis_entry.checksum,
         term=base.term,
         base=base,
-        base_cluster_time_ms=contents.tick,
+        base_cluster_time_ms=summary.cluster_time_ms,
     )
     log_store.create(hard_state, ())

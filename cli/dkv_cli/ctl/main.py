@@ -135,7 +135,7 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
         LazyCommand(
             "snapshot",
             "Back up a running cluster; verify a backup.",
-            "dkv_cli.backup.snapshot_command",
+            "dkv_cli.ctl.commands.snapshot",
         ),
         LazyCommand(
             "export",
@@ -172,7 +172,7 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
             "access", "Say who may read and write which keys.", "dkv_cli.ctl.commands.access"
         ),
         LazyCommand(
-            "certs", "Make, check and revoke certificates and keys.", "dkv_cli.certs.command"
+            "certs", "Make, check and revoke certificates and keys.", "dkv_cli.ctl.commands.certs"
         ),
     ),
     "Test and measure": (

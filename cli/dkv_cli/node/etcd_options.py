@@ -10,13 +10,13 @@ from typing import Any
 
 from dkv.errors import Misconfigured
 from dkv.etcd.settings import CurveKeys, PortSettings
+from dkv.host.extras import missing_extra
 from dkv.host.files import open_input
 from dkv.ids import WILDCARD_HOSTS, Address, check_name, parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
 from dkv_actors.settings import Settings
-from dkv_cli.extras import missing_extra
 
 _EXTRA = ("grpclib", "aiohttp", "google", "google.protobuf")  # a package before its parts
 

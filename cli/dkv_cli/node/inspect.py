@@ -17,6 +17,7 @@ from typing import Any
 import click
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.kv.access_summary import access_summary
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
 from dkv.kv.store import Store
@@ -25,7 +26,6 @@ from dkv_actors.storage.data_dir import open_state
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.watermark import FileWatermarkStore
-from dkv_cli.access_summary import access_summary
 from dkv_cli.parameter_types import DIRECTORY
 
 _FILES = ("log.db*", "state*.db", "state*.db-wal", "watermark")  # state.N.db: of a snapshot

@@ -18,6 +18,7 @@ from typing import Any
 
 import click
 
+from dkv.admin.bundles import write_bundle
 from dkv.admin.contexts import offer_context
 from dkv.client import Client
 from dkv.client.contexts import Context
@@ -25,11 +26,10 @@ from dkv.client.target import TargetOptions
 from dkv.errors import DkvError, ExitCode, FatalError
 from dkv.ids import check_name
 from dkv.security.errors import CertificateError
-from dkv.security.identity import AUTHORITY_KEY
+from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv_actors.local.etcd_ports import LocalEtcd
 from dkv_actors.reminder import Reminder
-from dkv_cli.certs.bundle import write_bundle
-from dkv_cli.certs.command import complete_certificates
-from dkv_cli.node.local_etcd import LocalEtcd
+from dkv_cli.ctl.commands.certs import complete_certificates
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
 
 _NAMES = ("n1", "n2", "n3")
@@ -116,7 +116,7 @@ def _complete_certificates(directory: Path) -> None:
     """Make the certificates that are missing, and renew those that end soon."""
     certs = directory / "certs"
     orphans = [name for name in _NAMES if (directory / name / "log.db").exists()]
-    if orphans and not (certs / "trust").exists() and not (certs / AUTHORITY_KEY).exists():
+    if orphans and not (certs / "trust").exists() and not (certs / AUTHORITY_KEY_FILE).exists():
         raise CertificateError(
             f"{directory / orphans[0]} belongs to a cluster whose certificates are gone. Bring back "
             f"{certs}, or start another cluster with --dir. To take the data over, see "

@@ -364,9 +364,9 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
         click.echo(WAYS, nl=False)
         return
     from dkv_actors.process.crash_dump import ActorCrashError
+    from dkv_actors.process.join_client import Joiner
     from dkv_actors.process.logger import configure_logging
     from dkv_actors.process.node import Node  # here, because only a node needs most of dkv
-    from dkv_cli.node.join import Joiner
 
     resolve_exclusive_options(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     resolve_exclusive_options(
@@ -398,12 +398,12 @@ for deferred in (
     LazyCommand(
         "recover",
         "Save the data when a majority is lost for good.",
-        "dkv_cli.backup.recover_command",
+        "dkv_cli.node.recover",
     ),
     LazyCommand(
         "restore",
         "Make the nodes of a new cluster from a backup.",
-        "dkv_cli.backup.restore_command",
+        "dkv_cli.node.restore",
     ),
 ):
     dkv.add_command(deferred)

@@ -11,7 +11,7 @@ from typing import Any
 from cryptography import x509
 
 from dkv.limits import MIB
-from dkv.security.dates import end_in_words
+from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 
@@ -82,7 +82,7 @@ class ServerTls:
 
     def warn_if_expiring(self, now_s: int) -> None:
         """Warn if the chain expires soon. The text counts days, so the warning repeats daily."""
-        expiry = end_in_words(min(self._expiry_times), now_s) if self._expiry_times else None
+        expiry = describe_expiry(min(self._expiry_times), now_s) if self._expiry_times else None
         warning = f"the X.509 certificate {self._cert} {expiry}" if expiry else ""
         if warning and warning != self._last_warning:
             logger.warning("%s: renew it, with `dkvctl certs etcd` if dkv has made it", warning)
@@ -90,7 +90,7 @@ class ServerTls:
 
     def _read(self) -> dict[Path, bytes]:
         paths = (self._cert, self._key, self._client_ca)
-        return {path: read_file(path, bytes_max=MIB) for path in paths if path}
+        return {path: read_file(path, max_bytes=MIB) for path in paths if path}
 
     def _load(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

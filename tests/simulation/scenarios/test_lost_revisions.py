@@ -41,7 +41,7 @@ def backup_of(world: World) -> bytes:
 
 def with_recorded_gaps(data: bytes, *gaps: Gap) -> bytes:
     reader = BackupReader(io.BytesIO(data), "backup")
-    return b"".join(pack_backup(reader.origin._replace(gaps=gaps), reader.versions()))
+    return b"".join(pack_backup(reader.header._replace(gaps=gaps), reader.versions()))
 
 
 @pytest.mark.parametrize("seed", seeds(2))

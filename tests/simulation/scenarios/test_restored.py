@@ -6,7 +6,13 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
+from dkv.backup.file_format import (
+    BackupReader,
+    BackupSummary,
+    parse_header,
+    save_backup,
+    verify_backup,
+)
 from dkv.ids import ClusterSeed
 from dkv.kv.version import Version
 from dkv.limits import SECOND
@@ -36,14 +42,14 @@ def save(
         parts.append([Version(*fields) for fields in versions])
         between()
         versions, after, _of = world.call(node(len(parts)), "snapshot", **begun, after=after).result
-    save_backup(file, origin_of(of, 1), parts)
+    save_backup(file, parse_header(of, 1), parts)
     return file.getvalue()
 
 
-def restore(world: World, name: str, data: bytes, salt: bytes = SALT) -> Contents:
+def restore(world: World, name: str, data: bytes, salt: bytes = SALT) -> BackupSummary:
     """Give a member of a new cluster a disk with the content of the backup."""
     founding = ClusterSeed(b"", "", world.names, salt)
-    contents = examine(BackupReader(io.BytesIO(data), "f"))
+    contents = verify_backup(BackupReader(io.BytesIO(data), "f"))
     world.wipe(name)
     disk = world.nodes[name].disk
     number = 50 + world.names.index(name)
@@ -75,13 +81,13 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
     data = save(world, lambda _: "n2")
     contents = {restore(world, name, data) for name in world.names}
     assert len(contents) == 1
-    assert {c.origin.index for c in contents} == {named[0]}
+    assert {c.header.index for c in contents} == {named[0]}
     world.new_era()
     world.serve()
     for name in world.names:
         assert items(world, name) == expected
         assert world.call(name, "hash", index=named[0]).result == named
-    before = contents.pop().origin.revision
+    before = contents.pop().header.revision
     assert world.put("n3", b"new", b"v").revision > before + 10**9
     for name in world.names:
         world.restart(name)
@@ -153,7 +159,7 @@ def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
     world.serve()
     assert world.get("n2", b"last").found.value == b"v"
     ticks = [world.nodes[name].raft.cluster_time_ms for name in world.names]
-    assert min(ticks) >= contents.tick > 4_000  # cluster time does not go back
+    assert min(ticks) >= contents.cluster_time_ms > 4_000  # cluster time does not go back
 
 
 def test_a_restored_cluster_forms_when_all_members_have_voted() -> None:
@@ -237,7 +243,7 @@ def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused(
     data = save(world, lambda _: "n1")
     for name in world.names:
         contents = restore(world, name, data)
-    assert contents.origin.sessions == 1
+    assert contents.header.sessions == 1
     world.new_era()
     world.serve()
     again = world.call("n2", "put", header, key=b"once", value=b"v")

@@ -24,9 +24,9 @@ from dkv.messages.messages import Envelope
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv.security.identity import KIND
-from dkv.security.secrets import CurvePair, curve_pair, read_secret
-from dkv_cli.certs.writing import draw_curve_pair
+from dkv.security.identity import CURVE_KEY_KIND
+from dkv.security.issuing.writing import generate_curve_pair
+from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -41,7 +41,9 @@ _VERDICTS = (
 
 def pair_of(cluster: Cluster, who: str) -> CurvePair:
     """A key pair from the cluster's folder of certificates."""
-    return curve_pair(read_secret(cluster.directory / "certs" / f"{who}.key", KIND))
+    return derive_curve_pair(
+        read_secret(cluster.directory / "certs" / f"{who}.key", CURVE_KEY_KIND)
+    )
 
 
 def text_of(cluster: Cluster, who: str) -> bytes:
@@ -119,7 +121,7 @@ class Caller(Dealer):
         pair: CurvePair | None = None,
         options: Iterable[tuple[int, Any]] = (),
     ) -> None:
-        pair = pair or (pair_of(cluster, who) if who else draw_curve_pair())
+        pair = pair or (pair_of(cluster, who) if who else generate_curve_pair())
         keys = curve(pair, pair_of(cluster, "server").public)
         super().__init__(cluster.clients[node], [*keys, *options])
         self._ids = itertools.count(1)

@@ -16,9 +16,9 @@ from typing import Any, Self
 
 from dkv.client import AsyncClient, Client
 from dkv.errors import DkvError
-from dkv.security.identity import KIND
-from dkv_cli.certs.authority import Authority, create_authority
-from dkv_cli.certs.writing import draw_curve_pair, write_new, write_secret
+from dkv.security.identity import CURVE_KEY_KIND
+from dkv.security.issuing.authority import Authority, create_authority
+from dkv.security.issuing.writing import create_file, generate_curve_pair, write_secret
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -31,8 +31,8 @@ def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
     authority = create_authority(directory / "authority.key", None)
     now_s = int(time.time())
     server = issue(authority, directory, "server", "server")
-    trust = authority.found(now_s, 10)._replace(server_certificates=(server,))
-    write_new(directory / "trust", trust.text, 0o644)
+    trust = authority.create_trust(now_s, 10)._replace(server_certificates=(server,))
+    create_file(directory / "trust", trust.text, 0o644)
     for name in names:
         issue(authority, directory, name, "node")
     for role in ("admin", "writer", "reader"):
@@ -41,10 +41,10 @@ def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
 
 
 def issue(authority: Authority, directory: Path, name: str, role: str, days: int = 10) -> Any:
-    pair = draw_curve_pair()
+    pair = generate_curve_pair()
     certificate = authority.certify(name, pair.public, role, time.time_ns() // 1_000_000, days)
-    write_secret(directory / f"{name}.key", KIND, pair.secret, None)
-    write_new(directory / f"{name}.cert", certificate.text, 0o644)
+    write_secret(directory / f"{name}.key", CURVE_KEY_KIND, pair.secret, None)
+    create_file(directory / f"{name}.cert", certificate.text, 0o644)
     return certificate
 
 

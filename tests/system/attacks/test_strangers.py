@@ -15,11 +15,11 @@ from dkv.ids import Address
 from dkv.limits import MAX_UNAUTHENTICATED_MESSAGES
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
+from dkv.security.issuing.writing import generate_curve_pair
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Budget, Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv_actors.unsent import UnsentResponses
-from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
@@ -59,7 +59,7 @@ class Crowd:
     def _connect(self) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
         few = [(zmq.LINGER, 0), (zmq.SNDHWM, 2), (zmq.RCVHWM, 2)]
-        for option, value in (*few, *curve(draw_curve_pair(), self._server)):
+        for option, value in (*few, *curve(generate_curve_pair(), self._server)):
             dealer.set(option, value)
         dealer.connect(f"tcp://127.0.0.1:{self._port}")
         return dealer

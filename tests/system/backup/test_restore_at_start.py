@@ -9,7 +9,7 @@ from dkv.messages.entries import genesis
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import read_seed
 from tests.system.membership.test_shared_configuration import INITIAL_MEMBERS, Alike
-from tests.unit.cli.backup.test_restore_if_empty import in_hours
+from tests.unit.cli.node.test_restore_if_empty import in_hours
 
 _ALSO_OF_A_RESTORE = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
 

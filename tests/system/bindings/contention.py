@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv_cli.certs.writing import write_new
+from dkv.security.issuing.writing import create_file
 from tests.support.processes.cluster import Cluster
 from tests.system.bindings.contention_check import Log, Put, faults
 
@@ -70,7 +70,7 @@ def _write_bundle(cluster: Cluster) -> Path:
     path = cluster.directory / "writer.dkvkey"
     head = f"endpoints: {','.join(cluster.endpoints())}\n".encode()
     files = cluster.client_options("writer").values()
-    write_new(path, head + b"".join(file.read_bytes() for file in files), 0o600)
+    create_file(path, head + b"".join(file.read_bytes() for file in files), 0o600)
     return path
 
 

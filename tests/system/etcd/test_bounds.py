@@ -22,7 +22,7 @@ from dkv.limits import (
     ETCD_MAX_USER_BYTES,
     MIB,
 )
-from dkv_cli.certs.command import complete_certificates
+from dkv_cli.ctl.commands.certs import complete_certificates
 from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.cluster import EtcdCluster

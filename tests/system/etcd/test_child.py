@@ -10,8 +10,8 @@ from urllib.request import urlopen
 
 from dkv.errors import ExitCode
 from dkv.limits import MIB
+from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import load_trust
-from dkv_cli.certs.writing import replace_file
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until

@@ -12,7 +12,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from dkv_cli.node.local_etcd import LocalEtcd
+from dkv_actors.local.etcd_ports import LocalEtcd
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.test_local import Local

@@ -14,7 +14,7 @@ import pytest
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import HANDLERS
-from dkv_cli.certs.command import complete_certificates
+from dkv_cli.ctl.commands.certs import complete_certificates
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster

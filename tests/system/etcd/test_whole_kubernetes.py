@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv_cli.certs.command import complete_certificates
+from dkv_cli.ctl.commands.certs import complete_certificates
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.system.compose.project import Missing, run

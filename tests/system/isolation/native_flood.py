@@ -22,7 +22,7 @@ from dkv.protocol.ops import Put, from_wire, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Argument, OperationKind, RawOp, Scope
 from dkv.protocol.txn import TxnBody, pack_txn
-from dkv_cli.certs.writing import draw_curve_pair
+from dkv.security.issuing.writing import generate_curve_pair
 from tests.support.processes.attackers import Caller, curve, pair_of, text_of
 from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
@@ -89,7 +89,7 @@ def _connect(
     context: zmq.Context[Any], node: SharedNode, attacker: Attacker
 ) -> list[zmq.Socket[bytes]]:
     """Open the connections, and wait until the node has answered on each."""
-    pair = pair_of(node, ATTACKER) if attacker.authenticated else draw_curve_pair()
+    pair = pair_of(node, ATTACKER) if attacker.authenticated else generate_curve_pair()
     options = [*curve(pair, pair_of(node, "server").public), (zmq.SNDHWM, 4 * attacker.burst)]
     if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
         options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]

@@ -20,8 +20,8 @@ from click.testing import CliRunner, Result
 from dkv.client import Client, Denied, Invalid, LeaseLost
 from dkv.security.certificate import Certificate
 from dkv.security.identity import load_certificate
+from dkv.security.issuing.authority import AUTHORITY_DAYS
 from dkv.security.trust_file import load_trust
-from dkv_cli.certs.authority import AUTHORITY_DAYS
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster, issue

@@ -24,14 +24,19 @@ from dkv.protocol.ops import OPERATIONS, operation
 from dkv.release import CURRENT_RELEASE
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
-from dkv.security.identity import KIND
+from dkv.security.identity import CURVE_KEY_KIND
+from dkv.security.issuing.authority import DAY_S, Authority, create_authority
+from dkv.security.issuing.writing import (
+    create_file,
+    generate_curve_pair,
+    replace_file,
+    write_secret,
+)
 from dkv.security.secrets import CurvePair
 from dkv.security.trust_file import load_trust
 from dkv_actors.net.connections import Connections
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
-from dkv_cli.certs.authority import DAY_S, Authority, create_authority
-from dkv_cli.certs.writing import draw_curve_pair, replace_file, write_new, write_secret
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, text_of
 from tests.support.processes.cluster import Cluster, issue
@@ -78,10 +83,10 @@ def lay_out(
     """Write a client's three files, as this authority would issue them."""
     directory.mkdir(exist_ok=True, parents=True)
     server = authority.certify("server", server_key, "server", now_ms(), 9)
-    trust = authority.found(int(time.time()), 9)._replace(server_certificates=(server,))
-    write_new(directory / "trust", trust.text, 0o644)
-    write_new(directory / "me.cert", client.text, 0o644)
-    write_secret(directory / "me.key", KIND, pair.secret, None)
+    trust = authority.create_trust(int(time.time()), 9)._replace(server_certificates=(server,))
+    create_file(directory / "trust", trust.text, 0o644)
+    create_file(directory / "me.cert", client.text, 0o644)
+    write_secret(directory / "me.key", CURVE_KEY_KIND, pair.secret, None)
     return files_of(directory, "me")
 
 
@@ -113,9 +118,9 @@ def test_a_wrong_server_key_has_its_own_error(
     cluster: Cluster, others: Authority, tmp_path: Path
 ) -> None:
     """The trust file belongs to another cluster: its authority vouches for another server key."""
-    pair = draw_curve_pair()
+    pair = generate_curve_pair()
     mine = others.certify("anna", pair.public, "writer", now_ms(), 9)
-    files = lay_out(tmp_path / "me", others, draw_curve_pair().public, mine, pair)
+    files = lay_out(tmp_path / "me", others, generate_curve_pair().public, mine, pair)
     (endpoint,) = cluster.endpoints("n1")
     error = told(endpoint, files)
     assert isinstance(error, Unavailable)
@@ -130,7 +135,7 @@ def test_a_certificate_of_another_authority_has_its_own_error(
     cluster: Cluster, others: Authority, tmp_path: Path
 ) -> None:
     """The server key is right, so the node itself judges the certificate."""
-    pair = draw_curve_pair()
+    pair = generate_curve_pair()
     mine = others.certify("anna", pair.public, "admin", now_ms(), 9)
     files = lay_out(tmp_path / "me", others, pair_of(cluster, "server").public, mine, pair)
     (endpoint,) = cluster.endpoints("n1")
@@ -166,7 +171,7 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
 
 
 def expired(cluster: Cluster) -> tuple[CurvePair, Certificate]:
-    pair = draw_curve_pair()
+    pair = generate_curve_pair()
     then_ms = now_ms() - 9 * DAY_S * 1_000
     return pair, cluster.authority.certify("anna", pair.public, "admin", then_ms, 1)
 
@@ -285,7 +290,7 @@ def test_the_peer_port_accepts_a_members_key(cluster: Cluster) -> None:
 @pytest.mark.parametrize("who", ["admin", "writer", "server", ""])
 @pytest.mark.smoke
 def test_the_peer_port_refuses_clients_and_strangers(cluster: Cluster, who: str) -> None:
-    assert not lets_in(cluster, "n1", pair_of(cluster, who) if who else draw_curve_pair())
+    assert not lets_in(cluster, "n1", pair_of(cluster, who) if who else generate_curve_pair())
 
 
 PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
@@ -313,12 +318,12 @@ def test_an_insecure_client_is_told_that_it_needs_a_certificate(
 def test_without_a_zap_handler_a_port_refuses_everyone(domain: bytes) -> None:
     """The port fails closed because of `ZAP_ENFORCE_DOMAIN`."""
     context: Context = zmq.Context(io_threads=2)
-    own = draw_curve_pair()
+    own = generate_curve_pair()
     here = Address("127.0.0.1", free_ports(1)[0])
     keys = KeyPair(*map(z85.encode, own))
     port = Port(context, here, domain, lambda: keys, 1_000, Counters(), Connections())
     with context, closing(port):
-        for pair in (own, draw_curve_pair()):
+        for pair in (own, generate_curve_pair()):
             with Dealer(here.port, curve(pair, own.public)) as dealer:
                 assert not dealer.is_let_in()
 

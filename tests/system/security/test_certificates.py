@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from dkv.admin.bundles import write_bundle
 from dkv.client import Client
 from dkv.client.target import TargetOptions
 from dkv.errors import DkvError
-from dkv.security.identity import KIND
-from dkv.security.secrets import curve_pair, read_secret
+from dkv.security.identity import CURVE_KEY_KIND
+from dkv.security.issuing.authority import DAY_S, load_authority
+from dkv.security.issuing.writing import generate_curve_pair, replace_file, write_secret
+from dkv.security.secrets import derive_curve_pair, read_secret
 from dkv.security.trust_file import load_trust
-from dkv_cli.certs.authority import DAY_S, load_authority
-from dkv_cli.certs.bundle import write_bundle
-from dkv_cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.test_local import Local
@@ -30,7 +30,7 @@ LIFE_S = 5  # of a certificate that expires in a test; it must outlast a first p
 def certify(certs: Path, name: str, role: str, ends_s: float) -> None:
     """Make another certificate for the existing key, dated ten days before `ends_s`."""
     authority = load_authority(certs / "authority.key", None)
-    public = curve_pair(read_secret(certs / f"{name}.key", KIND)).public
+    public = derive_curve_pair(read_secret(certs / f"{name}.key", CURVE_KEY_KIND)).public
     made_ms = int((ends_s - 10 * DAY_S) * 1_000)
     certificate = authority.certify(name, public, role, made_ms, 10)
     replace_file(certs / f"{name}.cert", certificate.text, 0o644)
@@ -145,9 +145,9 @@ def test_a_program_that_outlives_its_certificate_goes_on_after_a_renewal(
         kv.put("k", "before")
         wait_until(lambda: "expired" in refusal(single, files), "the certificate has expired")
         if renewed == "with another key":
-            pair = draw_curve_pair()
+            pair = generate_curve_pair()
             (certs / "writer.key").unlink()
-            write_secret(certs / "writer.key", KIND, pair.secret, None)
+            write_secret(certs / "writer.key", CURVE_KEY_KIND, pair.secret, None)
         certify(certs, "writer", "writer", time.time() + DAY_S)
         kv.put("k", "after")
         item = kv.get("k")

@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from dkv_cli.certs.authority import DAY_S
+from dkv.security.issuing.authority import DAY_S
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.system.security.test_certificates import certify

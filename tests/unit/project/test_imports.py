@@ -82,7 +82,7 @@ ONLY_IN = {
         "dkv/etcd/auth/passwords.py",
         "dkv/etcd/auth/tokens.py",
     ),
-    "cryptography": ("cli/dkv_cli/certs/x509_files.py", "dkv/etcd/transport/tls.py"),
+    "cryptography": ("dkv/security/issuing/x509_files.py", "dkv/etcd/transport/tls.py"),
     "aiohttp": ("dkv/dashboard/*.py", "dkv/etcd/health.py", "dkv/etcd/transport/json_gateway.py"),
     "grpclib": ("dkv/etcd/grpc_*.py", "dkv/etcd/import_source.py"),
     "h2": ("dkv/etcd/grpc_*.py",),

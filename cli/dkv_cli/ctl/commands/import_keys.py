@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dkv.formatting.text import escape, format_count, join_sentences
+from dkv.host.extras import missing_extra
 from dkv.host.files import input_name
 from dkv.host.variables import read_utf8_variable
 from dkv.import_export.importer import Importer
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
-from dkv_cli.extras import missing_extra
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import BYTES, FILE, FILE_OR_DIRECTORY, IDENTIFIER
 from dkv_cli.progress import ProgressBar

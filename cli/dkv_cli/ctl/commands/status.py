@@ -8,7 +8,7 @@ from rich.filesize import decimal
 
 from dkv.formatting.json_values import JsonObject
 from dkv.monitoring.cluster_status import NodeReport, collect_cluster_status, summarize_actors
-from dkv.security.dates import end_in_words
+from dkv.security.dates import describe_expiry
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_rows
@@ -79,7 +79,8 @@ def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
     """Warn once about each certificate that expires within 30 days."""
     expiries = sorted({expiry for row in rows for expiry in row["certificate_ends"].items()})
     warnings = [
-        (name, end_in_words(expires_ms // 1_000, int(time.time()))) for name, expires_ms in expiries
+        (name, describe_expiry(expires_ms // 1_000, int(time.time())))
+        for name, expires_ms in expiries
     ]
     for name, message in warnings:
         if message:

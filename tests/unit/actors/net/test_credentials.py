@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from dkv.security.errors import CertificateError
+from dkv.security.issuing.authority import DAY_S
+from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
 from dkv_actors.net.credentials import AllowedKeys, NodeCredentials
 from dkv_actors.settings import CertificateFiles, Settings
-from dkv_cli.certs.authority import DAY_S
-from dkv_cli.certs.directory import CertificateDirectory, complete
 
 NOW_S = int(time.time())
 
@@ -20,7 +20,7 @@ class Place:
     def __init__(self, path: Path) -> None:
         self.path = path
         with self.open() as directory:
-            list(complete(directory, ("n1", "n2")))
+            list(ensure_cluster_certificates(directory, ("n1", "n2")))
         trust = path / "trust"
         files = (path / "n1.cert", path / "n1.key")
         files = CertificateFiles(*files, trust, path / "server.cert", path / "server.key", trust)

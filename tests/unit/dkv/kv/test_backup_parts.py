@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import origin_of, save_backup
+from dkv.backup.file_format import parse_header, save_backup
 from dkv.errors import Code
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
@@ -71,7 +71,7 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
     assert found[:5_000] == expected[:5_000]
     assert found[-1].id // 4096 == of["revision"]
     assert mine.state.revision > of["revision"]
-    save_backup(io.BytesIO(), origin_of(first, 0), [found])  # it compares the sums
+    save_backup(io.BytesIO(), parse_header(first, 0), [found])  # it compares the sums
 
 
 def test_a_part_is_small_and_writes_nothing(tmp_path: Path) -> None:
@@ -163,6 +163,6 @@ def test_a_file_made_of_parts_is_accepted() -> None:
     while versions:
         parts.append([Version(*fields) for fields in versions])
         versions, after, _of = replica.read("snapshot", **begun(of), after=after).result
-    found = save_backup(io.BytesIO(), origin_of(of, 5), parts)
+    found = save_backup(io.BytesIO(), parse_header(of, 5), parts)
     assert found.keys == replica.read("list", count_only=True).result[1]
-    assert found.origin.state_hash == replica.state.state_hash
+    assert found.header.state_hash == replica.state.state_hash

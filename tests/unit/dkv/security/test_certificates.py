@@ -14,29 +14,29 @@ from zmq.utils import z85
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX
-from dkv.security.armor import armored
+from dkv.security.armor import encode_pem
 from dkv.security.certificate import (
     LABEL,
-    PREFIX,
     ROLES,
+    SIGNATURE_PREFIX,
     Certificate,
-    open_certificate,
+    decode_certificate,
     read_certificate,
 )
-from dkv.security.dates import end_in_words
+from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
-from dkv.security.identity import KIND, certificates_beside, load_identity
-from dkv.security.secrets import CurvePair, curve_pair
+from dkv.security.identity import CURVE_KEY_KIND, load_identity, load_node_certificates
+from dkv.security.issuing.authority import DAY_S, Authority
+from dkv.security.issuing.writing import generate_curve_pair, write_secret
+from dkv.security.secrets import CurvePair, derive_curve_pair
 from dkv.security.trust_file import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
-from dkv_cli.certs.authority import DAY_S, Authority
-from dkv_cli.certs.writing import draw_curve_pair, write_secret
 
 NOW_S = 1_800_000_000
 SEED = bytes(range(32))
 AUTHORITY = Authority(SEED)
 OTHER = Authority(bytes(32))
-PAIR = curve_pair(b"\7" * 32)
-TRUST = AUTHORITY.found(NOW_S, 3_650)
+PAIR = derive_curve_pair(b"\7" * 32)
+TRUST = AUTHORITY.create_trust(NOW_S, 3_650)
 CERTIFICATE = AUTHORITY.certify("anna", PAIR.public, "writer", NOW_S * 1_000 + 5, 365)
 
 
@@ -46,7 +46,7 @@ def refused(call: Callable[..., object], *fields: object) -> CertificateError:
     return caught.value
 
 
-def signed(body: object, prefix: bytes = PREFIX) -> bytes:
+def signed(body: object, prefix: bytes = SIGNATURE_PREFIX) -> bytes:
     packed = bytes(msgpack.packb(body))
     return bytes(SigningKey(SEED).sign(prefix + packed).signature) + packed
 
@@ -73,7 +73,7 @@ def test_a_certificate_contains_what_was_certified(role: str) -> None:
 
 def test_every_changed_bit_of_the_signed_part_is_refused() -> None:
     for blob in one_bit_flips(CERTIFICATE.blob):
-        refused(open_certificate, blob, AUTHORITY.public, "it")
+        refused(decode_certificate, blob, AUTHORITY.public, "it")
 
 
 def test_a_changed_bit_of_the_text_is_refused_or_in_a_comment() -> None:
@@ -91,24 +91,24 @@ def test_a_changed_bit_of_the_text_is_refused_or_in_a_comment() -> None:
 
 def test_a_certificate_that_is_cut_off_anywhere_is_refused() -> None:
     for size in range(len(CERTIFICATE.blob)):
-        refused(open_certificate, CERTIFICATE.blob[:size], AUTHORITY.public, "it")
+        refused(decode_certificate, CERTIFICATE.blob[:size], AUTHORITY.public, "it")
 
 
 def test_a_certificate_with_bytes_added_is_refused() -> None:
-    refused(open_certificate, CERTIFICATE.blob + b"\0", AUTHORITY.public, "it")
+    refused(decode_certificate, CERTIFICATE.blob + b"\0", AUTHORITY.public, "it")
 
 
 def test_another_authoritys_certificate_is_refused_and_says_why() -> None:
     theirs = OTHER.certify("anna", PAIR.public, "admin", NOW_S * 1_000, 365)
-    error = refused(TRUST.read, theirs.text, "a.cert", NOW_S, ROLES)
+    error = refused(TRUST.verify_certificate, theirs.text, "a.cert", NOW_S, ROLES)
     assert error.code is Code.CERTIFICATE_REFUSED
     assert "a.cert is not signed by this cluster's authority" in str(error)
 
 
 def test_the_authoritys_signature_of_itself_is_no_certificate() -> None:
     body = [1, "anna", PAIR.public, "admin", 0, INT_MAX, 1]
-    assert open_certificate(signed(body), AUTHORITY.public, "it").role == "admin"
-    refused(open_certificate, signed(body, AUTHORITY_PREFIX), AUTHORITY.public, "it")
+    assert decode_certificate(signed(body), AUTHORITY.public, "it").role == "admin"
+    refused(decode_certificate, signed(body, AUTHORITY_PREFIX), AUTHORITY.public, "it")
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_the_authoritys_signature_of_itself_is_no_certificate() -> None:
     ids=repr,
 )
 def test_a_signed_certificate_that_makes_no_sense_is_refused(body: object) -> None:
-    refused(open_certificate, signed(body), AUTHORITY.public, "it")
+    refused(decode_certificate, signed(body), AUTHORITY.public, "it")
 
 
 @pytest.mark.parametrize("name", ["", "../x", "a b", "a\x1b[2J", "x" * 64])
@@ -161,11 +161,13 @@ def test_a_text_that_is_too_long_is_refused_unread() -> None:
 # -- time and role -------------------------------------------------------------------------------
 def test_a_certificate_is_valid_from_its_first_to_its_last_second() -> None:
     for now_s in (CERTIFICATE.not_before, CERTIFICATE.not_after):
-        assert TRUST.read(CERTIFICATE.text, "it", now_s, ROLES) == CERTIFICATE
+        assert TRUST.verify_certificate(CERTIFICATE.text, "it", now_s, ROLES) == CERTIFICATE
 
 
 def test_a_certificate_is_refused_as_expired_after_its_last_second() -> None:
-    error = refused(TRUST.read, CERTIFICATE.text, "it", CERTIFICATE.not_after + 1, ROLES)
+    error = refused(
+        TRUST.verify_certificate, CERTIFICATE.text, "it", CERTIFICATE.not_after + 1, ROLES
+    )
     assert "expired on" in str(error)
     assert error.code is Code.CERTIFICATE_EXPIRED
 
@@ -175,30 +177,30 @@ def test_a_clock_that_is_late_makes_no_existing_certificate_invalid() -> None:
     server_now = server()
     trust = TRUST._replace(server_certificates=(server_now,))
     for late_s in (0, NOW_S - 9 * 365 * DAY_S, NOW_S - DAY_S):
-        assert trust.read(CERTIFICATE.text, "it", late_s, ROLES) == CERTIFICATE
+        assert trust.verify_certificate(CERTIFICATE.text, "it", late_s, ROLES) == CERTIFICATE
         assert trust.servers(late_s) == (server_now,)
 
 
 def test_a_certificate_for_the_future_is_refused_until_then() -> None:
     body = [1, "anna", PAIR.public, "admin", NOW_S + DAY_S, NOW_S + 9 * DAY_S, NOW_S * 1_000]
-    later = open_certificate(signed(body), AUTHORITY.public, "it")
-    error = refused(TRUST.read, later.text, "it", NOW_S, ROLES)
+    later = decode_certificate(signed(body), AUTHORITY.public, "it")
+    error = refused(TRUST.verify_certificate, later.text, "it", NOW_S, ROLES)
     assert "valid only from" in str(error)
     assert error.code is Code.CERTIFICATE_EXPIRED
-    assert TRUST.read(later.text, "it", NOW_S + DAY_S, ROLES) == later
+    assert TRUST.verify_certificate(later.text, "it", NOW_S + DAY_S, ROLES) == later
 
 
 def test_an_expired_authority_invalidates_everything_it_signed() -> None:
-    trust = AUTHORITY.found(NOW_S, 1)
-    error = refused(trust.read, CERTIFICATE.text, "it", NOW_S + 2 * DAY_S, ROLES)
+    trust = AUTHORITY.create_trust(NOW_S, 1)
+    error = refused(trust.verify_certificate, CERTIFICATE.text, "it", NOW_S + 2 * DAY_S, ROLES)
     assert error.code is Code.CERTIFICATE_EXPIRED
     assert "authority" in str(error)
 
 
 def test_an_expiry_is_announced_thirty_days_before() -> None:
-    assert end_in_words(NOW_S + 30 * DAY_S + 1, NOW_S) is None
-    assert end_in_words(NOW_S + 30 * DAY_S, NOW_S) == "ends on 2027-02-14, in 30 days"
-    assert end_in_words(NOW_S - 1, NOW_S) == "expired on 2027-01-15"
+    assert describe_expiry(NOW_S + 30 * DAY_S + 1, NOW_S) is None
+    assert describe_expiry(NOW_S + 30 * DAY_S, NOW_S) == "ends on 2027-02-14, in 30 days"
+    assert describe_expiry(NOW_S - 1, NOW_S) == "expired on 2027-01-15"
 
 
 @pytest.mark.parametrize("role", ["node", "server"])
@@ -216,7 +218,7 @@ def test_a_key_of_another_certificate_is_refused(tmp_path: Path) -> None:
     cert, key, trust = lay_out(tmp_path, "writer")
     assert load_identity(cert, key, trust, NOW_S).pair == PAIR
     other = tmp_path / "other.key"
-    write_secret(other, KIND, draw_curve_pair().secret, None)
+    write_secret(other, CURVE_KEY_KIND, generate_curve_pair().secret, None)
     error = refused(load_identity, cert, other, trust, NOW_S)
     assert "different pairs" in str(error)
 
@@ -228,13 +230,13 @@ def lay_out(directory: Path, role: str, pair: CurvePair = PAIR) -> tuple[Path, P
     trust = directory / "trust"
     cert.write_bytes(made.text)
     trust.write_bytes(TRUST.text)
-    write_secret(key, KIND, pair.secret, None)
+    write_secret(key, CURVE_KEY_KIND, pair.secret, None)
     return cert, key, trust
 
 
 # -- trust files ---------------------------------------------------------------------------------
 def server(name: str = "server", at_s: int = NOW_S, days: int = 365) -> Certificate:
-    return AUTHORITY.certify(name, draw_curve_pair().public, "server", at_s * 1_000, days)
+    return AUTHORITY.certify(name, generate_curve_pair().public, "server", at_s * 1_000, days)
 
 
 def test_a_trust_file_names_its_authority_and_its_servers() -> None:
@@ -263,12 +265,12 @@ def test_a_trust_file_with_another_authoritys_server_is_refused() -> None:
 
 def test_every_changed_bit_of_the_authority_is_refused() -> None:
     for blob in one_bit_flips(TRUST.blob):
-        text = armored(AUTHORITY_LABEL, blob, ())
+        text = encode_pem(AUTHORITY_LABEL, blob, ())
         refused(read_trust, text, "it")
 
 
 def test_a_trust_file_with_two_authorities_is_refused() -> None:
-    theirs = OTHER.found(NOW_S, 3_650)
+    theirs = OTHER.create_trust(NOW_S, 3_650)
     refused(read_trust, TRUST.text + theirs.text, "it")
 
 
@@ -276,7 +278,7 @@ def test_a_trust_file_with_two_authorities_is_refused() -> None:
 def test_an_authority_with_impossible_times_is_refused(times: tuple[int, int]) -> None:
     """The maker of a trust file signs it himself, so its numbers may be hostile too."""
     blob = signed([1, AUTHORITY.public, *times], AUTHORITY_PREFIX)
-    refused(read_trust, armored(AUTHORITY_LABEL, blob, ()), "it")
+    refused(read_trust, encode_pem(AUTHORITY_LABEL, blob, ()), "it")
 
 
 def test_the_newest_certificate_of_each_member_is_found_next_to_the_nodes_own(
@@ -287,7 +289,7 @@ def test_the_newest_certificate_of_each_member_is_found_next_to_the_nodes_own(
         return made
 
     def node(name: str, at_s: int, days: int = 365, by: Authority = AUTHORITY) -> Certificate:
-        return by.certify(name, draw_curve_pair().public, "node", at_s * 1_000, days)
+        return by.certify(name, generate_curve_pair().public, "node", at_s * 1_000, days)
 
     lay("old.cert", node("n1", NOW_S - DAY_S))
     newest = lay("new.cert", node("n1", NOW_S))
@@ -295,7 +297,7 @@ def test_the_newest_certificate_of_each_member_is_found_next_to_the_nodes_own(
     lay("foreign.cert", node("n3", NOW_S, by=OTHER))
     lay("client.cert", AUTHORITY.certify("n4", PAIR.public, "admin", NOW_S * 1_000, 9))
     (tmp_path / "junk.cert").write_bytes(b"\xff")
-    found, passed_over = certificates_beside(tmp_path, TRUST)
+    found, passed_over = load_node_certificates(tmp_path, TRUST)
     assert found == {"n1": newest, "n2": expired}, "whether a date counts is decided elsewhere"
     assert [Path(words.partition(" ")[0]).name for words in passed_over] == [
         "foreign.cert",
@@ -311,7 +313,7 @@ AROUND_A_BLOCK = st.builds(
     st.binary(max_size=60),
 )
 BLOCKS = st.builds(
-    lambda label, blob: armored(label, blob, ()),
+    lambda label, blob: encode_pem(label, blob, ()),
     st.sampled_from((LABEL, AUTHORITY_LABEL)),
     st.binary(max_size=200),
 )
@@ -354,7 +356,7 @@ MSGPACK = st.recursive(
 @given(MSGPACK)
 def test_any_signed_content_is_valid_or_a_certificate_error(body: object) -> None:
     try:
-        made = open_certificate(signed(body), AUTHORITY.public, "it")
+        made = decode_certificate(signed(body), AUTHORITY.public, "it")
         assert read_certificate(made.text, AUTHORITY.public) == made
     except CertificateError:
         pass
@@ -366,7 +368,7 @@ def test_any_content_of_an_authority_is_valid_or_a_certificate_error(
 ) -> None:
     blob = signed([1, AUTHORITY.public, *times], AUTHORITY_PREFIX)
     try:
-        trust = read_trust(armored(AUTHORITY_LABEL, blob, ()), "it")
+        trust = read_trust(encode_pem(AUTHORITY_LABEL, blob, ()), "it")
         trust.check_time(NOW_S, "it")
         assert isinstance(read_trust(trust.text, "it"), Trust)
     except CertificateError:
@@ -375,5 +377,5 @@ def test_any_content_of_an_authority_is_valid_or_a_certificate_error(
 
 # -- Curve keys -----------------------------------------------------------------------------------
 def test_curve_pairs_are_those_of_zeromq() -> None:
-    pair = draw_curve_pair()
+    pair = generate_curve_pair()
     assert zmq.curve_public(z85.encode(pair.secret)) == z85.encode(pair.public)

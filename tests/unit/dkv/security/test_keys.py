@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from nacl import pwhash
 
 from dkv.errors import ExitCode
-from dkv.security.armor import armored, unarmored
+from dkv.security.armor import decode_pem, encode_pem
 from dkv.security.errors import CertificateError
-from dkv.security.files import FILE_BYTES_MAX, is_exposed
-from dkv.security.identity import KIND
+from dkv.security.files import MAX_FILE_BYTES, is_exposed
+from dkv.security.identity import CURVE_KEY_KIND
+from dkv.security.issuing.writing import create_file, write_secret
 from dkv.security.secrets import is_locked, read_secret
-from dkv_cli.certs.writing import write_new, write_secret
 
 SECRET = bytes(range(32))
 PHRASE = "correct horse"
@@ -29,7 +29,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "anna.key"
 
 
-def refused(path: Path, passphrase: str | None = None, kind: str = KIND) -> str:
+def refused(path: Path, passphrase: str | None = None, kind: str = CURVE_KEY_KIND) -> str:
     with pytest.raises(CertificateError) as caught:
         read_secret(path, kind, passphrase)
     assert caught.value.exit_code is ExitCode.CERTIFICATE
@@ -39,19 +39,19 @@ def refused(path: Path, passphrase: str | None = None, kind: str = KIND) -> str:
 
 def craft(path: Path, record: Any) -> Path:
     path.unlink(missing_ok=True)
-    write_new(path, armored(LABEL, msgpack.packb(record), ()), 0o600)
+    create_file(path, encode_pem(LABEL, msgpack.packb(record), ()), 0o600)
     return path
 
 
 def locked_record(path: Path) -> list[Any]:
-    write_secret(path, KIND, SECRET, PHRASE)
-    record: list[Any] = msgpack.unpackb(unarmored(LABEL, path.read_bytes(), "")[0])
+    write_secret(path, CURVE_KEY_KIND, SECRET, PHRASE)
+    record: list[Any] = msgpack.unpackb(decode_pem(LABEL, path.read_bytes(), "")[0])
     return record
 
 
 def test_a_key_is_read_as_it_was_written_and_only_its_owner_may_read_it(path: Path) -> None:
-    write_secret(path, KIND, SECRET, None)
-    assert read_secret(path, KIND) == SECRET
+    write_secret(path, CURVE_KEY_KIND, SECRET, None)
+    assert read_secret(path, CURVE_KEY_KIND) == SECRET
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert not is_locked(path)
 
@@ -70,16 +70,16 @@ def test_only_the_owner_may_read_a_key_and_also_the_group_if_root_owns_it(
 
 @pytest.mark.parametrize("mode", [0o604, 0o620, 0o602, 0o610, 0o601, 0o644, 0o444, 0o777])
 def test_a_key_that_others_may_read_or_write_is_refused(path: Path, mode: int) -> None:
-    write_secret(path, KIND, SECRET, None)
+    write_secret(path, CURVE_KEY_KIND, SECRET, None)
     path.chmod(mode)
     assert "chmod 600" in refused(path)
 
 
 def test_a_key_is_never_written_over_another_file(path: Path) -> None:
-    write_secret(path, KIND, SECRET, None)
+    write_secret(path, CURVE_KEY_KIND, SECRET, None)
     before = path.read_bytes()
     with pytest.raises(CertificateError, match="exists already"):
-        write_secret(path, KIND, bytes(32), None)
+        write_secret(path, CURVE_KEY_KIND, bytes(32), None)
     assert path.read_bytes() == before
 
 
@@ -89,7 +89,7 @@ def test_a_key_of_another_kind_is_refused(path: Path) -> None:
 
 
 def test_a_key_that_is_cut_off_anywhere_is_refused(path: Path) -> None:
-    write_secret(path, KIND, SECRET, None)
+    write_secret(path, CURVE_KEY_KIND, SECRET, None)
     whole = path.read_bytes()
     for size in range(len(whole) - 1):  # the last byte is a newline after the end
         path.write_bytes(whole[:size])
@@ -97,10 +97,10 @@ def test_a_key_that_is_cut_off_anywhere_is_refused(path: Path) -> None:
 
 
 def test_a_locked_key_opens_only_with_its_passphrase(path: Path) -> None:
-    write_secret(path, KIND, SECRET, PHRASE)
+    write_secret(path, CURVE_KEY_KIND, SECRET, PHRASE)
     assert is_locked(path)
-    assert SECRET not in unarmored(LABEL, path.read_bytes(), "")[0]
-    assert read_secret(path, KIND, PHRASE) == SECRET
+    assert SECRET not in decode_pem(LABEL, path.read_bytes(), "")[0]
+    assert read_secret(path, CURVE_KEY_KIND, PHRASE) == SECRET
     assert "passphrase does not open it" in refused(path, "wrong")
     assert "none was given" in refused(path)
 
@@ -121,7 +121,7 @@ def test_a_locked_key_whose_box_was_changed_is_refused(path: Path) -> None:
 
 
 def test_a_file_that_is_too_long_is_not_read(path: Path) -> None:
-    write_new(path, bytes(FILE_BYTES_MAX + 1), 0o600)
+    create_file(path, bytes(MAX_FILE_BYTES + 1), 0o600)
     assert "too long" in refused(path)
 
 
@@ -170,17 +170,17 @@ def test_a_crafted_key_file_causes_neither_huge_allocations_nor_exceptions(
 
 @pytest.mark.parametrize("size", [0, 31, 33, 1_000])
 def test_a_key_of_another_length_is_refused(path: Path, size: int) -> None:
-    assert "damaged" in refused(craft(path, [1, KIND, 0, 0, b"", bytes(size)]))
+    assert "damaged" in refused(craft(path, [1, CURVE_KEY_KIND, 0, 0, b"", bytes(size)]))
 
 
 def test_a_file_that_is_no_key_file_is_refused_with_a_sentence(path: Path) -> None:
     assert "does not exist" in refused(path)
     assert "cannot be read" in refused(path.parent)
-    for data in (b"", b"hello", b"\xff" * 100, armored("DKV CERTIFICATE", b"x", ())):
+    for data in (b"", b"hello", b"\xff" * 100, encode_pem("DKV CERTIFICATE", b"x", ())):
         path.write_bytes(data)
         path.chmod(0o600)
         assert "not a key file" in refused(path)
-    path.write_bytes(armored(LABEL, b"x", ()) * 2)
+    path.write_bytes(encode_pem(LABEL, b"x", ()) * 2)
     assert "not a key file" in refused(path)
     path.write_bytes(b"x" * 5_000)
     assert "too long" in refused(path)
@@ -192,7 +192,7 @@ MSGPACK = st.recursive(
     | st.integers(-(2**63), 2**64 - 1)
     | st.text(max_size=9)
     | st.binary(max_size=40)
-    | st.sampled_from((1, KIND, 0, SECRET)),
+    | st.sampled_from((1, CURVE_KEY_KIND, 0, SECRET)),
     lambda inner: st.lists(inner, max_size=7) | st.dictionaries(st.integers(0, 9), inner),
     max_leaves=12,
 )
@@ -200,12 +200,12 @@ MSGPACK = st.recursive(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
-    MSGPACK.map(lambda record: armored(LABEL, msgpack.packb(record), ()))
-    | st.binary(min_size=1, max_size=200).map(lambda blob: armored(LABEL, blob, ()))
+    MSGPACK.map(lambda record: encode_pem(LABEL, msgpack.packb(record), ()))
+    | st.binary(min_size=1, max_size=200).map(lambda blob: encode_pem(LABEL, blob, ()))
     | st.binary(max_size=200)
 )
 def test_any_bytes_are_a_key_or_a_certificate_error(path: Path, data: bytes) -> None:
     path.unlink(missing_ok=True)
-    write_new(path, data, 0o600)
+    create_file(path, data, 0o600)
     with suppress(CertificateError):
-        assert len(read_secret(path, KIND)) == 32
+        assert len(read_secret(path, CURVE_KEY_KIND)) == 32

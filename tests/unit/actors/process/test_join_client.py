@@ -9,9 +9,9 @@ from dkv.limits import SECOND
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from dkv.raft.configuration import initial_configuration
 from dkv_actors.assembly import lacks_own_entry
+from dkv_actors.process.join_client import configuration_in
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
-from dkv_cli.node.join import configuration_in
 from tests.support.operator import certificate_of, key_of, serial_of
 from tests.support.stores import MemoryLogStore
 from tests.support.world import World

@@ -25,13 +25,11 @@ from typing import NamedTuple
 
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate, read_certificate
-from dkv.security.dates import WARN_S, day
-from dkv.security.errors import CertificateError, Damaged
+from dkv.security.dates import EXPIRY_WARNING_S, format_date
+from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
-from dkv.security.identity import AUTHORITY_KEY, KIND, how_to_renew
-from dkv.security.secrets import curve_pair, is_locked, read_secret
-from dkv.security.trust_file import Trust, load_trust
-from dkv_cli.certs.authority import (
+from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
+from dkv.security.issuing.authority import (
     AUTHORITY_DAYS,
     CERTIFICATE_DAYS,
     DAY_S,
@@ -39,8 +37,14 @@ from dkv_cli.certs.authority import (
     create_authority,
     load_authority,
 )
-from dkv_cli.certs.revoked_file import Revoked, add_revoked, read_revoked
-from dkv_cli.certs.writing import draw_curve_pair, replace_file, write_secret
+from dkv.security.issuing.revocation_file import (
+    RevocationRecord,
+    append_revocations,
+    read_revocations,
+)
+from dkv.security.issuing.writing import generate_curve_pair, replace_file, write_secret
+from dkv.security.secrets import derive_curve_pair, is_locked, read_secret
+from dkv.security.trust_file import Trust, load_trust
 
 SERVER = "server"
 ADMIN = "admin"
@@ -50,7 +54,7 @@ _SERVERS_MAX = 2  # in the trust file: those of the present server key and of th
 Passphrase = Callable[[Path], str | None]
 
 
-class Made(NamedTuple):
+class IssueResult(NamedTuple):
     """A certificate, and in words what was done for it. `news` is "" if nothing had to be done."""
 
     certificate: Certificate
@@ -94,25 +98,25 @@ class CertificateDirectory:
         os.close(self._lock)
 
     # == the authority ===========================================================================
-    def found(
+    def ensure_authority(
         self, days: int = AUTHORITY_DAYS, new_passphrase: Callable[[], str | None] = lambda: None
     ) -> str:
         """Make, complete or renew the authority. Returns in words what was done, "" for nothing."""
         trust = self._read_trust()
         if trust is None:
             news = self._make_authority(new_passphrase)
-            trust = self.authority().found(self.now_s, days)
+            trust = self.authority().create_trust(self.now_s, days)
             self._write_trust(trust, (c for c in self._all(trust) if c.role == SERVER))
             return news
         if self._ends_soon(trust) and self._may_sign(trust, self.path / _TRUST):
-            renewed = self.authority().found(self.now_s, _days(trust))
+            renewed = self.authority().create_trust(self.now_s, _days(trust))
             self._write_trust(renewed, trust.server_certificates)
             return "renewed"
         return ""
 
     def _make_authority(self, new_passphrase: Callable[[], str | None]) -> str:
         """Make the authority's key, unless it exists. Returns in words what was done."""
-        path = self.path / AUTHORITY_KEY
+        path = self.path / AUTHORITY_KEY_FILE
         if path.exists() and not _is_damaged(path, "authority"):
             return "completed"
         if any(self.path.glob("*.cert")):
@@ -128,7 +132,7 @@ class CertificateDirectory:
     def authority(self) -> Authority:
         """Return the authority. Asks once for its passphrase, and raises `CertificateError`."""
         if self._authority is None:
-            path = self.path / AUTHORITY_KEY
+            path = self.path / AUTHORITY_KEY_FILE
             if not path.exists():
                 raise CertificateError(self._no_authority())
             self._authority = load_authority(path, self._ask(path))
@@ -139,7 +143,7 @@ class CertificateDirectory:
         return self._authority
 
     def _no_authority(self) -> str:
-        path = self.path / AUTHORITY_KEY
+        path = self.path / AUTHORITY_KEY_FILE
         if (self.path / _TRUST).exists():
             return (
                 f"{path} does not exist, and certificates are signed with it: run this command "
@@ -159,7 +163,7 @@ class CertificateDirectory:
         new_passphrase: Callable[[], str | None] = lambda: None,
         *,
         renew: bool = False,
-    ) -> Made:
+    ) -> IssueResult:
         """Make a key and its certificate, or complete the pair. A certificate that expires soon is
         renewed; with `renew`, in any case. A revoked pair is replaced.
 
@@ -169,32 +173,32 @@ class CertificateDirectory:
         old = self._certificate(name)
         if old is not None:
             self._check(old, name, role)
-            if any(each.covers(old) for each in read_revoked(self.path)):
+            if any(each.covers(old) for each in read_revocations(self.path)):
                 made = self._replace(old, days, new_passphrase)
                 return made._replace(news=f"was revoked; {made.news}")
             if renew or (self._ends_soon(old) and self._may_sign(old, self._cert(name))):
                 renewed = self._sign(name, role, old.curve_key, days or _days(old))
-                return Made(renewed, "renewed, for the same key")
+                return IssueResult(renewed, "renewed, for the same key")
             if role == SERVER:
                 self._trust_server(old)
-            return Made(old, "")
+            return IssueResult(old, "")
         self.authority()  # before a key is made that nobody could certify
         key = self._key_without_certificate(name)
         news = "made" if key is None else "made, for the key that was there"
         if key is None:
-            pair = draw_curve_pair()
+            pair = generate_curve_pair()
             key = pair.public
-            write_secret(self.path / f"{name}.key", KIND, pair.secret, new_passphrase())
-        return Made(self._sign(name, role, key, days or CERTIFICATE_DAYS), news)
+            write_secret(self.path / f"{name}.key", CURVE_KEY_KIND, pair.secret, new_passphrase())
+        return IssueResult(self._sign(name, role, key, days or CERTIFICATE_DAYS), news)
 
-    def rekey(self, name: str) -> Made:
+    def rekey(self, name: str) -> IssueResult:
         """Make a new key and its certificate. The old pair is renamed to NAME-SERIAL.*."""
         (old,) = self.named([name])
         return self._replace(old, None, lambda: None)
 
     def _replace(
         self, old: Certificate, days: int | None, new_passphrase: Callable[[], str | None]
-    ) -> Made:
+    ) -> IssueResult:
         name = old.name
         self.authority()
         if self._cert(name).exists():
@@ -211,13 +215,13 @@ class CertificateDirectory:
         if path.exists() and not retired.exists():
             path.rename(retired)
 
-    def revoke(self, revoked: Sequence[Revoked]) -> None:
+    def revoke(self, revoked: Sequence[RevocationRecord]) -> None:
         """Note revocations, so that their keys are never certified again. A key of such a name
         that has lost its certificate is renamed, because no line may name it."""
         for each in revoked:
             if self._certificate(each.name) is None:
                 self._retire_key(each.name, each.serial)
-        add_revoked(self.path, revoked)
+        append_revocations(self.path, revoked)
 
     def has_x509(self, name: str) -> bool:
         """Whether the name has a certificate for the etcd port."""
@@ -247,7 +251,7 @@ class CertificateDirectory:
     def _sign(self, name: str, role: str, key: bytes, days: int) -> Certificate:
         """Sign a certificate and write it. A server's certificate is added to `trust` first,
         because clients must know it before nodes use it."""
-        known: list[Certificate | Revoked] = [*self._all(), *read_revoked(self.path)]
+        known: list[Certificate | RevocationRecord] = [*self._all(), *read_revocations(self.path)]
         last = max((each.serial for each in known if each.name == name), default=0)
         now_ms = max(self._now_ms, last + 1)  # a higher serial wins, even if the clock went back
         certificate = self.authority().certify(name, key, role, now_ms, days)
@@ -268,7 +272,7 @@ class CertificateDirectory:
             )
         if not key.exists() or is_locked(key):
             return  # the key is kept elsewhere, or is locked and cannot be compared
-        if curve_pair(read_secret(key, KIND)).public != certificate.curve_key:
+        if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
             raise CertificateError(
                 f"{key} is not the key of {path}: bring the right one back, or move both away to "
                 "have a new pair"
@@ -278,16 +282,16 @@ class CertificateDirectory:
         """Return the public key of NAME.key, or None if a new key is needed. A key file is renamed
         if it is damaged or revoked, or if `rekey` has replaced it."""
         path = self.path / f"{name}.key"
-        if path.exists() and _is_damaged(path, KIND):
+        if path.exists() and _is_damaged(path, CURVE_KEY_KIND):
             _set_aside(path)
         if not path.exists():
             return None
-        public = curve_pair(read_secret(path, KIND, self._ask(path))).public
+        public = derive_curve_pair(read_secret(path, CURVE_KEY_KIND, self._ask(path))).public
         for old in self._all():
             if old.name == name and old.curve_key == public:  # `rekey` was interrupted
                 path.rename(self.path / f"{name}-{old.serial}.key")
                 return None
-        for revoked in read_revoked(self.path):
+        for revoked in read_revocations(self.path):
             if revoked.key == public:  # its certificate was deleted
                 path.rename(self.path / f"{name}-{revoked.serial}.key")
                 return None
@@ -299,7 +303,7 @@ class CertificateDirectory:
         path = self.path / _TRUST
         try:
             return load_trust(path) if path.exists() else None
-        except Damaged:
+        except CorruptFileError:
             return None
 
     def _trust_server(self, certificate: Certificate) -> None:
@@ -331,7 +335,7 @@ class CertificateDirectory:
             return None
         try:
             return read_certificate(read_file(path), trust.authority, str(path))
-        except Damaged:
+        except CorruptFileError:
             return None
 
     def _all(self, trust: Trust | None = None) -> Iterator[Certificate]:
@@ -348,23 +352,23 @@ class CertificateDirectory:
 
     # == time ====================================================================================
     def _ends_soon(self, what: Certificate | Trust) -> bool:
-        return ends_soon(what.not_before, what.not_after, self.now_s)
+        return expires_soon(what.not_before, what.not_after, self.now_s)
 
     def _may_sign(self, what: Certificate | Trust, path: Path) -> bool:
         """Whether the authority's key is in the folder. Raises `CertificateError` if it is not, and
         the certificate has expired, because then it cannot be renewed here."""
-        if (self.path / AUTHORITY_KEY).exists():
+        if (self.path / AUTHORITY_KEY_FILE).exists():
             return True
         if what.not_after < self.now_s:
-            message = f"{path} expired on {day(what.not_after)}"
-            raise CertificateError(f"{message}: {how_to_renew(self.path)}")
+            message = f"{path} expired on {format_date(what.not_after)}"
+            raise CertificateError(f"{message}: {renewal_hint(self.path)}")
         return False
 
 
-def ends_soon(not_before: int, not_after: int, now_s: int) -> bool:
+def expires_soon(not_before: int, not_after: int, now_s: int) -> bool:
     """Whether a certificate expires within 30 days, or within a third of its validity if that is
     less."""
-    return not_after - now_s < min(WARN_S, (not_after - not_before) // 3)
+    return not_after - now_s < min(EXPIRY_WARNING_S, (not_after - not_before) // 3)
 
 
 def _days(what: Certificate | Trust) -> int:
@@ -372,11 +376,11 @@ def _days(what: Certificate | Trust) -> int:
     return max((what.not_after - what.not_before) // DAY_S, 1)
 
 
-def complete(
+def ensure_cluster_certificates(
     directory: CertificateDirectory, nodes: Iterable[str], days: int | None = None
-) -> Iterator[Made]:
+) -> Iterator[IssueResult]:
     """Make or complete everything that a cluster of these nodes and its first admin need."""
-    directory.found()
+    directory.ensure_authority()
     yield directory.certify(SERVER, SERVER, days)
     for name in nodes:
         yield directory.certify(name, "node", days)
@@ -389,7 +393,7 @@ def _is_damaged(key: Path, kind: str) -> bool:
     try:
         if not is_locked(key):
             read_secret(key, kind)
-    except Damaged:
+    except CorruptFileError:
         return True
     return False
 

@@ -20,18 +20,18 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from dkv.backup.file_format import BackupReader, examine
+from dkv.backup.file_format import BackupReader, verify_backup
 from dkv.errors import Misconfigured
 from dkv.formatting.text import format_count
 from dkv.host.clock import now_ms
 from dkv.host.files import inherited_descriptor, input_name, open_input
 from dkv.ids import ClusterSeed, check_name
+from dkv.kv.access_summary import access_summary
 from dkv.kv.revision_gaps import clock_revision
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
 from dkv.security.trust_file import load_trust
 from dkv_actors.storage.restore import clear_if_unused
 from dkv_actors.storage.restore import restore as make_directory
-from dkv_cli.access_summary import access_summary
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import nodes_of
 from dkv_cli.output import print_note
@@ -272,9 +272,9 @@ def make_member(
     those of the backup."""
     with _twice(file) as stream:
         start = stream.tell()
-        contents = examine(BackupReader(stream, input_name(file)))
-        limits = _raise(contents.origin.limits, raised)
-        contents = contents._replace(origin=contents.origin._replace(limits=limits))
+        contents = verify_backup(BackupReader(stream, input_name(file)))
+        limits = _raise(contents.header.limits, raised)
+        contents = contents._replace(header=contents.header._replace(limits=limits))
         if until is not None:
             source = b"%d " % until.timestamp() + contents.digest
             seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
@@ -283,11 +283,11 @@ def make_member(
         made = make_directory(directory, name, seed, contents, parts, SystemRandom())
     message = "" if made else " (made before; nothing was changed)"
     keys = format_count(contents.keys, "key")
-    click.echo(f"{directory}: {name}, {keys}, revision {contents.origin.revision}{message}")
+    click.echo(f"{directory}: {name}, {keys}, revision {contents.header.revision}{message}")
     if contents.orphans:
         keys = format_count(len(contents.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
-    summary = access_summary(contents.origin.access)
+    summary = access_summary(contents.header.access)
     grants = format_count(summary["grants"], "grant")
     revoked = format_count(summary["revocations"], "revocation")
     click.echo(f"access      {grants}, {revoked}; repeat what was revoked after the backup")
@@ -296,7 +296,7 @@ def make_member(
         f"--request-bytes-max {limits.request_bytes_max}"
     )
     click.echo("revisions   jump ahead at the first start, by the leader's clock")
-    if clock_revision(contents.origin.revision, now_ms()) is None:
+    if clock_revision(contents.header.revision, now_ms()) is None:
         print_note(
             "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "
             "fencing tokens will exceed the backup's, but maybe not those of other restores. Check "

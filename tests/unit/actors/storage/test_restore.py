@@ -12,10 +12,10 @@ import pytest
 from dkv.backup.file_format import (
     BackupError,
     BackupReader,
-    Contents,
-    examine,
-    origin_of,
+    BackupSummary,
+    parse_header,
     save_backup,
+    verify_backup,
 )
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
@@ -51,7 +51,7 @@ def saved(made: Replica) -> bytes:
         versions, after, _of = made.read(
             "snapshot", revision=made.state.revision, after=after
         ).result
-    save_backup(file, origin_of(backup_metadata(made.state), 1), parts)
+    save_backup(file, parse_header(backup_metadata(made.state), 1), parts)
     return file.getvalue()
 
 
@@ -62,8 +62,8 @@ def reader(data: bytes = DATA) -> BackupReader:
     return BackupReader(io.BytesIO(data), "f")
 
 
-def contents() -> Contents:
-    return examine(reader())
+def contents() -> BackupSummary:
+    return verify_backup(reader())
 
 
 def make(directory: Path, name: str = "n1", data: bytes = DATA) -> None:
@@ -100,7 +100,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
 
 
 def test_a_backup_without_room_for_new_revisions_is_refused(tmp_path: Path) -> None:
-    full = contents()._replace(origin=contents().origin._replace(revision=MAX_REVISION - 9))
+    full = contents()._replace(header=contents().header._replace(revision=MAX_REVISION - 9))
     with pytest.raises(Misconfigured, match="no room for new revisions"):
         restore(tmp_path / "d", "n1", FOUNDING, full, reader().versions(), Random(1))
     assert not (tmp_path / "d").exists()

@@ -123,7 +123,7 @@ def test_a_new_server_key_is_added_to_the_trust_file_next_to_the_old_one(
     second, old = directory.servers()
     assert old == first
     assert second.serial > first.serial
-    kept = load_trust(directory.path / "trust").read(
+    kept = load_trust(directory.path / "trust").verify_certificate(
         read_file(directory.path / f"server-{first.serial}.cert"), "", int(time.time()), ("server",)
     )
     assert kept == first

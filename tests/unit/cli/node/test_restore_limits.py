@@ -10,8 +10,8 @@ from dkv.errors import Misconfigured
 from dkv.limits import MIB, ClusterLimits
 from dkv.messages.entries import Entry, read_genesis
 from dkv_actors.storage.data_dir import DataDirectory
-from dkv_cli.backup.restore_command import restore
-from tests.unit.cli.backup.test_restore import DATA, LIMITS
+from dkv_cli.node.restore import restore
+from tests.unit.actors.storage.test_restore import DATA, LIMITS
 
 
 def restored(directory: Path, *words: str, **variables: str) -> ClusterLimits:

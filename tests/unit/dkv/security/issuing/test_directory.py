@@ -13,10 +13,10 @@ import pytest
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
+from dkv.security.issuing.authority import DAY_S, load_authority
+from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
+from dkv.security.issuing.revocation_file import RevocationRecord
 from dkv.security.trust_file import Trust, load_trust
-from dkv_cli.certs.authority import DAY_S, load_authority
-from dkv_cli.certs.directory import CertificateDirectory, complete
-from dkv_cli.certs.revoked_file import Revoked
 
 NOW_S = 1_800_000_000
 NODES = ("n1", "n2")
@@ -32,7 +32,9 @@ class Certs:
     def complete(self, now_s: int = NOW_S) -> dict[str, str]:
         """Complete the folder. Returns what was done, by name."""
         with self.open(now_s) as directory:
-            return {m.certificate.name: m.news for m in complete(directory, NODES)}
+            return {
+                m.certificate.name: m.news for m in ensure_cluster_certificates(directory, NODES)
+            }
 
     def open(self, now_s: int = NOW_S) -> CertificateDirectory:
         return CertificateDirectory(self.path, now_s * 1_000, lambda _path: None, create=True)
@@ -138,10 +140,10 @@ def test_a_replaced_key_is_new_even_if_the_replacement_was_interrupted(certs: Ce
         assert aside.read_bytes() == certs.files()["server.key"]
 
 
-def revoke_admin(certs: Certs, *, knows_key: bool = True) -> Revoked:
+def revoke_admin(certs: Certs, *, knows_key: bool = True) -> RevocationRecord:
     """The clock of the machine that revokes is a minute ahead."""
     key = certs.load("admin").curve_key if knows_key else None
-    revoked = Revoked("admin", (NOW_S + 60) * 1_000, key)
+    revoked = RevocationRecord("admin", (NOW_S + 60) * 1_000, key)
     with certs.open() as directory:
         directory.revoke([revoked])
     return revoked
@@ -180,7 +182,7 @@ def test_a_key_is_not_certified_if_its_certificate_was_gone_at_the_revocation(ce
     stolen = certs.load("admin")
     (certs.path / "admin.cert").unlink()
     with certs.open() as directory:
-        directory.revoke([Revoked("admin", stolen.serial, None)])
+        directory.revoke([RevocationRecord("admin", stolen.serial, None)])
     certs.complete()
     assert certs.load("admin").curve_key != stolen.curve_key
 
@@ -189,7 +191,7 @@ def test_a_revoked_key_is_replaced_without_its_passphrase(certs: Certs) -> None:
     certs.complete()
     with certs.open() as directory:
         old = directory.certify("anna", "writer", new_passphrase=lambda: "only hers").certificate
-        directory.revoke([Revoked("anna", old.serial, old.curve_key)])
+        directory.revoke([RevocationRecord("anna", old.serial, old.curve_key)])
         assert directory.certify("anna", "writer").certificate.curve_key != old.curve_key
 
 
@@ -218,7 +220,7 @@ def test_a_complete_folder_is_not_changed(certs: Certs) -> None:
 
 def test_a_trust_file_that_does_not_name_the_server_is_corrected(certs: Certs) -> None:
     with certs.open() as directory:
-        directory.found()
+        directory.ensure_authority()
     early = certs.files("trust")["trust"]
     certs.complete()
     (certs.path / "trust").write_bytes(early)
@@ -245,7 +247,7 @@ def test_a_damaged_key_that_was_never_used_is_set_aside(certs: Certs, name: str)
     certs.path.mkdir()
     if name != "authority.key":
         with certs.open() as directory:
-            directory.found()
+            directory.ensure_authority()
     (certs.path / name).write_bytes(b"")
     (certs.path / name).chmod(0o600)
     certs.complete()
@@ -278,7 +280,7 @@ def test_no_second_authority_is_made_next_to_certificates_of_the_first(certs: Ce
 
 def test_a_full_disk_leaves_no_part_of_a_file(certs: Certs) -> None:
     with certs.open() as directory:
-        directory.found()
+        directory.ensure_authority()
         before = certs.files()
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, resource.RLIM_INFINITY))
         try:
@@ -307,7 +309,7 @@ def test_an_expired_certificate_is_renewed_for_the_same_key(certs: Certs) -> Non
 
 def test_a_renewed_certificate_lasts_as_long_as_the_old_one(certs: Certs) -> None:
     with certs.open() as directory:
-        directory.found()
+        directory.ensure_authority()
         directory.certify("app", "reader", days=9)
     with certs.open(NOW_S + 5 * DAY_S) as directory:
         assert directory.expiring() == []

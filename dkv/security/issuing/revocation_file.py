@@ -12,7 +12,7 @@ from dkv.limits import MIB
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv_cli.certs.writing import replace_file
+from dkv.security.issuing.writing import replace_file
 
 _FILE = "revoked"
 _HEAD = "# revoked by `dkvctl certs revoke`: name, up to which serial, public key\n"
@@ -20,7 +20,7 @@ _LINE = re.compile(r"(\S+) ([0-9]{1,18}) ([0-9a-f]{64}|-)")
 _BYTES_MAX = 64 * MIB
 
 
-class Revoked(NamedTuple):
+class RevocationRecord(NamedTuple):
     """The certificates of `name` up to `serial`, and all certificates of the public `key`."""
 
     name: str
@@ -32,16 +32,16 @@ class Revoked(NamedTuple):
         return is_earlier or certificate.curve_key == self.key
 
 
-def read_revoked(directory: Path) -> list[Revoked]:
+def read_revocations(directory: Path) -> list[RevocationRecord]:
     """Return what is revoked in a folder. Raises `CertificateError` for a damaged line, because it
     may have named a stolen key."""
     path = directory / _FILE
-    text = read_file(path, bytes_max=_BYTES_MAX).decode(errors="replace") if path.exists() else ""
+    text = read_file(path, max_bytes=_BYTES_MAX).decode(errors="replace") if path.exists() else ""
     found = []
     for number, line in enumerate(text.splitlines(), 1):
         if match := _LINE.fullmatch(line):
             key = None if match[3] == "-" else bytes.fromhex(match[3])
-            found.append(Revoked(match[1], int(match[2]), key))
+            found.append(RevocationRecord(match[1], int(match[2]), key))
         elif line and not line.startswith("#"):
             raise CertificateError(
                 f"{path} is damaged in line {number}: correct it to NAME SERIAL KEY. `dkvctl "
@@ -50,10 +50,10 @@ def read_revoked(directory: Path) -> list[Revoked]:
     return found
 
 
-def add_revoked(directory: Path, added: Iterable[Revoked]) -> None:
+def append_revocations(directory: Path, added: Iterable[RevocationRecord]) -> None:
     """Add lines, all or none. The folder must be locked."""
     lines = [
         f"{name} {serial} {key.hex() if key else '-'}\n"
-        for name, serial, key in (*read_revoked(directory), *added)
+        for name, serial, key in (*read_revocations(directory), *added)
     ]
     replace_file(directory / _FILE, "".join((_HEAD, *lines)).encode(), 0o644)

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv_cli.backup.snapshot_command import _parts
+from dkv_cli.ctl.commands.snapshot import _parts
 
 
 def test_progress_does_not_count_the_revisions_that_a_restore_has_skipped() -> None:

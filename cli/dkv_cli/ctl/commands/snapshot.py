@@ -12,7 +12,13 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
-from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
+from dkv.backup.file_format import (
+    BackupReader,
+    BackupSummary,
+    parse_header,
+    save_backup,
+    verify_backup,
+)
 from dkv.backup.rotation import Rotation
 from dkv.client import Client
 from dkv.formatting.json_values import JsonObject
@@ -20,10 +26,10 @@ from dkv.formatting.text import format_count, format_timestamp
 from dkv.host.clock import now_ms
 from dkv.host.files import input_name, open_input
 from dkv.host.output_files import is_stdout, open_output
+from dkv.kv.access_summary import access_summary
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv_cli.access_summary import access_summary
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE, FILE_OR_DIRECTORY
@@ -77,7 +83,7 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
             ProgressBar() as bar,
         ):
             first = kv.snapshot_part()
-            saved = save_backup(stream, origin_of(first["of"], now_ms()), _parts(kv, first, bar))
+            saved = save_backup(stream, parse_header(first["of"], now_ms()), _parts(kv, first, bar))
     facts = {"file": str(file), "versions": saved.versions, "bytes": saved.size}
     place = "standard output" if is_stdout(file) else file
     message = f"{place}: {format_count(saved.versions, 'version')}, {decimal(saved.size)}"
@@ -106,7 +112,7 @@ def _parts(kv: Client, part: dict[str, Any], bar: ProgressBar) -> Iterator[list[
         part = kv.snapshot_part(**begun, after=part["next"])
 
 
-def _warn_of_orphans(contents: Contents) -> None:
+def _warn_of_orphans(contents: BackupSummary) -> None:
     if contents.orphans:
         print_note(
             f"warning: {format_count(len(contents.orphans), 'key')} outlived a lease under dkv 0.3.0, "
@@ -126,7 +132,7 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
     newer format or not a backup.
     """
     with open_input(file) as stream:
-        contents = examine(BackupReader(stream, input_name(file)))
+        contents = verify_backup(BackupReader(stream, input_name(file)))
     record = _record(contents)
     width = max(map(len, record))
     saved = format_timestamp(record["wall"])
@@ -137,8 +143,8 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
     _warn_of_orphans(contents)
 
 
-def _record(contents: Contents) -> JsonObject:
-    origin = contents.origin
+def _record(contents: BackupSummary) -> JsonObject:
+    origin = contents.header
     fields: dict[str, Any] = {
         "cluster": origin.cluster.hex(),
         "index": origin.index,

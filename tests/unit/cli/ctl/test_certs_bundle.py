@@ -16,7 +16,7 @@ from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
-from tests.unit.cli.certs.test_command import CertificateDirectory
+from tests.unit.cli.ctl.test_certs import CertificateDirectory
 
 MAKE = ("client", "web", "--bundle=web.dkvkey")
 BUNDLE = Path("web.dkvkey")

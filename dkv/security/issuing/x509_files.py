@@ -23,14 +23,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dkv.ids import check_name
-from dkv.security.dates import day
+from dkv.security.dates import format_date
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.identity import AUTHORITY_KEY
-from dkv_cli.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_S, EARLIER_S
-from dkv_cli.certs.directory import CertificateDirectory, ends_soon
-from dkv_cli.certs.revoked_file import read_revoked
-from dkv_cli.certs.writing import replace_file
+from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv.security.issuing.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S
+from dkv.security.issuing.directory import CertificateDirectory, expires_soon
+from dkv.security.issuing.revocation_file import read_revocations
+from dkv.security.issuing.writing import replace_file
 
 _PAIR = ".etcd.crt"
 _LOCAL = ("localhost", "127.0.0.1", "::1")
@@ -39,7 +39,7 @@ _PORT_NAME = "etcd port of dkv"  # with spaces, so that no user can have this na
 _PEM = serialization.Encoding.PEM
 
 
-class X509Files:
+class X509Issuer:
     """The files in an open `directory`. The methods return a line that says what they have done, and
     raise `CertificateError`. `is_changed` tells whether a file was written."""
 
@@ -59,7 +59,7 @@ class X509Files:
                 self._key_of(old)
             key = self._authority_key()
             name = _name(f"dkv authority {_key_id(key).digest.hex()[:16]}")
-            start = self._now_s - EARLIER_S
+            start = self._now_s - BACKDATE_S
             builder = self._builder(name, key, start, AUTHORITY_DAYS, is_authority=True)
             self._write(path, builder.issuer_name(name).sign(key, hashes.SHA256()))
             news = "renewed" if old else "made"
@@ -131,7 +131,7 @@ class X509Files:
         assert authority is not None
         signer = self._key_of(authority)
         # A revocation reaches the certificates that begin before it, and X.509 has whole seconds.
-        start = max(self._now_s - EARLIER_S, 0 if hosts else self._revoked_ms(name) // 1_000 + 1)
+        start = max(self._now_s - BACKDATE_S, 0 if hosts else self._revoked_ms(name) // 1_000 + 1)
         time.sleep(min(max(start - time.time(), 0), 1))
         # TLS refuses a certificate whose purpose does not fit, so a node's cannot pass as a user's.
         purpose = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
@@ -194,7 +194,7 @@ class X509Files:
         key = self._authority_key()
         if authority.public_key() != key.public_key():
             raise CertificateError(
-                f"{self._authority_path} is of another authority than {AUTHORITY_KEY}: get the "
+                f"{self._authority_path} is of another authority than {AUTHORITY_KEY_FILE}: get the "
                 "certificates from there, or move it away"
             )
         return key
@@ -209,15 +209,17 @@ class X509Files:
     def _is_due(self, certificate: x509.Certificate) -> bool:
         """Whether to renew it. Without the authority's key, it is kept until it has ended."""
         start, end = _times(certificate)
-        if (self._directory.path / AUTHORITY_KEY).exists():
-            return ends_soon(start, end, self._now_s)
+        if (self._directory.path / AUTHORITY_KEY_FILE).exists():
+            return expires_soon(start, end, self._now_s)
         return end < self._now_s
 
     def _is_revoked(self, name: str, certificate: x509.Certificate) -> bool:
         return not _hosts(certificate) and _times(certificate)[0] * 1_000 <= self._revoked_ms(name)
 
     def _revoked_ms(self, name: str) -> int:
-        serials = [each.serial for each in read_revoked(self._directory.path) if each.name == name]
+        serials = [
+            each.serial for each in read_revocations(self._directory.path) if each.name == name
+        ]
         return max(serials, default=0)
 
     def _path(self, name: str) -> Path:
@@ -289,4 +291,4 @@ def _days(certificate: x509.Certificate) -> int:
 def _sentence(name: str, certificate: x509.Certificate) -> str:
     hosts, (start, end) = _hosts(certificate), _times(certificate)
     what = f"etcd port at {', '.join(hosts)}" if hosts else f"user {name}"
-    return f"{what}, {day(start)} to {day(end)}"
+    return f"{what}, {format_date(start)} to {format_date(end)}"

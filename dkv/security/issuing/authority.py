@@ -10,14 +10,14 @@ from nacl.signing import SigningKey
 
 from dkv.ids import check_name
 from dkv.packing import pack
-from dkv.security.certificate import PREFIX, ROLES, Certificate, open_certificate
+from dkv.security.certificate import ROLES, SIGNATURE_PREFIX, Certificate, decode_certificate
 from dkv.security.errors import CertificateError
+from dkv.security.issuing.writing import write_secret
 from dkv.security.secrets import read_secret
 from dkv.security.trust_file import AUTHORITY_PREFIX, Trust
-from dkv_cli.certs.writing import write_secret
 
 _KIND = "authority"
-EARLIER_S = 3_600  # certificates are valid from an hour ago, because clocks differ
+BACKDATE_S = 3_600  # certificates are valid from an hour ago, because clocks differ
 AUTHORITY_DAYS = 3_650  # for how long a new authority is valid
 CERTIFICATE_DAYS = 365  # and a new certificate
 DAY_S = 86_400
@@ -37,9 +37,9 @@ class Authority:
         """Return a secret of 32 bytes for a purpose of at most 16. It tells nothing of the key."""
         return blake2b(key=bytes(self._key), person=purpose, digest_size=32).digest()
 
-    def found(self, now_s: int, days: int) -> Trust:
+    def create_trust(self, now_s: int, days: int) -> Trust:
         """Return a trust file that names this authority and no server certificate yet."""
-        not_before = now_s - EARLIER_S
+        not_before = now_s - BACKDATE_S
         not_after = now_s + days * DAY_S
         body = pack([1, self.public, not_before, not_after])
         blob = self._key.sign(AUTHORITY_PREFIX + body).signature + body
@@ -54,10 +54,10 @@ class Authority:
         if role not in ROLES:
             raise CertificateError(f"{role!r} is not a role; the roles are {', '.join(ROLES)}")
         now_s = now_ms // 1000
-        times = (now_s - EARLIER_S, now_s + days * DAY_S)
+        times = (now_s - BACKDATE_S, now_s + days * DAY_S)
         body = pack([1, name, curve_key, role, *times, now_ms])
-        blob = self._key.sign(PREFIX + body).signature + body
-        return open_certificate(blob, self.public, name)
+        blob = self._key.sign(SIGNATURE_PREFIX + body).signature + body
+        return decode_certificate(blob, self.public, name)
 
 
 def create_authority(path: Path, passphrase: str | None) -> Authority:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.backup.file_format import examine
+from dkv.backup.file_format import verify_backup
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
@@ -33,11 +33,11 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.quorum_loss import Loss, compute_loss, most_up_to_date, replay_directory
-from dkv_cli.backup.recover_command import recover, words_of
-from dkv_cli.backup.restore_command import restore
 from dkv_cli.ctl.main import cli
 from dkv_cli.node.inspect import copy_of, inspect
-from tests.unit.cli.backup.test_restore import reader
+from dkv_cli.node.recover import recover, words_of
+from dkv_cli.node.restore import restore
+from tests.unit.actors.storage.test_restore import reader
 
 LIMITS = ClusterLimits()
 FOUNDING = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
@@ -198,14 +198,14 @@ def test_the_backup_has_every_entry_of_the_log(tmp_path: Path) -> None:
     result = run(a, b, "--save", file)
     assert result.exit_code == 0, result.output
     assert "This includes 3 entries at the end of its log" in result.output
-    found = examine(reader(file.read_bytes()))
-    assert (found.origin.index, found.origin.term) == (6, 2)
-    assert (found.origin.revision, found.keys) == (5, 3)
-    assert found.origin.cluster == FOUNDING.cluster_id()
+    found = verify_backup(reader(file.read_bytes()))
+    assert (found.header.index, found.header.term) == (6, 2)
+    assert (found.header.revision, found.keys) == (5, 3)
+    assert found.header.cluster == FOUNDING.cluster_id()
     assert isinstance(run(a, b, "--save", file).exception, Misconfigured)
     chosen = run(a, b, "--from", a, "--save", tmp_path / "g")
     assert chosen.exit_code == 0, chosen.output
-    assert examine(reader((tmp_path / "g").read_bytes())).keys == 3
+    assert verify_backup(reader((tmp_path / "g").read_bytes())).keys == 3
 
 
 def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
@@ -273,7 +273,7 @@ def test_revisions_that_another_leader_may_have_used_become_a_gap(
 ) -> None:
     file = tmp_path / "backup"
     run(make(tmp_path / "a", STALE._replace(committed=committed)), "--save", file)
-    contents = examine(reader(file.read_bytes()))
+    contents = verify_backup(reader(file.read_bytes()))
     assert contents.keys == 7
     assert contents.gaps == gaps
 
@@ -306,7 +306,7 @@ def test_a_damaged_directory_is_named_and_never_chosen(tmp_path: Path, name: str
     assert isinstance(run(b).exception, FatalError)
     result = run(a, b, "--from", a, "--save", file)
     assert result.exit_code == 0, result.output
-    assert examine(reader(file.read_bytes())).keys == 3
+    assert verify_backup(reader(file.read_bytes())).keys == 3
 
 
 def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path) -> None:

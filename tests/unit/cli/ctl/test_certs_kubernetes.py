@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.unit.cli.certs.test_command import CertificateDirectory, Said
+from tests.unit.cli.ctl.test_certs import CertificateDirectory, Said
 
 SECRET = re.compile(
     r'---\napiVersion: v1\nkind: Secret\nmetadata:\n  name: "(.+)"\n(?:  .+\n)+type: \S+\n'

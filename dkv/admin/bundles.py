@@ -10,8 +10,8 @@ from dkv.security.certificate import CLIENT_ROLES
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import load_certificate
+from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import Trust, load_trust
-from dkv_cli.certs.writing import replace_file
 
 
 def write_bundle(path: Path, directory: Path, name: str, typed: TargetOptions) -> str:
@@ -44,7 +44,7 @@ def _older(path: Path, name: str, trust: Trust) -> Bundle | None:
     if is_stream(path) or not path.is_file():
         return None
     advice = "give another name, or move it away"
-    if not is_bundle(read_file(path, bytes_max=MAX_BUNDLE_BYTES)):
+    if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         raise CertificateError(f"{path} exists already, and is not a bundle: {advice}")
     old = load_bundle(path)
     if old.trust.authority != trust.authority:

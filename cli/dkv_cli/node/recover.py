@@ -24,8 +24,8 @@ from dkv_actors.storage.quorum_loss import (
     replay_directory,
     save,
 )
-from dkv_cli.backup.restore_command import cluster_options, draw_salt, make_member, restore_options
 from dkv_cli.node.inspect import copy_of
+from dkv_cli.node.restore import cluster_options, draw_salt, make_member, restore_options
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
 

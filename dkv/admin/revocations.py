@@ -7,11 +7,11 @@ decides which revocations are genuine.
 from collections.abc import Sequence
 
 from dkv.client import Client, Revocation
-from dkv_cli.certs.authority import AUTHORITY_DAYS, DAY_S
-from dkv_cli.certs.revoked_file import Revoked
+from dkv.security.issuing.authority import AUTHORITY_DAYS, DAY_S
+from dkv.security.issuing.revocation_file import RevocationRecord
 
 
-def send(kv: Client, revoked: Revoked) -> None:
+def send(kv: Client, revoked: RevocationRecord) -> None:
     """Add one revocation to the cluster.
 
     Raises:
@@ -38,7 +38,7 @@ class Comparison:
     """
 
     def __init__(
-        self, in_cluster: Sequence[Revocation], in_folder: Sequence[Revoked], author: str
+        self, in_cluster: Sequence[Revocation], in_folder: Sequence[RevocationRecord], author: str
     ) -> None:
         recorded = set(in_folder)
         present = {
@@ -70,8 +70,8 @@ class Comparison:
         _delete(kv, [each for each in self.unrecorded if each.name in exposed])
 
 
-def _as_recorded(revocation: Revocation) -> Revoked:
-    return Revoked(revocation.name, revocation.serial, revocation.key or None)
+def _as_recorded(revocation: Revocation) -> RevocationRecord:
+    return RevocationRecord(revocation.name, revocation.serial, revocation.key or None)
 
 
 def _delete(kv: Client, revocations: Sequence[Revocation]) -> None:

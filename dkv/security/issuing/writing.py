@@ -9,15 +9,15 @@ from nacl.public import PrivateKey
 from dkv.host.files import FileError
 from dkv.host.output_files import open_output
 from dkv.packing import pack
-from dkv.security.armor import armored
+from dkv.security.armor import encode_pem
 from dkv.security.errors import CertificateError
-from dkv.security.secrets import LABEL, CurvePair, stretch
+from dkv.security.secrets import LABEL, CurvePair, derive_encryption_key
 
 _OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
 _MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
 
 
-def draw_curve_pair() -> CurvePair:
+def generate_curve_pair() -> CurvePair:
     """Make a new key pair."""
     private = PrivateKey.generate()
     return CurvePair(bytes(private.public_key), bytes(private))
@@ -29,13 +29,15 @@ def write_secret(path: Path, kind: str, key: bytes, passphrase: str | None) -> N
     record = [1, kind, 0, 0, b"", key]
     if passphrase:
         salt = os.urandom(pwhash.argon2id.SALTBYTES)
-        locked = secret.SecretBox(stretch(passphrase, salt, _OPS, _MEMORY)).encrypt(key)
+        locked = secret.SecretBox(derive_encryption_key(passphrase, salt, _OPS, _MEMORY)).encrypt(
+            key
+        )
         record = [1, kind, _OPS, _MEMORY, salt, bytes(locked)]
     comment = f"{kind} key of dkv: keep it secret" + (" (locked)" if passphrase else "")
-    write_new(path, armored(LABEL, pack(record), [comment]), 0o600)
+    create_file(path, encode_pem(LABEL, pack(record), [comment]), 0o600)
 
 
-def write_new(path: Path, data: bytes, mode: int) -> None:
+def create_file(path: Path, data: bytes, mode: int) -> None:
     """Create a file. It is durable on return. Raises `CertificateError`, also if it exists."""
     _write(path, data, mode, replace=False)
 

@@ -15,10 +15,10 @@ from dkv.ids import ClusterSeed
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.messages.entries import Entry, read_genesis
 from dkv_actors.storage.data_dir import DataDirectory, list_node_files
-from dkv_cli.backup.restore_command import restore
+from dkv_cli.node.restore import restore
 from tests.support.processes.cluster import make_certificates
 from tests.support.replica import Replica
-from tests.unit.cli.backup.test_restore import LIMITS, disk_of, make, saved
+from tests.unit.actors.storage.test_restore import LIMITS, disk_of, make, saved
 
 
 def backup(value: bytes) -> bytes:

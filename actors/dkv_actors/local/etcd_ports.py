@@ -22,7 +22,7 @@ from dkv.host.tcp_port import listen
 from dkv.ids import Address
 from dkv_actors.process.child import CHILD_NAME
 from dkv_actors.reminder import Reminder
-from dkv_cli.certs.command import complete_certificates
+from dkv_cli.ctl.commands.certs import complete_certificates
 from dkv_cli.node.etcd_options import check_extra
 
 _USER = "admin"

@@ -17,17 +17,17 @@ from typing import NamedTuple
 import click
 from click.core import ParameterSource
 
+from dkv.admin.revocations import Comparison, send
 from dkv.client import Client, Code, RequestError, User
 from dkv.client.caller_identity import CallerIdentity, load_caller_identity, read_signed_certificate
 from dkv.formatting.text import format_count, format_timestamp, join_sentences
 from dkv.host.clock import now_ms
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate
-from dkv.security.identity import AUTHORITY_KEY
+from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv.security.issuing.directory import ADMIN, SERVER, CertificateDirectory
+from dkv.security.issuing.revocation_file import RevocationRecord, read_revocations
 from dkv.security.trust_file import load_trust
-from dkv_cli.certs.directory import ADMIN, SERVER, CertificateDirectory
-from dkv_cli.certs.revocations import Comparison, send
-from dkv_cli.certs.revoked_file import Revoked, read_revoked
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_note, print_result
@@ -116,7 +116,9 @@ def revoke(
         # The authority's clock may have been ahead of this one.
         serial = max([now_ms(), *(each.serial for each in known)])
         keys = sorted({each.curve_key for each in known})
-        revoked = [Revoked(name, serial, key) for key in keys] or [Revoked(name, serial, None)]
+        revoked = [RevocationRecord(name, serial, key) for key in keys] or [
+            RevocationRecord(name, serial, None)
+        ]
         if not force and any(each.covers(own.certificate) for each in revoked):
             raise CommandError(
                 "this would revoke the certificate that you use now: use another admin's, or add "
@@ -183,7 +185,7 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
         raise click.UsageError("name the authority's folder with --dir")
     with Client(**options) as kv:
         found = Comparison(
-            kv.access(consistency="linearizable").revoked, read_revoked(directory), name
+            kv.access(consistency="linearizable").revoked, read_revocations(directory), name
         )
         if not found.is_author_revoked:
             raise CommandError(
@@ -238,7 +240,7 @@ def _likely_folder(directory: Path, own_file: object) -> Path:
     if (
         is_default
         and isinstance(own_file, str)
-        and (Path(own_file).parent / AUTHORITY_KEY).exists()
+        and (Path(own_file).parent / AUTHORITY_KEY_FILE).exists()
     ):
         return Path(own_file).parent
     return directory
@@ -246,7 +248,7 @@ def _likely_folder(directory: Path, own_file: object) -> Path:
 
 def _is_authority(directory: Path, authority: bytes) -> bool:
     """Whether this cluster's authority is in the folder. If the user named it, it must be."""
-    if (directory / AUTHORITY_KEY).exists() and load_trust(
+    if (directory / AUTHORITY_KEY_FILE).exists() and load_trust(
         directory / "trust"
     ).authority == authority:
         return True
@@ -270,7 +272,7 @@ def _check_certificates(name: str, known: list[Certificate]) -> None:
         )
 
 
-def _tell_cluster(kv: Client, revoked: list[Revoked], own: Certificate) -> None:
+def _tell_cluster(kv: Client, revoked: list[RevocationRecord], own: Certificate) -> None:
     """Send the revocations. Only the last may cover the caller, who can send nothing after it."""
     *others, last = sorted(revoked, key=lambda each: each.key == own.curve_key)
     if own.name == last.name:

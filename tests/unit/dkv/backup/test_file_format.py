@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from dkv.backup.file_format import (
     BackupError,
+    BackupHeader,
     BackupReader,
-    Contents,
-    Origin,
-    examine,
-    origin_of,
+    BackupSummary,
     pack_backup,
+    parse_header,
     save_backup,
+    verify_backup,
 )
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.reads.backup import backup_metadata
@@ -45,8 +45,8 @@ def replica() -> Replica:
     return made
 
 
-def origin(made: Replica) -> Origin:
-    return origin_of(backup_metadata(made.state), wall=1_700_000_000_000)
+def origin(made: Replica) -> BackupHeader:
+    return parse_header(backup_metadata(made.state), wall=1_700_000_000_000)
 
 
 def saved(parts: int = 3) -> bytes:
@@ -58,8 +58,8 @@ def saved(parts: int = 3) -> bytes:
     return b"".join(pack_backup(origin(made), groups))
 
 
-def read(data: bytes) -> Contents:
-    return examine(BackupReader(io.BytesIO(data), "a.dkv"))
+def read(data: bytes) -> BackupSummary:
+    return verify_backup(BackupReader(io.BytesIO(data), "a.dkv"))
 
 
 SAVED = saved()
@@ -68,15 +68,15 @@ SAVED = saved()
 def test_a_saved_backup_can_be_read() -> None:
     found = read(SAVED)
     made = replica()
-    assert found.origin == origin(made)
-    assert (found.origin.cluster, found.origin.sessions) == (CLUSTER, 1)
-    assert (found.origin.index, found.origin.revision) == (8, 7)
-    assert (found.versions, found.keys, found.tick, found.size) == (8, 3, 71, len(SAVED))
+    assert found.header == origin(made)
+    assert (found.header.cluster, found.header.sessions) == (CLUSTER, 1)
+    assert (found.header.index, found.header.revision) == (8, 7)
+    assert (found.versions, found.keys, found.cluster_time_ms, found.size) == (8, 3, 71, len(SAVED))
     reader = BackupReader(io.BytesIO(SAVED), "a.dkv")
     versions = [v for part in reader.versions() for v in part]
     assert versions == made.state.store.scan(0, through=2**62)
     assert reader.digest == found.digest
-    assert sum(v.id for v in versions) == found.origin.row_sum == found.row_sum
+    assert sum(v.id for v in versions) == found.header.row_sum == found.row_sum
 
 
 def test_an_empty_store_is_saved_too() -> None:
@@ -85,7 +85,7 @@ def test_an_empty_store_is_saved_too() -> None:
     made.session()
     save_backup(file, origin(made), ())
     found = read(file.getvalue())
-    assert (found.versions, found.keys, found.origin.revision) == (0, 0, 0)
+    assert (found.versions, found.keys, found.header.revision) == (0, 0, 0)
 
 
 def test_every_flipped_bit_is_refused() -> None:
@@ -229,7 +229,7 @@ def test_an_impossible_head_is_refused(head: dict[str, object]) -> None:
 
 
 def test_a_backup_with_leased_keys_is_refused_if_its_writer_did_not_know_leases() -> None:
-    class OldOrigin(Origin):
+    class OldOrigin(BackupHeader):
         def pack(self) -> bytes:
             return pack({k: v for k, v in unpack(super().pack()).items() if k != "leases"})
 

@@ -13,13 +13,13 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 from cryptography import x509
 
 from dkv.security.errors import CertificateError
-from dkv_cli.certs import directory as open_folder
-from dkv_cli.certs.authority import DAY_S
-from dkv_cli.certs.revoked_file import Revoked, add_revoked
-from dkv_cli.certs.x509_files import X509Files
+from dkv.security.issuing import directory as open_folder
+from dkv.security.issuing.authority import DAY_S
+from dkv.security.issuing.revocation_file import RevocationRecord, append_revocations
+from dkv.security.issuing.x509_files import X509Issuer
 from dkv_cli.exit_codes import Exit
-from tests.unit.cli.certs.test_command import CertificateDirectory
-from tests.unit.cli.certs.test_kubernetes import secrets
+from tests.unit.cli.ctl.test_certs import CertificateDirectory
+from tests.unit.cli.ctl.test_certs_kubernetes import secrets
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_a_node_gets_no_pair_of_a_user(tmp_path: Path) -> None:
     with open_folder.CertificateDirectory(
         made.path, int(time.time() * 1_000), lambda _path: None
     ) as opened:
-        files = X509Files(opened)
+        files = X509Issuer(opened)
         files.authority()
         with pytest.raises(CertificateError, match="--node n1"):
             files.user("n1")
@@ -86,7 +86,7 @@ def test_what_ends_soon_is_renewed_and_the_authority_keeps_its_key(
     old = certificate(directory, "admin")
     later_ms = (int(time.time()) + 3_640 * DAY_S) * 1_000
     with open_folder.CertificateDirectory(directory.path, later_ms, lambda _path: None) as later:
-        files = X509Files(later)
+        files = X509Issuer(later)
         assert "renewed" in files.authority()
     old.verify_directly_issued_by(
         x509.load_pem_x509_certificate(directory.content()["etcd-ca.crt"])
@@ -94,7 +94,7 @@ def test_what_ends_soon_is_renewed_and_the_authority_keeps_its_key(
     with open_folder.CertificateDirectory(
         directory.path, 1_000_000_000_000, lambda _path: None
     ) as long_ago:
-        X509Files(long_ago).user("web")
+        X509Issuer(long_ago).user("web")
     assert changed(directory, "renew") == {"web.etcd.crt", "web.etcd.key"}
 
 
@@ -103,7 +103,7 @@ def test_after_a_revocation_a_new_key_begins_later(
     directory: CertificateDirectory, words: tuple[str, ...]
 ) -> None:
     serial = time.time_ns() // 1_000_000 - 5_000
-    add_revoked(directory.path, [Revoked("admin", serial, None)])
+    append_revocations(directory.path, [RevocationRecord("admin", serial, None)])
     assert changed(directory, *words) == {"admin.etcd.crt", "admin.etcd.key"}
     assert certificate(directory, "admin").not_valid_before_utc.timestamp() * 1_000 > serial
     assert changed(directory, *words) == set()

@@ -1,7 +1,7 @@
 """`dkvctl certs`: make, renew and check keys and certificates.
 
 Everything but `revoke` and `prune` is offline, with the authority's key. What is in a folder of
-certificates, and how it is completed, is in `dkv_cli.certs.directory`.
+certificates, and how it is completed, is in `dkv.security.issuing.directory`.
 """
 
 import sys
@@ -14,23 +14,22 @@ from typing import TYPE_CHECKING
 import click
 
 from dkv.client.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
+from dkv.host.extras import missing_extra
 from dkv.host.output_files import is_stdout
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
-from dkv.security.dates import day, end_in_words
+from dkv.security.dates import describe_expiry, format_date
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.identity import KIND, load_certificate
-from dkv.security.secrets import curve_pair, is_locked, read_secret
-from dkv.security.trust_file import load_trust
-from dkv_cli.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
-from dkv_cli.certs.directory import (
+from dkv.security.identity import CURVE_KEY_KIND, load_certificate
+from dkv.security.issuing.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
+from dkv.security.issuing.directory import (
     ADMIN,
     SERVER,
     CertificateDirectory,
-    Made,
-    complete,
+    IssueResult,
+    ensure_cluster_certificates,
 )
-from dkv_cli.certs.kubernetes import (
+from dkv.security.issuing.kubernetes import (
     check_label,
     client_secret,
     cluster_secrets,
@@ -38,14 +37,15 @@ from dkv_cli.certs.kubernetes import (
     pods,
     service_hosts,
 )
-from dkv_cli.certs.revoked_file import read_revoked
+from dkv.security.issuing.revocation_file import read_revocations
+from dkv.security.secrets import derive_curve_pair, is_locked, read_secret
+from dkv.security.trust_file import load_trust
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.entry_point import LazyCommand
-from dkv_cli.extras import missing_extra
 from dkv_cli.parameter_types import DIRECTORY, FILE
 
 if TYPE_CHECKING:
-    from dkv_cli.certs.x509_files import X509Files
+    from dkv.security.issuing.x509_files import X509Issuer
 
 _DIRECTORY = click.option(
     "--dir",
@@ -119,8 +119,8 @@ def cluster(
     if hosts and not etcd:
         raise click.UsageError("--host is for the etcd port: give --etcd too")
     with _open(directory, create=True) as made:
-        _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
-        for each in complete(made, nodes, days):
+        _show_authority(made, made.ensure_authority(new_passphrase=lambda: _new_passphrase(lock)))
+        for each in ensure_cluster_certificates(made, nodes, days):
             _show(made, each)
         if etcd:
             click.echo(_complete_x509(_x509(made), [ADMIN], nodes, hosts, days))
@@ -187,8 +187,10 @@ def kubernetes(
             _show(made, made.certify(client, role, days))
             secrets = client_secret(directory, name, namespace, client)
         else:
-            _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
-            for each in complete(made, pods(name), days):
+            _show_authority(
+                made, made.ensure_authority(new_passphrase=lambda: _new_passphrase(lock))
+            )
+            for each in ensure_cluster_certificates(made, pods(name), days):
                 if each.news:
                     _show(made, each)
             secrets = cluster_secrets(directory, name, namespace)
@@ -213,7 +215,7 @@ def kubernetes(
 def init(directory: Path, days: int, lock: bool) -> None:
     """Make an authority: its key (authority.key) and the trust file (trust)."""
     with _open(directory, create=True) as made:
-        _show_authority(made, made.found(days, lambda: _new_passphrase(lock)))
+        _show_authority(made, made.ensure_authority(days, lambda: _new_passphrase(lock)))
 
 
 @certs.command()
@@ -284,7 +286,7 @@ def client(
         with redirect_stdout(sys.stderr if is_piped else sys.stdout):
             _show(made, pair)
         if bundle:
-            from dkv_cli.certs.bundle import write_bundle  # it loads the client library
+            from dkv.admin.bundles import write_bundle  # it loads the client library
 
             typed = click.get_current_context().ensure_object(GlobalOptions).command_line_target()
             typed = typed._replace(endpoint=endpoints or typed.endpoint)
@@ -348,7 +350,7 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
         raise click.UsageError("--new-key needs the names of the certificates to replace")
     with _open(directory) as made:
         if not names:
-            _show_authority(made, made.found())
+            _show_authority(made, made.ensure_authority())
         own = [name for name in names if made.newest(name) or not made.has_x509(name)]
         for certificate in made.named(own) if names else made.expiring():
             name = certificate.name
@@ -361,14 +363,16 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
 
 certs.add_command(
     LazyCommand(
-        "revoke", "Revoke the certificates of a client or a node.", "dkv_cli.certs.revoke_command"
+        "revoke",
+        "Revoke the certificates of a client or a node.",
+        "dkv_cli.ctl.commands.certs_revoke",
     )
 )
 certs.add_command(
     LazyCommand(
         "prune",
         "Delete the revocations that a stolen key has made.",
-        "dkv_cli.certs.revoke_command",
+        "dkv_cli.ctl.commands.certs_revoke",
     )
 )
 
@@ -401,7 +405,7 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
     now_s = int(time.time())
     for path in files:
         # A pipe can be read only once, and is taken for a certificate.
-        if path.is_file() and is_bundle(read_file(path, bytes_max=MAX_BUNDLE_BYTES)):
+        if path.is_file() and is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
             certificate, key = _verify_bundle(path, cacert, now_s)
         else:
             trust = load_trust(cacert or _trust_beside(path))
@@ -409,10 +413,12 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             key = _key_beside(path, certificate)
         for directory in {path.parent, (cacert or path).parent}:
             file = directory / "revoked"
-            if file.is_file() and any(each.covers(certificate) for each in read_revoked(directory)):
+            if file.is_file() and any(
+                each.covers(certificate) for each in read_revocations(directory)
+            ):
                 advice = f"`dkvctl certs renew {certificate.name}` makes a new key and certificate"
                 raise CertificateError(f"{path} is revoked, as {file} says: {advice}")
-        soon = end_in_words(certificate.not_after, now_s)
+        soon = describe_expiry(certificate.not_after, now_s)
         click.echo(f"{path}: good, {_sentence(certificate)}{key}")
         if soon:
             click.echo(f"warning: {path} {soon}", err=True)
@@ -424,7 +430,7 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
 def complete_certificates(path: Path, nodes: Sequence[str], *, etcd: bool = False) -> None:
     """Do the same as `dkvctl certs cluster`, but print only what has changed."""
     with _open(path, create=True) as directory:
-        for made in complete(directory, nodes):
+        for made in ensure_cluster_certificates(directory, nodes):
             if made.news:
                 _show(directory, made)
         if etcd:
@@ -439,17 +445,19 @@ def _open(path: Path, *, create: bool = False) -> CertificateDirectory:
     return CertificateDirectory(path, time.time_ns() // 1_000_000, _ask_passphrase, create=create)
 
 
-def _x509(directory: CertificateDirectory) -> "X509Files":
+def _x509(directory: CertificateDirectory) -> "X509Issuer":
     try:
-        from dkv_cli.certs.x509_files import X509Files  # its library is optional, and slow to load
+        from dkv.security.issuing.x509_files import (
+            X509Issuer,  # its library is optional, and slow to load
+        )
     except ImportError as error:
         message = missing_extra("creating certificates for the etcd port", "etcd")
         raise CertificateError(message) from error
-    return X509Files(directory)
+    return X509Issuer(directory)
 
 
 def _complete_x509(
-    files: "X509Files",
+    files: "X509Issuer",
     users: Iterable[str],
     nodes: Iterable[str],
     hosts: Sequence[str],
@@ -481,7 +489,7 @@ def _show_authority(directory: CertificateDirectory, news: str) -> None:
     click.echo(f"{trust}  {news or 'unchanged'}: public; every node and client needs it")
 
 
-def _show(directory: CertificateDirectory, made: Made) -> None:
+def _show(directory: CertificateDirectory, made: IssueResult) -> None:
     path = directory.path / f"{made.certificate.name}.cert"
     click.echo(f"{path}  {made.news or 'unchanged'}: {_sentence(made.certificate)}")
 
@@ -490,12 +498,12 @@ def _show(directory: CertificateDirectory, made: Made) -> None:
 def _sentence(certificate: Certificate) -> str:
     return (
         f"{certificate.role} {certificate.name}, serial {certificate.serial}, "
-        f"{day(certificate.not_before)} to {day(certificate.not_after)}"
+        f"{format_date(certificate.not_before)} to {format_date(certificate.not_after)}"
     )
 
 
 def _describe(path: Path) -> list[str]:
-    text = read_file(path, bytes_max=MAX_BUNDLE_BYTES)
+    text = read_file(path, max_bytes=MAX_BUNDLE_BYTES)
     if is_bundle(text):
         bundle = load_bundle(path)
         return [
@@ -507,7 +515,7 @@ def _describe(path: Path) -> list[str]:
         ]
     if b"DKV AUTHORITY" in text:
         trust = load_trust(path)
-        days = f"{day(trust.not_before)} to {day(trust.not_after)}"
+        days = f"{format_date(trust.not_before)} to {format_date(trust.not_after)}"
         lines = [f"{path}: trust file, authority {trust.authority.hex()[:16]}, {days}"]
         return lines + [f"  {_sentence(c)}" for c in trust.server_certificates]
     certificate = read_certificate(text, load_trust(_trust_beside(path)).authority, str(path))
@@ -518,7 +526,9 @@ def _verify_bundle(path: Path, cacert: Path | None, now_s: int) -> tuple[Certifi
     """Return the certificate of a valid bundle, and words about its key."""
     bundle = load_bundle(path)
     if cacert:
-        load_trust(cacert).read(bundle.certificate.text, str(path), None, CLIENT_ROLES)
+        load_trust(cacert).verify_certificate(
+            bundle.certificate.text, str(path), None, CLIENT_ROLES
+        )
     if is_locked(path):
         bundle.check(now_s)
         return bundle.certificate, "; its key is locked"
@@ -539,6 +549,6 @@ def _key_beside(path: Path, certificate: Certificate) -> str:
         return "; no key beside it"
     if is_locked(key):
         return "; its key is locked"
-    if curve_pair(read_secret(key, KIND)).public != certificate.curve_key:
+    if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
         raise CertificateError(f"{key} is not the key of {path}: they belong to different pairs")
     return "; its key fits"

@@ -1,0 +1,1 @@
+"""The three-node development cluster of `dkv local`, which runs as child processes."""
