@@ -62,7 +62,7 @@ SPACE = (
         "renewals_exempt_from_shares",
         "Lease renewals are admitted without a limit, so one user can fill a node with them.",
         test_overload.renewals_leave_room_for_others,
-        (Edit(ClientLimiter, "fits_reserve", "2 * cost <= left", "True"),),
+        (Edit(ClientLimiter, "fits_reserve", "2 * cost <= available", "True"),),
     ),
     Mutant(
         "overload_refuses_renewals",
