@@ -4,8 +4,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
+from dkv.cluster.identity import ClusterIdentity
 from dkv.cluster.key_rotation import SerialReader, no_serial
-from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed, generate_id

@@ -1,1 +1,11 @@
-"""What surrounds Raft: addresses, certificates, who is believed, and requests of operators."""
+"""Cluster management on top of `dkv.raft`. Like Raft itself, this package performs no I/O.
+
+address_book, announcer     the members' addresses and keys, and how changes to them spread
+peer_filter, key_rotation   which nodes' messages are accepted
+identity                    what distinguishes this cluster from other clusters
+admin, admin_requests, member_list      operators' requests about membership and leadership
+bootstrap_guard             keeps a wiped node from bootstrapping a second cluster
+catch_up                    when a node's copy of the permissions is recent enough to use
+leader_notifier             tells the gateway about the current leader
+state_hashes                detects replicas whose state has diverged
+"""

@@ -1,34 +1,32 @@
-"""Addresses and keys of the members, also of those that this node's own log does not know yet.
+"""The addresses and keys of the members, including members that the local log does not list yet.
 
-Each source counts until a better one replaces it:
+There are four sources:
 
-    this node's settings       at start, or when its files are read again (command line, local
-                               settings, certificates), until a configuration says otherwise: all
-                               addresses may have changed since the log was written
-    its configurations         what a new configuration changes is newer than all before
-    a member, about itself     it has moved; until a configuration changes its record
-    a member, about others     `newer`, see below
+1. The local settings (options, saved addresses and certificate files), at startup and on reload.
+   They override the existing log, because every address may have changed since it was written.
+2. Configuration changes in the log. A changed record overrides everything that was known before.
+3. A member's own announcement of a new address. It holds until the member's record changes.
+4. Introductions: what one member reports about the other members.
 
-A new member replays configurations that are long outdated, with keys and disks that were removed
-since. So it uses the configuration that it got when it joined until its log has reached that one
-(`current`).
+Introductions are needed because a node that was offline does not know who has joined since, and one
+of those members may be the leader by now. The new member cannot vouch for itself, because anyone
+with a node certificate could do that. So a node without a leader sends Hello to all members that it
+knows, with the index of its last committed configuration. A member with a newer configuration
+responds with that member list. Messages from the listed nodes are then accepted until the local log
+has caught up. Only the log ever decides who votes.
 
-A node that was away does not know which members have joined meanwhile. One of them may lead by now,
-but its own word does not count: anybody with a certificate could claim it. So a node that hears no
-leader sends Hello to all members that it knows, with the index of its last committed configuration.
-A member that knows a later one answers with its members and their addresses. Their letters are then
-accepted like those of members, until this node's own log says who the members are. Only the log
-says who votes.
+An introduction must not outlive the member that made it, because that member may have been removed
+for a stolen key. So introductions are kept separate, are neither saved nor passed on, and are
+dropped as a whole. One introduction cannot hide another: a node is accepted if any member lists it.
+If addresses conflict, the latest introduction wins. Members repeat theirs about once per second.
 
-What one member says about others must not outlive that member: its key may have been stolen, and it
-may have been removed for that. So this is kept apart, not saved, not passed on, and forgotten as a
-whole. Nor does it hide what others say: a node is accepted if any member names it. If two members
-state different addresses, the one that spoke last counts; each speaks about once per second.
+A node that has just joined replays old configurations, with keys that have since been removed.
+It therefore uses the configuration that it received when joining, until its log has got that far.
 """
 
 from typing import NamedTuple
 
-from dkv.cluster.key_rotation import SerialReader, was_replaced
+from dkv.cluster.key_rotation import SerialReader, is_key_superseded
 from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import UNRESTRICTED, Access
 from dkv.limits import MAX_MEMBERS
@@ -37,245 +35,331 @@ from dkv.messages.messages import DiskMember, Hello, MemberAddress, PeerList
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 
-class Statement(NamedTuple):
-    """What one member says about who the members are. `teller` is that member, or the one that
-    introduced it."""
+class Introduction(NamedTuple):
+    """A member list that another node has reported.
 
-    teller: MemberRecord
-    members: Configuration
+    Attributes:
+        introducer: The member that vouches for the list.
+        config: The reported members.
+    """
+
+    introducer: MemberRecord
+    config: Configuration
 
 
 class AddressBook:
-    """`name` and `disk` are this node's, `peer_list` is from its settings. `joined` is the
-    configuration that the leader returned when this node joined, if it did."""
+    """Resolves member names to addresses and keys.
+
+    Attributes:
+        own_address: This node's addresses and key according to its settings, if they list it.
+        access: The access rules. Only their certificate revocations are kept up to date.
+        introductions: At most one introduction per member, the most recent first.
+        version: Increases whenever an address or key changes, other than by an introduction.
+    """
 
     def __init__(
         self,
         name: str,
-        disk: int,
+        disk_id: int,
         config: Configuration,
         peer_list: PeerList,
-        serial_of: SerialReader,
-        joined: Configuration | None = None,
+        read_serial: SerialReader,
+        join_config: Configuration | None = None,
     ) -> None:
-        self._name = name
-        self._disk = disk
-        self.serial_of = serial_of
-        self.own: MemberAddress | None = None  # from this node's settings, as are the certificates
-        self.access: Access = UNRESTRICTED  # only its revocations are kept up to date
-        self._certificates: dict[str, bytes] = {}
-        self._stated: dict[str, MemberAddress] = {}  # from settings and configurations
-        self._moved: dict[str, MemberAddress] = {}  # from members, about themselves
-        self.newer: tuple[Statement, ...] = ()  # one per member, the latest first
-        self.changes = 0
-        self._joined = joined
-        current = self.current(config)
-        for record in (*current.removed, *current.records):
-            self._note(_place(record))
-        self.read_settings(peer_list, config)
+        """Create the address book of a starting node.
 
-    def current(self, config: Configuration) -> Configuration:
-        """Return this configuration of the log, or the one from joining if that is newer."""
-        joined = self._joined
-        return joined if joined is not None and config.index < joined.index else config
+        Args:
+            name: This node's name.
+            disk_id: The id of this node's data directory.
+            config: The latest configuration in the log.
+            peer_list: The addresses, keys and certificates from this node's settings.
+            read_serial: Reads a certificate's serial number.
+            join_config: The configuration that the leader returned when this node joined, if any.
+        """
+        self.read_serial = read_serial
+        self.own_address: MemberAddress | None = None
+        self.access: Access = UNRESTRICTED
+        self.introductions: tuple[Introduction, ...] = ()
+        self.version = 0
+        self._name = name
+        self._disk_id = disk_id
+        self._join_config = join_config
+        self._certificates: dict[str, bytes] = {}
+        self._configured_addresses: dict[str, MemberAddress] = {}
+        self._announced_addresses: dict[str, MemberAddress] = {}
+
+        effective_config = self.effective_config(config)
+        for record in (*effective_config.removed, *effective_config.records):
+            self._store(_to_address(record))
+        self.load_settings(peer_list, config)
+
+    # -- Queries ---------------------------------------------------------------------------------
+    def effective_config(self, config: Configuration) -> Configuration:
+        """Return `config`, or the configuration received when joining if that is newer."""
+        if self._join_config is not None and config.index < self._join_config.index:
+            return self._join_config
+        return config
 
     def is_replaying(self, config: Configuration) -> bool:
-        """Return whether this configuration of the log is from before this node joined."""
-        return self.current(config) is not config
+        """Return whether `config` is from before this node joined."""
+        return self.effective_config(config) is not config
 
-    def read_settings(self, peer_list: PeerList, config: Configuration) -> None:
-        """Take addresses and keys from this node's settings. An empty value changes nothing. Nor
-        does a key that was replaced, or a removed member's: its certificate may still be among the
-        files."""
-        self._certificates.update(peer_list.certificates)
-        self.own = next((m for m in peer_list.members if m[0] == self._name), self.own)
-        current = self.current(config)
-        for name, peer, key, client in peer_list.members:
-            stated = MemberRecord(name, key=key, certificate=self.certificate(name))
-            is_old = was_replaced(current, stated, self.serial_of) or key in current.spent_keys
-            record = current.record(name)
-            if self.is_replaying(config) and record and record.key and not record.certificate:
-                is_old = True  # a leader of 0.4 sends no certificate with which to compare ours
-            self._note(MemberAddress(name, peer, b"" if is_old else key, client))
+    def is_bootstrapping(self, config: Configuration) -> bool:
+        """Return whether no configuration lists this node's disk id yet.
 
-    def _note(self, member: MemberAddress) -> None:
-        known = self._stated.get(member[0])
-        self._stated[member[0]] = merged = _over(known, member)
-        self.changes += merged != known
+        Until then, the members are the nodes in the settings, with any disk id. This does not
+        apply to a removed member: it knows the other members' disk ids, and it may still be the
+        leader until its removal is committed.
+        """
+        config = self.effective_config(config)
+        is_listed = config.is_member(self._name, self._disk_id) or config.has_removed(self._disk_id)
+        return not (config.is_formed and is_listed)
 
-    # -- what is known ---------------------------------------------------------------------------
-    def known(self, name: str) -> MemberAddress:
-        """A member's address and key, without what other members say about it."""
-        member = self._stated.get(name, MemberAddress(name, "", b"", ""))
-        return _over(member, self._moved.get(name, member))
+    def lookup_trusted(self, name: str) -> MemberAddress:
+        """Return a member's addresses and key, ignoring introductions. Unknown fields are empty."""
+        address = self._configured_addresses.get(name, MemberAddress(name, "", b"", ""))
+        return self._with_announcement(address)
+
+    def lookup(self, name: str) -> MemberAddress:
+        """Return the addresses to connect to and the key to accept, including introductions."""
+        for introduction in self.introductions:
+            record = introduction.config.record(name)
+            if record is not None:
+                address = _merge(self._configured_addresses.get(name), _to_address(record))
+                return self._with_announcement(address)
+        return self.lookup_trusted(name)
+
+    def lookup_key(self, name: str) -> bytes:
+        """Return the key to accept for a member, including introductions."""
+        return self.lookup(name).key
+
+    def lookup_initial_member(self, name: str) -> MemberRecord:
+        """Return a member's record for the cluster's first configuration, without a disk id."""
+        address = self.lookup_trusted(name)
+        return MemberRecord(
+            name,
+            peer_address=address.peer_address,
+            client_address=address.client_address,
+            key=address.key,
+            certificate=self.certificate(name),
+        )
+
+    def _with_announcement(self, address: MemberAddress) -> MemberAddress:
+        announcement = self._announced_addresses.get(address.name)
+        return address if announcement is None else _merge(address, announcement)
 
     def certificate(self, name: str) -> bytes:
-        """A member's certificate in this node's settings; empty if there is none."""
+        """Return a member's certificate from this node's settings, or b"" if there is none."""
         return self._certificates.get(name, b"")
 
     def is_revoked(self, name: str, key: bytes, certificate: bytes) -> bool:
-        """Return whether a node's key or certificate is revoked. Without security, none is."""
-        caller = Caller(name, serial=self.serial_of(certificate), key=key)
+        """Return whether a node's key or certificate is revoked. Always False without security."""
+        caller = Caller(name, serial=self.read_serial(certificate), key=key)
         return bool(key) and self.access.is_revoked(caller)
 
-    def describe(self, name: str) -> MemberRecord:
-        """A founder's record for the first configuration, without its disk."""
-        _name, peer, key, client = self.known(name)
-        certificate = self.certificate(name)
-        return MemberRecord(
-            name, peer_address=peer, client_address=client, key=key, certificate=certificate
-        )
-
-    def of(self, name: str) -> MemberAddress:
-        """The address to write to and the key to accept, also from what other members say."""
-        records = [statement.members.record(name) for statement in self.newer]
-        record = next(filter(None, records), None)
-        if record is None:
-            return self.known(name)
-        member = _over(self._stated.get(name), _place(record))
-        return _over(member, self._moved.get(name, member))
-
-    def key_of(self, name: str) -> bytes:
-        return self.of(name)[2]
-
-    def has_key(self, name: str, key: bytes, config: Configuration) -> bool:
-        """Whether this is the member's key by our log or our settings, and not only by another
-        member's word."""
-        record = self.current(config).record(name)
-        return key in (record.key if record else b"", self.known(name)[2])
-
-    def is_new(self, config: Configuration) -> bool:
-        """Whether this node is still bootstrapping its cluster. Then the members are those in its
-        settings, with any disk. A removed member is not new: its log knows the others' disks, and
-        it may lead until its removal is committed."""
-        config = self.current(config)
-        is_known = config.is_member(self._name, self._disk) or config.has_removed(self._disk)
-        return not (config.is_formed and is_known)
+    def is_trusted_key(self, name: str, key: bytes, config: Configuration) -> bool:
+        """Return whether the log or the settings list this key, and not just an introduction."""
+        record = self.effective_config(config).record(name)
+        key_in_log = record.key if record else b""
+        return key in (key_in_log, self.lookup_trusted(name).key)
 
     def names(self, config: Configuration) -> tuple[str, ...]:
-        """The names of the members, as far as this node knows."""
-        newer = [name for statement in self.newer for name in statement.members.names]
-        initial_members = tuple(self._stated) if self.is_new(config) else ()
-        return tuple(dict.fromkeys((*self.current(config).names, *newer, *initial_members)))
+        """Return the names of all nodes that may be members, without duplicates."""
+        names = list(self.effective_config(config).names)
+        for introduction in self.introductions:
+            names.extend(introduction.config.names)
+        if self.is_bootstrapping(config):
+            names.extend(self._configured_addresses)
+        return tuple(dict.fromkeys(names))
 
     def peer_list(self, config: Configuration) -> PeerList:
-        """The members, and the removed ones, which are told so when they connect."""
-        config = self.current(config)
+        """Return the nodes that may connect. Removed members may, to learn of their removal."""
+        config = self.effective_config(config)
         names = self.names(config)
-        gone = tuple({record.name: None for record in config.removed if record.name not in names})
-        known = tuple(self.of(name) for name in (*names, *gone) if self.of(name)[1])
-        return PeerList(known, gone, unconfirmed=bool(self.newer))
-
-    # -- the log ---------------------------------------------------------------------------------
-    def follow(self, before: Configuration, now: Configuration) -> None:
-        """A new configuration has replaced `before`."""
-        before = self.current(before)
-        now = self.current(now)
-        for record in now.records:
-            then = before.record(record.name)
-            if then is None or (record.disk_id, _place(record)) != (then.disk_id, _place(then)):
-                self._moved.pop(record.name, None)
-                self._note(_place(record))
-        if self.newer:
-            self.newer = tuple(
-                statement
-                for statement in self.newer
-                if statement.members.index > now.index and not _is_outdated(statement, before, now)
-            )
-
-    def confirm(self) -> None:
-        """This node has everything that its leader knows to be committed, or leads itself. So a
-        configuration that its log does not hold is not valid."""
-        self.newer = ()
-
-    # -- what members tell each other ------------------------------------------------------------
-    def hello(self, settled: Configuration) -> Hello:
-        """A Hello with this node's addresses, also if they are those in its configuration. The
-        others may know later ones that are wrong: this node stated them before it was restarted, or
-        a copy of it did. While there is no leader, nothing else corrects them."""
-        settled = self.current(settled)
-        if self.own is None:
-            return Hello(settled.index)
-        _name, peer, _key, client = self.own
-        return Hello(settled.index, peer_address=peer, client_address=client)
-
-    def hear_of_move(self, teller: MemberRecord, msg: Hello, config: Configuration) -> None:
-        """A member states its own new address. For a node that is known only from another member,
-        the address in that member's word counts."""
-        if (msg.peer_address or msg.client_address) and self._who_answers_for(
-            teller, config
-        ) is teller:
-            before = self._moved.get(teller.name)
-            member = _over(
-                before, MemberAddress(teller.name, msg.peer_address, b"", msg.client_address)
-            )
-            self.changes += member != before
-            self._moved[teller.name] = member
-
-    def hear(self, teller: MemberRecord, msg: Hello, history: ConfigurationHistory) -> None:
-        """A member answers a Hello with the members of a later configuration than ours."""
-        teller = self._who_answers_for(teller, history.latest)
-        before = next((w for w in self.newer if w.teller.name == teller.name), None)
-        is_news = msg.index > self.current(history.committed).index
-        if not is_news or self.current(history.latest).has_removed(teller.disk_id):
-            return
-        if before is not None and msg.index < before.members.index:
-            return
-        records = tuple(
-            MemberRecord(name, disk, peer_address=peer, client_address=client, key=key)
-            for disk, (name, peer, key, client) in msg.members[:MAX_MEMBERS]
-            if is_valid_name(name)
-            and is_valid_address(peer)
-            and (not client or is_valid_address(client))
+        removed_names = tuple(
+            dict.fromkeys(record.name for record in config.removed if record.name not in names)
         )
-        statement = Statement(
-            teller, Configuration(records, formed_index=msg.index, index=msg.index)
+        addresses = [self.lookup(name) for name in (*names, *removed_names)]
+        return PeerList(
+            members=tuple(address for address in addresses if address.peer_address),
+            removed=removed_names,
+            unconfirmed=bool(self.introductions),
         )
-        if self.newer[:1] != (statement,):
-            self.newer = (statement, *[w for w in self.newer if w is not before])
 
-    def _who_answers_for(self, teller: MemberRecord, config: Configuration) -> MemberRecord:
-        """The member whose word this is. A member by our log speaks for itself. For a node that
-        another member introduced, it is that other member, so that both are forgotten together."""
-        name = teller.name
-        disk = teller.disk_id
-        if self.current(config).is_member(name, disk) and self.has_key(name, teller.key, config):
-            return teller
-        return next((w.teller for w in self.newer if w.members.is_member(name, disk)), teller)
+    # -- Updates from the settings and the log ---------------------------------------------------
+    def load_settings(self, peer_list: PeerList, config: Configuration) -> None:
+        """Take addresses and keys from this node's settings. Empty fields change nothing."""
+        self._certificates.update(peer_list.certificates)
+        self.own_address = next(
+            (address for address in peer_list.members if address.name == self._name),
+            self.own_address,
+        )
+        for address in peer_list.members:
+            # The certificate of a rotated key or a removed member may still be among the files.
+            if self._is_outdated_key(address.name, address.key, config):
+                self._store(address._replace(key=b""))
+            else:
+                self._store(address)
 
-    def introduce(self, settled: Configuration) -> Hello:
-        """The answer to a member that knows only an older configuration."""
+    def _is_outdated_key(self, name: str, key: bytes, config: Configuration) -> bool:
+        effective_config = self.effective_config(config)
+        record = effective_config.record(name)
+        if self.is_replaying(config) and record and record.key and not record.certificate:
+            # A leader running dkv 0.4 sends no certificate to compare with, so its key wins.
+            return True
+        if key in effective_config.retired_keys:
+            return True
+        claim = MemberRecord(name, key=key, certificate=self.certificate(name))
+        return is_key_superseded(effective_config, claim, self.read_serial)
+
+    def update_revocations(self, access: Access) -> None:
+        """Take the certificate revocations from new access rules."""
+        self.access = access
+
+    def apply_config_change(self, old_config: Configuration, new_config: Configuration) -> None:
+        """Take the records that have changed, and drop the introductions that are obsolete."""
+        old_config = self.effective_config(old_config)
+        new_config = self.effective_config(new_config)
+        for record in new_config.records:
+            old_record = old_config.record(record.name)
+            if (
+                old_record is None
+                or record.disk_id != old_record.disk_id
+                or _to_address(record) != _to_address(old_record)
+            ):
+                self._announced_addresses.pop(record.name, None)
+                self._store(_to_address(record))
+        self.introductions = tuple(
+            introduction
+            for introduction in self.introductions
+            if introduction.config.index > new_config.index
+            and not _was_removed_or_replaced(introduction.introducer, old_config, new_config)
+        )
+
+    def clear_introductions(self) -> None:
+        """Drop all introductions, because the log has caught up and lists every real member."""
+        self.introductions = ()
+
+    def _store(self, address: MemberAddress, *, is_announcement: bool = False) -> None:
+        addresses = self._announced_addresses if is_announcement else self._configured_addresses
+        old_address = addresses.get(address.name)
+        addresses[address.name] = _merge(old_address, address)
+        if addresses[address.name] != old_address:
+            self.version += 1
+
+    # -- Hello messages --------------------------------------------------------------------------
+    def make_hello(self, committed_config: Configuration) -> Hello:
+        """Return a Hello that announces this node's addresses and its configuration index.
+
+        The addresses are included even if the configuration has the same ones. Other members may
+        remember a different announcement, from before a restart or from a clone of this node, and
+        nothing else would correct that while there is no leader.
+        """
+        index = self.effective_config(committed_config).index
+        if self.own_address is None:
+            return Hello(index)
+        return Hello(
+            index,
+            peer_address=self.own_address.peer_address,
+            client_address=self.own_address.client_address,
+        )
+
+    def make_introduction(self, committed_config: Configuration) -> Hello:
+        """Return a Hello with the member list, for a node that has an older configuration."""
         members = []
-        for record in settled.records:
-            name, peer, key, client = self.known(record.name)
+        for record in committed_config.records:
             if record.disk_id:
-                members.append(
-                    DiskMember(record.disk_id, MemberAddress(name, peer, record.key or key, client))
-                )
-        return Hello(settled.index, tuple(members))
+                address = self.lookup_trusted(record.name)
+                address = address._replace(key=record.key or address.key)
+                members.append(DiskMember(record.disk_id, address))
+        return Hello(committed_config.index, tuple(members))
+
+    def handle_announcement(self, sender: MemberRecord, msg: Hello, config: Configuration) -> None:
+        """Record the sender's own addresses, unless it is known only from an introduction."""
+        has_address = msg.peer_address or msg.client_address
+        if has_address and self._find_introducer(sender, config) is None:
+            address = MemberAddress(sender.name, msg.peer_address, b"", msg.client_address)
+            self._store(address, is_announcement=True)
+
+    def handle_introduction(
+        self, sender: MemberRecord, msg: Hello, history: ConfigurationHistory
+    ) -> None:
+        """Record a reported member list, if it is newer than the committed configuration."""
+        # If the sender was itself introduced, its list is attributed to the original introducer,
+        # so that removing that member invalidates the whole chain.
+        introducer = self._find_introducer(sender, history.latest) or sender
+        if msg.index <= self.effective_config(history.committed).index:
+            return
+        if self.effective_config(history.latest).has_removed(introducer.disk_id):
+            return
+        other_introductions = []
+        for introduction in self.introductions:
+            if introduction.introducer.name != introducer.name:
+                other_introductions.append(introduction)
+            elif msg.index < introduction.config.index:
+                return  # The same member has already reported a newer list.
+        new_introduction = Introduction(introducer, _to_configuration(msg))
+        # Assigning a new tuple invalidates the peer filter's cache, so skip a mere repetition.
+        if not self.introductions or self.introductions[0] != new_introduction:
+            self.introductions = (new_introduction, *other_introductions)
+
+    def _find_introducer(self, node: MemberRecord, config: Configuration) -> MemberRecord | None:
+        """Return the member that vouches for a node, or None if the node is known directly."""
+        is_member = self.effective_config(config).is_member(node.name, node.disk_id)
+        if is_member and self.is_trusted_key(node.name, node.key, config):
+            return None
+        for introduction in self.introductions:
+            if introduction.config.is_member(node.name, node.disk_id):
+                return introduction.introducer
+        return None
 
 
-def _is_outdated(statement: Statement, before: Configuration, now: Configuration) -> bool:
-    """Whether the member whose word this is was removed, or has another key or disk now."""
-    teller = statement.teller
-    then = before.record(teller.name)
-    record = now.record(teller.name)
-    if then is None or record is None:
-        return then is not None or now.has_removed(teller.disk_id)
-    may_be = (
-        (then.disk_id, then.key),
-        (teller.disk_id, teller.key),
-    )  # its new key may be new here too
-    return (record.disk_id, record.key) not in may_be
+def _was_removed_or_replaced(
+    member: MemberRecord, old_config: Configuration, new_config: Configuration
+) -> bool:
+    """Return whether a configuration change removes a member, or replaces its key or disk."""
+    old_record = old_config.record(member.name)
+    new_record = new_config.record(member.name)
+    if old_record is None:
+        return new_config.has_removed(member.disk_id)
+    if new_record is None:
+        return True
+    # A change to the key that the member is already using only means that the log is catching up.
+    return not any(
+        new_record.disk_id == record.disk_id and new_record.key == record.key
+        for record in (old_record, member)
+    )
 
 
-def _place(record: MemberRecord) -> MemberAddress:
+def _to_configuration(msg: Hello) -> Configuration:
+    """Convert a reported member list to a configuration, skipping invalid members."""
+    records = tuple(
+        MemberRecord(
+            address.name,
+            disk_id,
+            peer_address=address.peer_address,
+            client_address=address.client_address,
+            key=address.key,
+        )
+        for disk_id, address in msg.members[:MAX_MEMBERS]
+        if is_valid_name(address.name)
+        and is_valid_address(address.peer_address)
+        and (not address.client_address or is_valid_address(address.client_address))
+    )
+    return Configuration(records, formed_index=msg.index, index=msg.index)
+
+
+def _to_address(record: MemberRecord) -> MemberAddress:
     return MemberAddress(record.name, record.peer_address, record.key, record.client_address)
 
 
-def _over(known: MemberAddress | None, member: MemberAddress) -> MemberAddress:
-    """`member` over `known`: an empty value keeps the known one."""
-    if known is None:
-        return member
-    name, peer, key, client = member
-    return MemberAddress(name, peer or known[1], key or known[2], client or known[3])
+def _merge(old: MemberAddress | None, new: MemberAddress) -> MemberAddress:
+    """Return `new`, with its empty fields filled in from `old`."""
+    if old is None:
+        return new
+    return MemberAddress(
+        name=new.name,
+        peer_address=new.peer_address or old.peer_address,
+        key=new.key or old.key,
+        client_address=new.client_address or old.client_address,
+    )

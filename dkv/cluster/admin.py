@@ -1,244 +1,334 @@
-"""Requests about the cluster: list, add, join, update, promote, replace, remove, transfer.
+"""Executes admin requests: listing and changing the members, and transferring leadership.
 
-The leader answers them; other nodes forward them. `dkv.raft.membership_rules` decides whether a
-change may be made now.
+The leader executes the requests, and other nodes forward them to it. `dkv.raft.membership` decides
+whether a change is safe. The private methods reject a request by raising `MembershipError`.
 """
 
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
-from dkv.cluster.admin_requests import AdminRequest, read_request
-from dkv.cluster.key_rotation import was_replaced
+from dkv.cluster.admin_requests import (
+    AdminRequest,
+    Command,
+    CommandWithAddresses,
+    Join,
+    LeaderTransfer,
+    MemberAdd,
+    MemberList,
+    MemberPromote,
+    MemberRemove,
+    MemberReplace,
+    MemberUpdate,
+    parse_command,
+    read_request,
+)
+from dkv.cluster.key_rotation import is_key_superseded
 from dkv.cluster.member_list import list_members
-from dkv.cluster.state_hashes import HashComparison
+from dkv.cluster.state_hashes import StateHashChecker
 from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.address import GATEWAY, Peer
 from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import pack
-from dkv.raft import member_edits, member_health, membership_rules, transfer
+from dkv.raft import member_health, membership, transfer
 from dkv.raft.configuration import MemberRecord, pack_configuration
 from dkv.raft.core import Raft
-from dkv.raft.member_edits import Change, MembershipError
+from dkv.raft.membership import MembershipChange, MembershipError
 from dkv.raft.roles import Leader
 
+# The batch id of a request that the node makes by itself. No client waits for the response.
+INTERNAL_BATCH_ID = 0
 
-class _Waiting(NamedTuple):
-    """A request that `lead` has accepted in `term`. `entry` is its index; 0 for a transfer."""
+
+class _Origin(NamedTuple):
+    """The node that a request came from, and that node's id for the request."""
 
     peer: Peer
-    batch: int
-    lead: Leader
+    batch_id: int
+
+
+class _PendingChange(NamedTuple):
+    """A membership change whose entry at `log_index` is not committed yet."""
+
+    origin: _Origin
+    leader: Leader
+    log_index: int
+    command: Command
+
+
+class _PendingTransfer(NamedTuple):
+    """A leadership transfer that was started in `term` and has not finished yet."""
+
+    origin: _Origin
+    leader: Leader
     term: int
-    entry: int
-    op: str
 
 
 class Admin:
-    """A change and a transfer each exclude any other. So at most one request is `waiting`, if the
-    owner calls `answer_waiting` after every letter and after the chores."""
+    """Handles AdminCall and AdminResponse messages.
 
-    def __init__(self, raft: Raft, book: AddressBook, hashes: HashComparison) -> None:
+    Raft allows only one membership change or leadership transfer at a time. So at most one request
+    is pending, provided that `poll` is called after every message and after Raft's maintenance.
+
+    Attributes:
+        pending: The request that has been started but has no response yet, if any.
+    """
+
+    def __init__(
+        self, raft: Raft, address_book: AddressBook, hash_checker: StateHashChecker
+    ) -> None:
+        self.pending: _PendingChange | _PendingTransfer | None = None
         self._raft = raft
-        self._book = book
-        self._hashes = hashes
-        self.waiting: _Waiting | None = None
+        self._address_book = address_book
+        self._hash_checker = hash_checker
 
-    def ask(self, peer: Peer, msg: AdminCall) -> None:
-        """Forward or answer a request: at once, or when what it asks for is done."""
-        raft = self._raft
+    def handle_call(self, sender: Peer, msg: AdminCall) -> None:
+        """Execute a request if this node is the leader. Otherwise forward or reject it."""
         role = self._raft.role
-        batch = msg.batch
+        origin = _Origin(sender, msg.batch)
         if isinstance(role, Leader):
             try:
-                self._execute(role, peer, msg)
-            except MembershipError as refusal:
-                self._answer(peer, batch, refusal.code, refusal.message)
-        elif peer != raft.me:
-            self._answer(peer, batch, Code.NOT_LEADER, "this node is not the leader any more")
+                self._execute(role, origin, msg)
+            except MembershipError as error:
+                self._respond(origin, error.code, error.message)
+        elif sender != self._raft.me:
+            self._respond(origin, Code.NOT_LEADER, "this node is not the leader any more")
         elif role.leader is None:
-            self._answer(peer, batch, Code.NO_LEADER, "no leader is known here")
+            self._respond(origin, Code.NO_LEADER, "no leader is known here")
         else:
-            raft.send(role.leader, replace(msg, round=role.round))
+            # The latest heartbeat round lets the leader estimate how old the request is.
+            self._raft.send(role.leader, replace(msg, round=role.round))
 
-    def answer_waiting(self) -> None:
-        """Answer the waiting request, if it is done or has failed."""
-        if self.waiting is None:
-            return
-        raft, (peer, batch, lead, term, entry, op) = self._raft, self.waiting
-        if raft.role is not lead:
-            if entry:  # the next leader may still commit it, or not
-                message = "the leader changed before it was committed"
-                self._answer(peer, batch, Code.TIMEOUT, message, "unknown")
-            elif lead.transferee_told and raft.term > term:
-                self._answer(peer, batch, Code.OK, {"leader": lead.transferee}, "yes")
-            else:
-                message = "the chosen voter did not take over"
-                self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
-        elif 0 < entry <= raft.commit_index:
-            self._list(lead, peer, batch, op)
-        elif not entry and not lead.transferee:
-            message = f"the chosen voter did not take over in time; {raft.name} still leads"
-            self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
-        else:
-            return
-        self.waiting = None
+    def handle_response(self, response: AdminResponse) -> None:
+        """Relay the leader's response to the gateway, which serves this node's clients."""
+        if response.batch != INTERNAL_BATCH_ID:
+            self._raft.send(GATEWAY, response)
 
-    def _answer(self, peer: Peer, batch: int, code: Code, what: Any, applied: str = "no") -> None:
-        answer = AdminResponse(batch, code, pack(what), applied)
-        if peer == self._raft.me:
-            self.return_answer(answer)
-        else:
-            self._raft.send(peer, answer)
+    def poll(self) -> None:
+        """Respond to the pending request if it has completed or failed."""
+        if isinstance(self.pending, _PendingChange):
+            self._poll_change(self.pending)
+        elif isinstance(self.pending, _PendingTransfer):
+            self._poll_transfer(self.pending)
 
-    def return_answer(self, answer: AdminResponse) -> None:
-        """Pass an answer to this node's gateway. Batch 0 is this node's own announcement."""
-        if answer.batch:
-            self._raft.send(GATEWAY, answer)
+    def _poll_change(self, pending: _PendingChange) -> None:
+        if self._raft.role is not pending.leader:
+            # The next leader may or may not commit the entry.
+            message = "the leader changed before it was committed"
+            self._respond(pending.origin, Code.TIMEOUT, message, applied="unknown")
+            self.pending = None
+        elif pending.log_index <= self._raft.commit_index:
+            self._respond_with_members(pending.leader, pending.origin, pending.command)
+            self.pending = None
 
-    def _list(self, lead: Leader, peer: Peer, batch: int, op: str) -> None:
-        members = list_members(self._raft, lead, self._book, self._hashes.differing)
-        if op == "join":  # the new node needs the members' keys, and those of removed members
-            members["configuration"] = pack_configuration(self._raft.config_history.committed)
-        self._answer(peer, batch, Code.OK, members, "yes")
-
-    # -- the leader; these methods raise `MembershipError` --------------------------------------------
-    def _execute(self, lead: Leader, peer: Peer, msg: AdminCall) -> None:
+    def _poll_transfer(self, pending: _PendingTransfer) -> None:
         raft = self._raft
-        batch = msg.batch
-        if peer != raft.me and lead.age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
+        state = pending.leader.transfer
+        is_still_leader = raft.role is pending.leader
+        if is_still_leader and state.target:
+            return
+        self.pending = None
+        if is_still_leader:
+            message = f"the chosen voter did not take over in time; {raft.name} still leads"
+            self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
+        elif state.timeout_now_sent and raft.term > pending.term:
+            self._respond(pending.origin, Code.OK, {"leader": state.target}, applied="yes")
+        else:
+            message = "the chosen voter did not take over"
+            self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
+
+    def _respond(
+        self,
+        origin: _Origin,
+        code: Code,
+        result: object,
+        applied: Literal["no", "yes", "unknown"] = "no",
+    ) -> None:
+        """Send a response. `result` is a map if `code` is OK, and an error message otherwise."""
+        response = AdminResponse(origin.batch_id, code, pack(result), applied)
+        if origin.peer == self._raft.me:
+            self.handle_response(response)
+        else:
+            self._raft.send(origin.peer, response)
+
+    def _respond_with_members(self, leader: Leader, origin: _Origin, command: Command) -> None:
+        raft = self._raft
+        result = list_members(raft, leader, self._address_book, self._hash_checker.diverged_voters)
+        if isinstance(command, Join):
+            # The new node needs the keys of the current and the removed members.
+            result["configuration"] = pack_configuration(raft.config_history.committed)
+        self._respond(origin, Code.OK, result, applied="yes")
+
+    # -- Execution on the leader -----------------------------------------------------------------
+    def _execute(self, leader: Leader, origin: _Origin, msg: AdminCall) -> None:
+        raft = self._raft
+        is_forwarded = origin.peer != raft.me
+        if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
             raft.counters.add("questions_expired")
             raise MembershipError(Code.TIMEOUT, "the request reached the leader after its deadline")
         request = read_request(msg.request)
         if request is None:
             raft.counters.add("questions_garbled")
             raise MembershipError(Code.BAD_REQUEST, "the request cannot be read")
-        if request.op == "member_list":
-            if raft.commit_index < lead.first:
+        command = parse_command(request)
+        if command is None:
+            raise MembershipError(Code.UNSUPPORTED, f"this leader does not know {request.op}")
+
+        if isinstance(command, MemberList):
+            if raft.commit_index < leader.first_index:
                 message = "this leader is new and does not know yet which members are committed"
                 raise MembershipError(Code.NOT_LEADER, message)
-            self._list(lead, peer, batch, request.op)
-        elif request.op == "leader_transfer":
-            membership_rules.check_time(raft, lead)
-            if request.fields["name"] == raft.name:
-                self._answer(peer, batch, Code.OK, {"leader": raft.name}, "yes")
-            else:
-                transfer.begin(raft, lead, self._transferee(lead, request.fields["name"]))
-                self.waiting = _Waiting(peer, batch, lead, raft.term, 0, request.op)
-        elif (change := self._change(lead, request)) is None:
-            membership_rules.check_time(raft, lead)  # what is so already may not be committed yet
-            self._list(lead, peer, batch, request.op)
+            self._respond_with_members(leader, origin, command)
+        elif isinstance(command, LeaderTransfer):
+            self._transfer_leadership(leader, origin, command.name)
+        elif (change := self._plan_change(leader, command, request)) is not None:
+            membership.propose_change(raft, leader, change)
+            self.pending = _PendingChange(origin, leader, raft.config.index, command)
         else:
-            membership_rules.make(raft, lead, change)
-            self.waiting = _Waiting(peer, batch, lead, raft.term, raft.config.index, request.op)
+            # The configuration is already as requested, but it may not be committed yet.
+            membership.check_ready_for_change(raft, leader)
+            self._respond_with_members(leader, origin, command)
 
-    def _transferee(self, lead: Leader, name: str) -> str:
-        """The voter with this name, or the best one if the name is empty."""
-        fit = transfer.fitting(self._raft, lead)
-        if name and self._raft.config.record(name) is None:
+    def _transfer_leadership(self, leader: Leader, origin: _Origin, name: str) -> None:
+        raft = self._raft
+        membership.check_ready_for_change(raft, leader)
+        if name == raft.name:
+            self._respond(origin, Code.OK, {"leader": raft.name}, applied="yes")
+        else:
+            transfer.start(raft, leader, self._choose_transfer_target(leader, name))
+            self.pending = _PendingTransfer(origin, leader, raft.term)
+
+    def _choose_transfer_target(self, leader: Leader, name: str) -> str:
+        """Return `name` if that voter can take over, or the best voter if `name` is empty."""
+        raft = self._raft
+        eligible_targets = transfer.eligible_targets(raft, leader)
+        if name and raft.config.record(name) is None:
             raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is no member")
-        if name and name not in fit:
+        if name and name not in eligible_targets:
             message = f"{name} does not vote, or is not up and caught up"
             raise MembershipError(Code.SUCCESSOR_UNFIT, message)
-        if not fit:
+        if not eligible_targets:
             raise MembershipError(Code.SUCCESSOR_UNFIT, "no other voter is up")
-        target = name or (transfer.healthy_targets(self._raft, lead) or fit)[0]
-        if problem := transfer.target_problem(self._raft, lead, target):
+        target = name or (transfer.healthy_targets(raft, leader) or eligible_targets)[0]
+        if problem := transfer.target_problem(raft, leader, target):
             raise MembershipError(Code.SUCCESSOR_UNFIT, f"{target} {problem}")
         return target
 
-    def _change(self, lead: Leader, request: AdminRequest) -> Change | None:
-        """The change that a request asks for; None if the members are so already."""
-        raft = self._raft
-        config = self._raft.config
-        fields = request.fields
-        match request.op:
-            case "member_add":
-                record = _record(fields)._replace(promote=not fields["learner"])
-                change = member_edits.invite(config, record._replace(added_at_ms=raft.now.wall_ms))
-                self._check_growth()
-                return change
-            case "join":
-                return self._join(lead, request)
-            case "member_update":
-                key = request.key if fields["certificate"] else b""
-                record = _record(fields)._replace(key=key, certificate=fields["certificate"])
-                return member_edits.update(config, self._with_newest_certificate(record))
-            case "member_replace":
-                return member_edits.allow_replacement(config, fields["name"])
-            case "member_promote":
-                change = member_edits.promote(config, fields["name"])
-                progress = lead.progress[fields["name"]]
-                if not fields["force"] and not membership_rules.is_close(raft, progress):
-                    message = f"{progress.name} lags by {raft.commit_index - progress.match_index:,} entries"
-                    raise MembershipError(Code.NOT_CAUGHT_UP, message)
-            case "member_remove":
-                # Else a removal that is not committed would give `no_such_member`.
-                membership_rules.check_time(raft, lead)
-                change = member_edits.remove(config, fields["name"])
+    def _plan_change(
+        self, leader: Leader, command: Command, request: AdminRequest
+    ) -> MembershipChange | None:
+        """Return the change that a command asks for, or None if nothing needs to change."""
+        match command:
+            case MemberAdd():
+                return self._plan_add(command)
+            case Join():
+                return self._plan_join(leader, command, request)
+            case MemberUpdate():
+                return self._plan_update(command, request)
+            case MemberReplace():
+                return membership.allow_replacement(self._raft.config, command.name)
+            case MemberPromote():
+                return self._plan_promote(leader, command)
+            case MemberRemove():
+                return self._plan_remove(leader, command)
             case _:
-                raise MembershipError(Code.UNSUPPORTED, f"this leader does not know {request.op}")
-        membership_rules.check_quorum(raft, lead, change, force=fields["force"])
+                raise AssertionError(f"not a membership change: {command}")
+
+    def _plan_add(self, command: MemberAdd) -> MembershipChange:
+        record = _to_record(command)._replace(
+            promote=not command.learner, added_at_ms=self._raft.now.wall_ms
+        )
+        change = membership.invite(self._raft.config, record)
+        self._check_can_grow()
         return change
 
-    def _check_growth(self) -> None:
-        if refusal := bootstrap_guard.growth_refusal(self._raft):
-            raise MembershipError(Code.CANNOT_GROW, refusal)
-
-    def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
+    def _plan_join(
+        self, leader: Leader, command: Join, request: AdminRequest
+    ) -> MembershipChange | None:
         raft = self._raft
-        fields = request.fields
-        name = fields["name"]
         level = raft.config.feature_level
-        if fields["level"] < level:
+        if command.level < level:
             message = (
-                f"this cluster is at level {level}, and the dkv of {name} knows level "
-                f"{fields['level']} only; {raft.name} runs version {raft.settings.release.version}"
+                f"this cluster is at level {level}, and the dkv of {command.name} knows level "
+                f"{command.level} only; {raft.name} runs version {raft.settings.release.version}"
             )
             raise MembershipError(Code.NEWER_NEEDED, message)
-        if name != raft.name:  # the leader's options may have changed since the invitation
-            self._check_growth()
-        present = lead.progress.get(name)
-        is_heard = name == raft.name or (
-            present is not None and member_health.is_alive(raft, present)
+        if command.name != raft.name:
+            # The leader's options may have changed since the member was added.
+            self._check_can_grow()
+        record = _to_record(command)._replace(
+            disk_id=command.disk, key=request.key, certificate=request.certificate
         )
-        record = _record(fields)._replace(
-            disk_id=fields["disk"], key=request.key, certificate=request.certificate
-        )
-        return member_edits.join(
-            raft.config, self._with_newest_certificate(record), is_heard=is_heard
-        )
+        record = self._validate_certificate(record)
+        is_alive = member_health.get_health(raft, leader, command.name).alive
+        return membership.join(raft.config, record, is_member_alive=is_alive)
 
-    def _with_newest_certificate(self, stated: MemberRecord) -> MemberRecord:
-        """An older certificate of a member's present key changes nothing. A key that was replaced
-        is refused: whoever still has it may have stolen it."""
+    def _plan_update(self, command: MemberUpdate, request: AdminRequest) -> MembershipChange | None:
+        record = _to_record(command)
+        if command.certificate:
+            record = record._replace(key=request.key, certificate=command.certificate)
+        return membership.update(self._raft.config, self._validate_certificate(record))
+
+    def _plan_promote(self, leader: Leader, command: MemberPromote) -> MembershipChange:
         raft = self._raft
-        serial_of = self._book.serial_of
-        if self._book.is_revoked(stated.name, stated.key, stated.certificate):
+        change = membership.promote(raft.config, command.name)
+        if not command.force:
+            progress = leader.progress[command.name]
+            if not membership.is_learner_ready(raft, progress):
+                lag = raft.commit_index - progress.match_index
+                raise MembershipError(Code.NOT_CAUGHT_UP, f"{command.name} lags by {lag:,} entries")
+            membership.validate_change(raft, leader, change)
+        return change
+
+    def _plan_remove(self, leader: Leader, command: MemberRemove) -> MembershipChange:
+        # Check this first, or retrying an uncommitted removal would fail with NO_SUCH_MEMBER.
+        membership.check_ready_for_change(self._raft, leader)
+        change = membership.remove(self._raft.config, command.name)
+        if not command.force:
+            membership.validate_change(self._raft, leader, change)
+        return change
+
+    def _check_can_grow(self) -> None:
+        if problem := bootstrap_guard.growth_problem(self._raft):
+            raise MembershipError(Code.CANNOT_GROW, problem)
+
+    def _validate_certificate(self, record: MemberRecord) -> MemberRecord:
+        """Reject a revoked or superseded key, which may have been stolen.
+
+        Returns:
+            The record. Its certificate is cleared if the configuration already has a newer
+            certificate for the same key, so that the newer one is kept.
+        """
+        config = self._raft.config
+        read_serial = self._address_book.read_serial
+        if self._address_book.is_revoked(record.name, record.key, record.certificate):
             message = (
-                f"this certificate of {stated.name} is revoked. Make a new key with `dkvctl certs "
-                f"renew --new-key {stated.name}`"
+                f"this certificate of {record.name} is revoked. Make a new key with `dkvctl certs "
+                f"renew --new-key {record.name}`"
             )
             raise MembershipError(Code.CERTIFICATE_REFUSED, message)
-        if was_replaced(raft.config, stated, serial_of):
+        if is_key_superseded(config, record, read_serial):
             message = (
-                f"this key of {stated.name} was replaced by one with a newer certificate, and does "
+                f"this key of {record.name} was replaced by one with a newer certificate, and does "
                 f"not count any more. Use the newest pair, or make another one: `dkvctl certs "
-                f"renew --new-key {stated.name}`"
+                f"renew --new-key {record.name}`"
             )
-            raft.counters.add("replaced_keys_refused")
+            self._raft.counters.add("replaced_keys_refused")
             raise MembershipError(Code.CERTIFICATE_REFUSED, message)
-        record = raft.config.record(stated.name)
-        known = record.certificate if record is not None and record.key == stated.key else b""
-        if serial_of(stated.certificate) < serial_of(known):
-            return stated._replace(certificate=b"")
-        return stated
+        member = config.record(record.name)
+        if (
+            member is not None
+            and member.key == record.key
+            and read_serial(record.certificate) < read_serial(member.certificate)
+        ):
+            return record._replace(certificate=b"")
+        return record
 
 
-def _record(fields: dict[str, Any]) -> MemberRecord:
+def _to_record(command: CommandWithAddresses) -> MemberRecord:
     return MemberRecord(
-        fields["name"], peer_address=fields["peer_address"], client_address=fields["client_address"]
+        command.name, peer_address=command.peer_address, client_address=command.client_address
     )

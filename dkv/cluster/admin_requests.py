@@ -1,53 +1,166 @@
-"""Requests to the leader about the cluster: their fields, and how they are packed in AdminCall.
+"""The admin requests that the leader executes, and their encoding inside an AdminCall message.
 
-The gateway of the node that received the request has verified the certificate.
+The node that received a request from the client has authenticated and validated it. The leader
+checks the argument types again, because that node may run a different version, and no message from
+a member may crash the leader.
 """
 
-from typing import Any, NamedTuple
+import dataclasses
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from dkv.ids import is_valid_address
 from dkv.packing import pack, unpack
 
 
+@dataclass(frozen=True)
+class Command:
+    """The base class for the typed arguments of an admin request."""
+
+
+@dataclass(frozen=True)
+class CommandWithAddresses(Command):
+    """A command that gives the addresses of the member `name`, each as HOST:PORT or empty."""
+
+    name: str
+    peer_address: str
+    client_address: str
+
+
+@dataclass(frozen=True)
+class MemberList(Command):
+    """List the members and their health."""
+
+
+@dataclass(frozen=True)
+class MemberAdd(CommandWithAddresses):
+    """Allow a node to join. Unless `learner` is set, it becomes a voter once it has caught up."""
+
+    learner: bool
+
+
+@dataclass(frozen=True)
+class MemberUpdate(CommandWithAddresses):
+    """Change a member's addresses or certificate. Empty fields are left unchanged."""
+
+    certificate: bytes
+
+
+@dataclass(frozen=True)
+class Join(CommandWithAddresses):
+    """Register the requesting node, or update its addresses and key.
+
+    Attributes:
+        disk: The id of the node's data directory.
+        level: The highest feature level that the node supports.
+    """
+
+    disk: int
+    level: int
+
+
+@dataclass(frozen=True)
+class MemberPromote(Command):
+    """Make a learner a voter. `force` skips the checks for lag and for a healthy quorum."""
+
+    name: str
+    force: bool
+
+
+@dataclass(frozen=True)
+class MemberRemove(Command):
+    """Remove a member. `force` skips the check for a healthy quorum."""
+
+    name: str
+    force: bool
+
+
+@dataclass(frozen=True)
+class MemberReplace(Command):
+    """Allow a member that has lost its data to rejoin with an empty data directory."""
+
+    name: str
+
+
+@dataclass(frozen=True)
+class LeaderTransfer(Command):
+    """Transfer leadership to the voter `name`, or to the best voter if `name` is empty."""
+
+    name: str
+
+
+_COMMAND_TYPES: dict[str, type[Command]] = {
+    "member_list": MemberList,
+    "member_add": MemberAdd,
+    "member_update": MemberUpdate,
+    "join": Join,
+    "member_promote": MemberPromote,
+    "member_remove": MemberRemove,
+    "member_replace": MemberReplace,
+    "leader_transfer": LeaderTransfer,
+}
+
+
 class AdminRequest(NamedTuple):
-    """`op` and `fields` are those of the client's request, checked. `name`, `key` and `certificate`
-    belong to the certificate that sent it; for `join` that is the node's own."""
+    """An admin request as it travels between nodes.
+
+    Attributes:
+        op: The name of the operation in the client protocol.
+        fields: The operation's arguments by name. `parse_command` gives them types.
+        principal: The name in the requester's certificate.
+        key: The public key of `certificate`, if that is a node certificate.
+        certificate: The requester's certificate or, for `member_update`, the member's new one.
+    """
 
     op: str
-    fields: dict[str, Any]
-    name: str
+    fields: dict[str, object]
+    principal: str
     key: bytes = b""
     certificate: bytes = b""
 
 
 def pack_request(request: AdminRequest) -> bytes:
+    """Encode a request for an AdminCall message."""
     return pack(tuple(request))
 
 
-# The fields that the leader reads, for each op. A gateway has checked them, but it may be one of
-# another version, and a letter of a member must not be able to crash the leader.
-_ADDRESSES = {"peer_address": str, "client_address": str}
-_FIELDS: dict[str, dict[str, type]] = {
-    "member_list": {},
-    "member_add": {"name": str, "learner": bool, **_ADDRESSES},
-    "member_remove": {"name": str, "force": bool},
-    "member_promote": {"name": str, "force": bool},
-    "member_replace": {"name": str},
-    "member_update": {"name": str, "certificate": bytes, **_ADDRESSES},
-    "leader_transfer": {"name": str},
-    "join": {"name": str, "disk": int, "level": int, **_ADDRESSES},
-}
+def read_request(data: bytes) -> AdminRequest | None:
+    """Decode the result of `pack_request`.
 
-
-def read_request(packed: bytes) -> AdminRequest | None:
-    """The packed request, or None if it lacks a field that its op needs."""
+    Returns:
+        The request, or None if it is malformed. An unknown operation is not malformed.
+    """
     try:
-        found = AdminRequest(*unpack(packed, use_list=False))
-        types = _FIELDS.get(found.op, {})
-        valid = all(type(found.fields[name]) is kind for name, kind in types.items())
-        addresses = [found.fields[name] for name in _ADDRESSES if name in types]
-        valid = valid and all(is_valid_address(address) for address in addresses if address)
-    except Exception:  # the bytes come from another node: they may hold anything
+        request = AdminRequest(*unpack(data, use_list=False))
+        if not all(map(isinstance, request, (str, dict, str, bytes, bytes))):
+            return None
+        parse_command(request)
+    except Exception:  # The bytes come from another node, so they may contain anything.
         return None
-    shapes = (str, dict, str, bytes, bytes)
-    return found if valid and all(map(isinstance, found, shapes)) else None
+    return request
+
+
+def parse_command(request: AdminRequest) -> Command | None:
+    """Convert a request's arguments to a command. Unknown arguments are ignored.
+
+    Returns:
+        The command, or None if this version does not know the operation.
+
+    Raises:
+        ValueError: An argument is missing or invalid.
+    """
+    command_type = _COMMAND_TYPES.get(request.op)
+    if command_type is None:
+        return None
+    arguments = {}
+    for field in dataclasses.fields(command_type):
+        value = request.fields.get(field.name)
+        if type(value) is not field.type:
+            raise ValueError(f"{field.name} is missing or has the wrong type")
+        arguments[field.name] = value
+    command = command_type(**arguments)
+    if isinstance(command, CommandWithAddresses):
+        for address in (command.peer_address, command.client_address):
+            if address and not is_valid_address(address):
+                raise ValueError(f"invalid address {address!r}")
+    return command

@@ -1,67 +1,96 @@
-"""How a node tells the others where it is: by Hello, and by asking the leader to note a move."""
+"""Tells the other members this node's current addresses and key."""
 
 from dkv.cluster.address_book import AddressBook
-from dkv.cluster.admin import Admin
+from dkv.cluster.admin import INTERNAL_BATCH_ID, Admin
 from dkv.cluster.admin_requests import AdminRequest, pack_request
+from dkv.ids import UNKNOWN
 from dkv.messages.address import Peer
 from dkv.messages.messages import AdminCall, MemberAddress
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 
+_REQUEST_TTL_MS = 1_000
+# The leader estimates a request's age from the last heartbeat round that its sender has seen.
+# A request that claims this round never counts as expired.
+_FAR_FUTURE_ROUND = 2**62
+
 
 class Announcer:
-    def __init__(self, raft: Raft, book: AddressBook, admin: Admin) -> None:
+    """Announces this node directly while there is no leader, and through the log otherwise."""
+
+    def __init__(self, raft: Raft, address_book: AddressBook, admin: Admin) -> None:
         self._raft = raft
-        self._book = book
+        self._address_book = address_book
         self._admin = admin
-        self._next_us = 0  # when to check again whether the leader knows this node's address
+        self._next_check_us = 0
 
-    def say_hello(self) -> None:
-        """Send a Hello to every node that this one knows. A removed node, or one that does not know
-        the present leader, learns it from the answer."""
+    def broadcast_hello(self) -> None:
+        """Send Hello to every known node.
+
+        The responses reveal whether this node was removed or has missed a membership change.
+        """
         raft = self._raft
-        is_replaying = self._book.is_replaying(raft.config)
-        for name in self._book.names(raft.config):
+        hello = self._address_book.make_hello(raft.config_history.committed)
+        is_replaying = self._address_book.is_replaying(raft.config)
+        for name in self._address_book.names(raft.config):
             if name != raft.name:
-                # An old configuration may name an earlier disk, whose successor would not reply.
-                peer = Peer(name, 0, 0) if is_replaying else raft.peer(name)
-                raft.send(peer, self._book.hello(raft.config_history.committed))
+                # An old configuration may list the id of a data directory that has since been
+                # replaced. The member would drop a message that is addressed to that id.
+                peer = Peer(name, UNKNOWN, UNKNOWN) if is_replaying else raft.peer(name)
+                raft.send(peer, hello)
 
-    def announce_move(self) -> None:
-        """Tell the leader this node's new address or key, if the configuration has another one."""
+    def maybe_update_own_record(self) -> None:
+        """Ask the leader to update this node's member record if it differs from the settings."""
         raft = self._raft
-        own = self._book.own
-        if raft.now.us < self._next_us:
+        if raft.now.us < self._next_check_us:
             return
-        is_first = not self._next_us
-        self._next_us = raft.now.us + raft.timing.election_us_max
-        leader = raft.role.leader
+        is_first_check = self._next_check_us == 0
+        self._next_check_us = raft.now.us + raft.timing.election_us_max
+        if is_first_check:
+            return  # The log may be about to catch up with an earlier update.
+
         record = raft.config.record(raft.name)
-        if is_first or leader is None or record is None or record.disk_id != raft.disk_id:
-            return  # at first, wait: the log may be about to bring the new address
-        if own is None or not self._has_moved(own, record):
+        if raft.role.leader is None or record is None or record.disk_id != raft.disk_id:
             return
-        name, peer, key, client = own
+        address = self._address_book.own_address
+        if address is not None and self._is_outdated(record, address):
+            self._request_update(raft.role.leader, address)
+
+    def _is_outdated(self, record: MemberRecord, address: MemberAddress) -> bool:
+        """Return whether the settings have a different address or key, or a newer certificate."""
+        read_serial = self._address_book.read_serial
+        certificate = self._address_book.certificate(record.name)
+        return (
+            read_serial(certificate) > read_serial(record.certificate)
+            or address.peer_address not in ("", record.peer_address)
+            or address.client_address not in ("", record.client_address)
+            or address.key not in (b"", record.key)
+        )
+
+    def _request_update(self, leader: Peer, address: MemberAddress) -> None:
+        """Send a join request, which updates the record of a node that is already a member."""
+        raft = self._raft
         raft.counters.add("announcements")
-        fields = {
-            "name": name,
-            "disk": raft.disk_id,
-            "peer_address": peer,
-            "client_address": client,
-        }
-        fields["level"] = raft.settings.release.level
-        request = AdminRequest("join", fields, name, key, self._book.certificate(name))
-        msg = AdminCall(0, 1_000, 2**62, pack_request(request))  # no round is later: never late
+        request = AdminRequest(
+            op="join",
+            fields={
+                "name": raft.name,
+                "disk": raft.disk_id,
+                "peer_address": address.peer_address,
+                "client_address": address.client_address,
+                "level": raft.settings.release.level,
+            },
+            principal=raft.name,
+            key=address.key,
+            certificate=self._address_book.certificate(raft.name),
+        )
+        msg = AdminCall(
+            batch=INTERNAL_BATCH_ID,
+            ttl_ms=_REQUEST_TTL_MS,
+            round=_FAR_FUTURE_ROUND,
+            request=pack_request(request),
+        )
         if leader == raft.me:
-            self._admin.ask(raft.me, msg)
+            self._admin.handle_call(raft.me, msg)
         else:
             raft.send(leader, msg)
-
-    def _has_moved(self, own: MemberAddress, record: MemberRecord) -> bool:
-        """Whether this node's settings name another address or key than its record, or a newer
-        certificate."""
-        book = self._book
-        if book.serial_of(book.certificate(record.name)) > book.serial_of(record.certificate):
-            return True
-        known = (record.peer_address, record.key, record.client_address)
-        return any(new not in ("", b"", old) for new, old in zip(own[1:], known, strict=True))

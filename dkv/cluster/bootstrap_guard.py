@@ -10,34 +10,38 @@ from dkv.raft.core import Raft
 from dkv.raft.roles import Leader
 
 
-def growth_refusal(raft: Raft) -> str:
+def growth_problem(raft: Raft) -> str:
     """Return why this leader must not accept a second node, or "" if it may.
 
     A cluster that has grown already is only warned: it must stay able to replace failed members.
     """
     if raft.settings.bootstraps_alone and not _has_grown(raft):
-        return f"this cluster cannot grow yet: {_advice(raft.name)}"
+        return f"this cluster cannot grow yet: {_format_warning(raft.name)}"
     return ""
 
 
 def own_warning(raft: Raft) -> str:
     """Return the warning for this node's log, or "" if its options are safe."""
-    return _advice(raft.name) if raft.settings.bootstraps_alone and _has_grown(raft) else ""
+    return _format_warning(raft.name) if raft.settings.bootstraps_alone and _has_grown(raft) else ""
 
 
-def warnings(raft: Raft, lead: Leader) -> list[str]:
+def member_warnings(raft: Raft, leader: Leader) -> list[str]:
     """Return a warning for each member that this leader knows to have unsafe options."""
-    found = [_advice(progress.name) for progress in lead.others if progress.bootstraps_alone]
-    if own := own_warning(raft):
-        found.append(own)
-    return sorted(found)
+    warnings = [
+        _format_warning(progress.name)
+        for progress in leader.followers
+        if progress.status.bootstraps_alone
+    ]
+    if warning := own_warning(raft):
+        warnings.append(warning)
+    return sorted(warnings)
 
 
 def _has_grown(raft: Raft) -> bool:
     return any(record.disk_id and record.name != raft.name for record in raft.config.records)
 
 
-def _advice(name: str) -> str:
+def _format_warning(name: str) -> str:
     return (
         f"{name} is configured as the only founder (initial member), so it would bootstrap a "
         f"second cluster if it lost its data directory. Restart {name} with "

@@ -16,7 +16,9 @@ from dkv.messages.messages import CatchUpTo
 from dkv.raft.core import Raft
 from dkv.raft.roles import Follower
 
-_CUT_OFF_ELECTION_TIMEOUTS = 2  # enough for a leader to reconnect, or for an election
+# A node considers itself partitioned after this many election timeouts without a leader. That is
+# long enough for a leader to reconnect, or for an election.
+_PARTITION_ELECTION_TIMEOUTS = 2
 
 
 class CatchUp:
@@ -24,41 +26,41 @@ class CatchUp:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._index = INT_MAX
+        self._target_index = INT_MAX  # INT_MAX means that the target is not known yet.
         self._is_in_sync = False
         self._leaderless_since_us: int | None = None
 
     def update(self) -> None:
         """Send a `CatchUpTo` if the index has changed. Call it with Raft's periodic work."""
         raft = self._raft
-        timeout_us = _CUT_OFF_ELECTION_TIMEOUTS * raft.timing.election_us_max
+        timeout_us = _PARTITION_ELECTION_TIMEOUTS * raft.timing.election_us_max
         if raft.role.leader is not None:
             self._leaderless_since_us = None
             if not self._is_in_sync:
-                self._is_in_sync = self._has_own_entry() and self._has_leaders_commit()
-                self._require(raft.commit_index if self._is_in_sync else INT_MAX)
+                self._is_in_sync = self._is_committed_member() and self._has_reached_leader_commit()
+                self._announce_target(raft.commit_index if self._is_in_sync else INT_MAX)
         elif self._leaderless_since_us is None:
             self._leaderless_since_us = raft.now.us
         elif raft.now.us - self._leaderless_since_us >= timeout_us:
             self._is_in_sync = False
-            if self._has_own_entry():
-                self._require(raft.commit_index)
+            if self._is_committed_member():
+                self._announce_target(raft.commit_index)
 
-    def _has_own_entry(self) -> bool:
+    def _is_committed_member(self) -> bool:
         raft = self._raft
         return raft.is_bootstrapped and raft.config_history.committed.is_member(
             raft.name, raft.disk_id
         )
 
-    def _has_leaders_commit(self) -> bool:
+    def _has_reached_leader_commit(self) -> bool:
         # A snapshot offer names a leader, too, but not its commit index. That comes with the first
-        # Append or heartbeat, which also checks the disk.
+        # AppendEntries or heartbeat, which also completes the rollback check.
         role = self._raft.role
-        if isinstance(role, Follower) and not role.is_disk_checked:
+        if isinstance(role, Follower) and not role.passed_rollback_check:
             return False
         return self._raft.has_caught_up
 
-    def _require(self, index: int) -> None:
-        if index != self._index:
-            self._index = index
+    def _announce_target(self, index: int) -> None:
+        if index != self._target_index:
+            self._target_index = index
             self._raft.send(MACHINE, CatchUpTo(index))

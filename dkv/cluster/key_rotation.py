@@ -1,30 +1,39 @@
-"""Which of two keys of a member is the newer one. A key that was replaced never counts again.
+"""Keeps a member's old key from being accepted again after the key was rotated.
 
-Whoever has an old key of a member also has its certificate, which stays valid until it ends. But
-each certificate of a name has a higher serial than those before. So a key that is not the member's
-counts only with a newer certificate than that of the member's key.
+An attacker who has stolen an old key also has its certificate, which stays valid until it expires.
+However, each certificate for a name has a higher serial number than the previous one. So a member
+may switch to a different key only if that key has a newer certificate.
 """
 
 from collections.abc import Callable
 
 from dkv.raft.configuration import Configuration, MemberRecord
 
-# Reads the serial in a certificate that was verified before; 0 if there is none.
+# Returns the serial number of an already verified certificate, or 0 if there is no certificate.
 SerialReader = Callable[[bytes], int]
 
 
 def no_serial(_certificate: bytes) -> int:
-    """For clusters without certificates."""
+    """Return 0. This is the `SerialReader` of clusters without certificates."""
     return 0
 
 
-def was_replaced(config: Configuration, stated: MemberRecord, serial_of: SerialReader) -> bool:
-    """Whether the key in `stated` is older than another one that this name has, or had when it was
-    removed."""
-    record = config.record(stated.name)
-    if not stated.key or (record is not None and record.key == stated.key):
+def is_key_superseded(
+    config: Configuration, claim: MemberRecord, read_serial: SerialReader
+) -> bool:
+    """Return whether a different key for the same name has an equally new or newer certificate.
+
+    Args:
+        config: The configuration. Both its current and its removed members are compared.
+        claim: The name, key and certificate to check.
+        read_serial: Reads a certificate's serial number.
+    """
+    member = config.record(claim.name)
+    if not claim.key or (member is not None and member.key == claim.key):
         return False
-    former = [known for known in config.removed if known.name == stated.name]
-    others = [known for known in (record, *former) if known is not None and known.key != stated.key]
-    serial = serial_of(stated.certificate)
-    return any(known.certificate and serial_of(known.certificate) >= serial for known in others)
+    serial = read_serial(claim.certificate)
+    return any(
+        read_serial(record.certificate) >= serial
+        for record in (*config.records, *config.removed)
+        if record.name == claim.name and record.key != claim.key and record.certificate
+    )

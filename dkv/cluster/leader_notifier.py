@@ -1,4 +1,6 @@
-"""What the gateway is told about the leader, and whom the cluster waits for if there is none."""
+"""Keeps the gateway, the actor that serves clients, informed about the current leader."""
+
+from collections.abc import Mapping
 
 from dkv.messages.address import GATEWAY, Local
 from dkv.messages.messages import LeaderChanged, LogLine
@@ -8,67 +10,92 @@ from dkv.raft.roles import Leader
 
 
 class LeaderNotifier:
-    """`heard_us` says when each member was last heard; the peer filter keeps it current."""
+    """Reports the leader, the feature level, and any members that the cluster is waiting for."""
 
-    def __init__(self, raft: Raft, heard_us: dict[str, int]) -> None:
+    def __init__(self, raft: Raft, last_contact_us: Mapping[str, int]) -> None:
+        """Create the notifier.
+
+        Args:
+            raft: This node.
+            last_contact_us: A live view of when each member's last message arrived, by name.
+        """
         self._raft = raft
-        self._heard_us = heard_us
-        self.led_us = 0  # when this node started, or last followed a leader
-        self._sent = LeaderChanged(0, "", False, ())
+        self._last_contact_us = last_contact_us
+        self._leaderless_since_us = 0
+        self._last_update = LeaderChanged(term=0, leader="", is_bootstrapped=False, waiting_for=())
 
-    def tell_gateway(self) -> None:
-        """Send a `LeaderChanged` if anything in it has changed."""
+    def start(self) -> None:
+        """Start measuring how long this node has been without a leader."""
+        self._leaderless_since_us = self._raft.now.us
+
+    def update(self) -> None:
+        """Send the gateway a LeaderChanged message if any of its fields has changed."""
         raft = self._raft
-        role = self._raft.role
-        waiting: tuple[str, ...] = ()
+        role = raft.role
+        waiting_for: tuple[str, ...] = ()
         if isinstance(role, Leader):
-            waiting = bootstrap.missing(raft, role)
-        elif role.leader:
-            self.led_us = raft.now.us
+            waiting_for = bootstrap.missing_members(raft, role)
+        elif role.leader is None:
+            waiting_for = self._unreachable_members()
         else:
-            waiting = self._silent()
-        name = role.leader.name if role.leader else ""
-        level = raft.config_history.committed.feature_level
-        is_stale = level < raft.settings.release.level and not (name and raft.has_caught_up)
-        news = LeaderChanged(raft.term, name, raft.is_bootstrapped, waiting, level, is_stale)
-        if news != self._sent:
-            if news.is_bootstrapped and (
-                level > self._sent.feature_level or not self._sent.is_bootstrapped
-            ):
-                self._log_hold(level)
-            self._sent = news
-            raft.send(GATEWAY, news)
+            self._leaderless_since_us = raft.now.us
 
-    def _log_hold(self, level: int) -> None:
-        """Log that this node holds the feature level, or that it is too late for that. The node
-        serves in both cases, because its software knows the level."""
-        settings = self._raft.settings
-        held = settings.advertised_release.level
-        if held == settings.release.level:
+        level = raft.config_history.committed.feature_level
+        is_caught_up = role.leader is not None and raft.has_caught_up
+        update = LeaderChanged(
+            term=raft.term,
+            leader=role.leader.name if role.leader else "",
+            is_bootstrapped=raft.is_bootstrapped,
+            waiting_for=waiting_for,
+            feature_level=level,
+            is_level_stale=level < raft.settings.release.level and not is_caught_up,
+        )
+        previous = self._last_update
+        if update == previous:
             return
-        if level > held:
+        is_new_level = level > previous.feature_level or not previous.is_bootstrapped
+        if update.is_bootstrapped and is_new_level:
+            self._log_feature_level_cap(level)
+        self._last_update = update
+        raft.send(GATEWAY, update)
+
+    def _log_feature_level_cap(self, cluster_level: int) -> None:
+        """Log whether --feature-level-max is in effect, or was set too late.
+
+        The node keeps serving in both cases, because its software supports the cluster's level.
+        """
+        settings = self._raft.settings
+        cap = settings.advertised_release.level
+        if cap == settings.release.level:
+            return
+        if cluster_level > cap:
+            severity = "warning"
             message = (
-                f"the cluster is at feature level {level} already, and --feature-level-max {held} "
-                "cannot lower it: older versions are refused. Take the option away"
+                f"the cluster is at feature level {cluster_level} already, and --feature-level-max "
+                f"{cap} cannot lower it: older versions are refused. Take the option away"
             )
         else:
+            severity = "info"
             message = (
-                f"--feature-level-max holds the cluster at feature level {held}, so that you can "
+                f"--feature-level-max holds the cluster at feature level {cap}, so that you can "
                 f"go back. For level {settings.release.level}, take it away on every member"
             )
-        severity = "warning" if level > held else "info"
         self._raft.send(Local.EVENT_LOOP, LogLine(severity, "level_held", message))
 
-    def _silent(self) -> tuple[str, ...]:
-        """Founders that were never heard; later, voters that have not answered although this node
-        has asked for votes twice. (Followers hear each other only while there is no leader.)"""
+    def _unreachable_members(self) -> tuple[str, ...]:
+        """Return the names of the members whose absence may be preventing an election."""
         raft = self._raft
+        other_voters = [name for name in raft.config.voters if name != raft.name]
         if not raft.config.is_formed:
+            # A joining node has no configuration yet either, but its cluster already exists.
             if raft.joining:
-                return ()  # its cluster has formed, and its log will say so
-            return tuple(n for n in raft.config.names if n != raft.name and n not in raft.peers)
-        since_us = raft.now.us - 2 * raft.timing.election_us_max
-        if self.led_us > since_us:
+                return ()
+            return tuple(name for name in other_voters if name not in raft.peers)
+        # Followers exchange no messages while they have a leader. Silence is meaningful only after
+        # this node has asked for votes twice.
+        cutoff_us = raft.now.us - 2 * raft.timing.election_us_max
+        if self._leaderless_since_us > cutoff_us:
             return ()
-        heard = {name for name, us in self._heard_us.items() if us > since_us}
-        return tuple(n for n in raft.config.voters if n != raft.name and n not in heard)
+        return tuple(
+            name for name in other_voters if self._last_contact_us.get(name, cutoff_us) <= cutoff_us
+        )

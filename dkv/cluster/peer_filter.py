@@ -1,37 +1,38 @@
-"""Decides which letters of other nodes consensus may read, and answers some of the others.
+"""Authenticates frames from other nodes before Raft sees their messages.
 
-The filter never looks at a term, because a node that is no member must not change one. It checks:
+A frame consists of an envelope, which identifies sender and recipient, and a list of messages.
+A node is identified by its name, its disk id (the random id of its data directory), and its boot id
+(the random id of its current process). The filter never looks at terms, because a node that is not
+a member must not be able to change the term. It checks that:
 
-    cluster, first entry   of another cluster, or with other limits: answered with our settings
-    name, key, disk        all three must be those of one member (`sender_status`)
-    to_disk, to_boot       if meant for another disk or boot of this node: answered with Hello
-    boot                   a second process with the disk of one that is active is not heard
-    formed                 once open, a node takes letters of leaders and candidates only if
-                           they know the same first configuration
+1. The sender belongs to the same cluster, with the same limits.
+2. The sender's name, connection key and disk id are all those of one member.
+3. The frame is not addressed to an earlier disk or process of this node.
+4. No other process is currently using the sender's disk id.
+5. After bootstrap, a leader or candidate has the same initial configuration as this node.
 
-A sender that this node does not know is never believed, even if it may be a new member: a former
-member knows as much about the cluster, and anybody with a certificate could claim it. Other members
-introduce a new one (`address_book`). Two senders are told why they are refused:
+An unknown sender is never trusted, even though it may be a new member. Anyone with a certificate
+could claim that, and a former member knows just as much about the cluster. Instead, known members
+introduce new ones; see `dkv.cluster.address_book`. A node that is known only from an introduction
+never counts towards a majority, because one stolen key could introduce any number of nodes.
 
-    Removed        its disk was a member's; or its key was, and no member has that key now
-    DiskReplaced   it has a member's name and key, but another disk and no knowledge of our FORMED
+Two kinds of rejected senders receive a notice that makes them exit:
 
-Both letters end the node that receives them, so one member's word is not enough. Removed counts
-from a majority of the other voters, because so many can have decided it; DiskReplaced from a
-majority of all.
+    Removed        The sender's disk id or key belongs to a removed member.
+    DiskReplaced   The sender has a member's name and key, but a different disk id, and does not
+                   have this cluster's initial configuration. Usually its data was wiped.
 
-Where a majority is counted, a node whose key is known only from another member does not count: one
-stolen key could introduce many.
+One compromised member must not be able to stop a node that has data. So Removed takes effect only
+when it comes from a majority of the other voters, and DiskReplaced from a majority of all voters.
 """
 
-from hashlib import blake2b
-from typing import Any, NamedTuple
+from enum import Enum, auto
+from typing import NamedTuple
 
 from dkv.cluster.address_book import AddressBook
-from dkv.cluster.sender_status import MemberRegister, SenderStatus
+from dkv.cluster.identity import ClusterIdentity
 from dkv.errors import EvictedError, ExitCode, FatalError
-from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
+from dkv.ids import UNKNOWN
 from dkv.messages.address import Local, Peer
 from dkv.messages.codec import DecodeError, decode_frame
 from dkv.messages.messages import (
@@ -47,6 +48,7 @@ from dkv.messages.messages import (
     Hello,
     InstallSnapshot,
     LogLine,
+    Message,
     PreVote,
     PreVoteResponse,
     ReadIndex,
@@ -57,333 +59,443 @@ from dkv.messages.messages import (
 )
 from dkv.raft.configuration import Configuration, MemberRecord
 from dkv.raft.core import Raft
-from dkv.raft.membership_rules import removal
+from dkv.raft.membership import make_removal_error
 from dkv.raft.quorum import majority
 
-_FOR_THIS_FILTER = frozenset((Hello, ClusterMismatched, DiskReplaced, Removed))
-_OF_LEADERS = frozenset(
-    (AppendEntries, Heartbeat, Commit, InstallSnapshot, Chunk, TimeoutNow, RequestVote, PreVote)
+# The filter handles these messages itself.
+_CONTROL_TYPES = frozenset({Hello, ClusterMismatched, DiskReplaced, Removed})
+# Only leaders and candidates send these messages.
+_LEADER_TYPES = frozenset(
+    {AppendEntries, Heartbeat, Commit, InstallSnapshot, Chunk, TimeoutNow, RequestVote, PreVote}
 )
-_COUNTED = frozenset(
-    (AppendAccepted, HeartbeatResponse, PreVoteResponse, VoteResponse)
-)  # count for a majority
-REJOIN = (
+# These messages count towards a majority.
+_QUORUM_TYPES = frozenset({AppendAccepted, HeartbeatResponse, PreVoteResponse, VoteResponse})
+
+_REJOIN_ADVICE = (
     "If it is lost: run `dkvctl member replace NAME` against the other members, and start this "
     "node with an empty directory"
 )
 
-_RESTORED_APART = "one of the two was restored from a backup, or each from another one"
+
+class SenderStatus(Enum):
+    """How the sender of a frame relates to the member list."""
+
+    MEMBER = auto()
+    REMOVED = auto()  # The disk id belongs to a removed member.
+    INVITED = auto()  # The member was added, but has not registered a disk id yet.
+    OTHER_DISK = auto()  # The name and key are a member's, but the disk id is not.
+    UNKNOWN = auto()  # No member of that name has this key.
 
 
-class ClusterIdentity(NamedTuple):
-    """This node's cluster: its seed and limits, and the cluster id and first checksum that prove
-    them."""
+class SenderClassifier:
+    """Matches senders against the latest, the committed and the introduced member lists.
 
-    seed: ClusterSeed
-    limits: ClusterLimits
-    cluster_id: bytes
-    genesis_checksum: bytes
-    directory: str  # the data directory, for messages
+    The name, key and disk id must all match. The key alone is not enough, because a replaced member
+    may keep its key, and a copy of that key may have been lost with the old disk. The disk id alone
+    is not enough, because it is just a number that the sender claims.
+
+    An instance is a snapshot, and must be recreated when `is_stale` returns True.
+
+    Attributes:
+        retired_keys: The keys of removed members that no member uses, mapped to their last owner.
+    """
+
+    def __init__(self, raft: Raft, address_book: AddressBook) -> None:
+        self._raft = raft
+        self._address_book = address_book
+        self._latest_config = raft.config
+        self._committed_config = raft.config_history.committed
+        self._introductions = address_book.introductions
+        self._access = address_book.access
+
+        latest_config = address_book.effective_config(self._latest_config)
+        committed_config = address_book.effective_config(self._committed_config)
+        self._configs = [config for config in (latest_config, committed_config) if config.is_formed]
+        for introduction in self._introductions:
+            if introduction.config.index > committed_config.index:
+                self._configs.append(introduction.config)
+        self._member_keys = {record.key for config in self._configs for record in config.records}
+        self.retired_keys = {
+            key: owner
+            for key, owner in committed_config.retired_keys.items()
+            if key not in self._member_keys
+        }
+
+    def is_stale(self) -> bool:
+        """Return whether a member list or the revocations have changed. Runs for every frame."""
+        return (
+            self._raft.config is not self._latest_config
+            or self._raft.config_history.committed is not self._committed_config
+            or self._address_book.introductions is not self._introductions
+            or self._address_book.access is not self._access
+        )
+
+    def classify(self, key: bytes, envelope: Envelope) -> SenderStatus:
+        """Return the status of the sender with this connection key and envelope."""
+        raft = self._raft
+        address_book = self._address_book
+        name = envelope.name
+        if address_book.effective_config(self._committed_config).has_removed(envelope.disk_id):
+            return SenderStatus.REMOVED
+        if self._is_revoked(name, key):
+            return SenderStatus.UNKNOWN
+
+        expected_key = address_book.lookup_key(name)
+        records = [config.record(name) for config in self._configs]
+        disk_ids = {
+            record.disk_id for record in records if record and key in (record.key, expected_key)
+        }
+        if envelope.disk_id in disk_ids:
+            return SenderStatus.MEMBER
+        if address_book.is_bootstrapping(raft.config):
+            # No disk ids are known yet, so the name and key must do.
+            is_member = name in address_book.names(raft.config) and key == expected_key
+            return SenderStatus.MEMBER if is_member else SenderStatus.UNKNOWN
+        if not disk_ids:
+            return SenderStatus.UNKNOWN
+        if not address_book.is_trusted_key(name, key, raft.config):
+            return SenderStatus.UNKNOWN  # The key was only introduced, with a different disk id.
+        return SenderStatus.INVITED if disk_ids == {UNKNOWN} else SenderStatus.OTHER_DISK
+
+    def _is_revoked(self, name: str, key: bytes) -> bool:
+        """Return whether this key is revoked and belongs to no member.
+
+        A member is accepted until it is removed. Otherwise a revocation could destroy the quorum,
+        and nothing could be committed to undo it, not even in a cluster restored from a backup.
+        """
+        if key in self._member_keys or self._address_book.is_bootstrapping(self._raft.config):
+            return False
+        return self._address_book.is_revoked(name, key, self._address_book.certificate(name))
+
+
+class _VerifiedSender(NamedTuple):
+    """A cached result: further frames with the same envelope and key need no new checks."""
+
+    envelope: Envelope
+    key: bytes
+    peer: Peer
 
 
 class PeerFilter:
-    def __init__(self, raft: Raft, book: AddressBook, identity: ClusterIdentity) -> None:
-        self.raft = raft
-        self._book = book
+    """Checks the envelopes of incoming frames, and creates the envelopes of outgoing frames.
+
+    Attributes:
+        identity: The cluster that this node belongs to.
+        last_contact_us: When the last valid frame from each member arrived, by name.
+        replaced_disks: For each member that has appeared with a wrong disk id, that disk id.
+    """
+
+    def __init__(self, raft: Raft, address_book: AddressBook, identity: ClusterIdentity) -> None:
         self.identity = identity
-        self.heard_us: dict[str, int] = {}  # when each member was last heard
-        self._register = MemberRegister(raft, book)
-        self._accepted: dict[str, tuple[Envelope, bytes, Peer]] = {}  # the last accepted, with keys
-        self._answered_us: dict[tuple[str, type], int] = {}
-        self.replaced: dict[str, int] = {}  # name -> a disk that claims it and is no member's
-        self._disowned_by: set[str] = set()  # members that know another disk under our name
-        self._removed_by: set[str] = set()  # members that say this node was removed
+        self.last_contact_us: dict[str, int] = {}
+        self.replaced_disks: dict[str, int] = {}
+        self._raft = raft
+        self._address_book = address_book
+        self._classifier = SenderClassifier(raft, address_book)
+        self._verified_senders: dict[str, _VerifiedSender] = {}
+        self._last_response_us: dict[tuple[str, type[Message]], int] = {}
+        # The names of the members that have sent this node DiskReplaced or Removed.
+        self._replacement_reporters: set[str] = set()
+        self._removal_reporters: set[str] = set()
 
     @property
-    def _config(self) -> Configuration:
-        """The newest configuration that this node knows."""
-        return self._book.current(self.raft.config)
+    def _latest_config(self) -> Configuration:
+        return self._address_book.effective_config(self._raft.config)
 
     @property
-    def _settled(self) -> Configuration:
-        """The newest configuration that this node knows to be committed."""
-        return self._book.current(self.raft.config_history.committed)
+    def _committed_config(self) -> Configuration:
+        return self._address_book.effective_config(self._raft.config_history.committed)
 
-    # -- out -------------------------------------------------------------------------------------
-    def envelope(self, to: Peer) -> Envelope:
-        """The envelope of a frame to this member."""
-        identity = self.identity
-        me = self.raft.me
-        formed = self.raft.config.formed_checksum
+    def make_envelope(self, recipient: Peer) -> Envelope:
+        """Return the envelope for a frame from this node to `recipient`."""
+        me = self._raft.me
         return Envelope(
-            identity.cluster_id,
-            identity.genesis_checksum,
-            me.name,
-            me.disk_id,
-            me.boot_id,
-            to.disk_id,
-            to.boot_id,
-            formed,
+            cluster_id=self.identity.cluster_id,
+            genesis_checksum=self.identity.genesis_checksum,
+            name=me.name,
+            disk_id=me.disk_id,
+            boot_id=me.boot_id,
+            to_disk_id=recipient.disk_id,
+            to_boot_id=recipient.boot_id,
+            bootstrap_checksum=self._raft.config.formed_checksum,
         )
 
-    # -- in --------------------------------------------------------------------------------------
-    def read(self, key: bytes, frame: bytes) -> tuple[Peer, list[Any]]:
-        """The sender of a frame, and the letters that consensus may read. The others are counted,
-        and answered if that helps. `key` is the connection's; it is empty for this node's own
-        letters, and without security. A frame with a removed member's key is not even decoded."""
-        raft = self.raft
-        register = self._register
-        if register.is_old():
-            register.renew()
-            self._accepted.clear()
-        if key in register.former:
-            owner = register.former[key]
-            if (
-                not self._config.get_disk_id(owner.name) and owner.name != raft.name
-            ):  # no successor yet
-                removed = Removed(self._settled.index, owner.disk_id)
-                self._answer(Peer(owner.name, 0, 0), removed)
+    def receive(self, key: bytes, frame: bytes) -> tuple[Peer, list[Message]]:
+        """Decode and authenticate a frame.
+
+        A rejected frame is counted, and gets a response if that helps its sender.
+
+        Args:
+            key: The public key of the connection. Empty for frames that this node sends to itself,
+                and if security is disabled.
+            frame: The encoded envelope and messages.
+
+        Returns:
+            The sender, and the messages for the caller to handle. If the frame is rejected, the
+            list is empty and the sender is meaningless.
+
+        Raises:
+            FatalError: Enough members have reported that this node was removed or replaced.
+        """
+        raft = self._raft
+        if self._classifier.is_stale():
+            self._classifier = SenderClassifier(raft, self._address_book)
+            self._verified_senders.clear()
+        # A removed member's key may be compromised, so its frames are not even decoded.
+        if key in self._classifier.retired_keys:
+            self._notify_removed(self._classifier.retired_keys[key])
             return raft.me, self._drop("peer_was_removed")
         try:
-            envelope, letters = decode_frame(frame)
+            envelope, messages = decode_frame(frame)
         except DecodeError:
             return raft.me, self._drop("peer_frame_malformed")
-        last = self._accepted.get(envelope.name)
-        if last is not None and last[0] is envelope and last[1] == key:
-            self.heard_us[envelope.name] = raft.now.us
-            return last[2], self._read(envelope, key, letters)  # nothing has changed
-        sender = Peer(envelope.name, envelope.disk_id, envelope.boot_id)
-        return sender, self._admit(key, sender, envelope, letters)
 
-    def _admit(self, key: bytes, sender: Peer, envelope: Envelope, letters: list[Any]) -> list[Any]:
-        """Judge an envelope that is not the last accepted one of its sender."""
-        raft = self.raft
-        if envelope.name == raft.name:
-            is_own = sender == raft.me and not key
-            return letters if is_own else self._drop("peer_has_our_name")
-        if (envelope.cluster_id, envelope.genesis_checksum) != (
-            self.identity.cluster_id,
-            self.identity.genesis_checksum,
+        cached = self._verified_senders.get(envelope.name)
+        # The decoder caches envelopes, so a repeated envelope is the same object.
+        if cached is not None and cached.envelope is envelope and cached.key == key:
+            self.last_contact_us[envelope.name] = raft.now.us
+            return cached.peer, self._filter_messages(envelope, key, messages)
+        sender = Peer(envelope.name, envelope.disk_id, envelope.boot_id)
+        return sender, self._authenticate(key, sender, envelope, messages)
+
+    # -- Checking a frame ------------------------------------------------------------------------
+    def _authenticate(
+        self, key: bytes, sender: Peer, envelope: Envelope, messages: list[Message]
+    ) -> list[Message]:
+        """Run all checks on an envelope that is not cached, and return the accepted messages."""
+        raft = self._raft
+        if sender.name == raft.name:
+            is_own_frame = sender == raft.me and not key
+            return messages if is_own_frame else self._drop("peer_has_our_name")
+        if (
+            envelope.cluster_id != self.identity.cluster_id
+            or envelope.genesis_checksum != self.identity.genesis_checksum
         ):
-            self._compare(sender, letters)
+            self._report_cluster_mismatch(sender, messages)
             return self._drop("peer_of_another_cluster")
-        status = self._register.of(key, envelope)
+
+        status = self._classifier.classify(key, envelope)
         if status is SenderStatus.REMOVED:
-            self._answer(sender, Removed(self._settled.index))
+            self._respond(sender, Removed(self._committed_config.index))
             return self._drop("peer_was_removed")
-        if status is SenderStatus.STRANGER:
+        if status is SenderStatus.UNKNOWN:
             return self._drop("peer_is_no_member")
-        if envelope.to_disk_id not in (0, raft.disk_id):
-            self._answer(sender, self._book.hello(raft.config_history.committed))
+        # The envelope of the Hello tells the sender this node's current disk id and boot id.
+        if envelope.to_disk_id not in (UNKNOWN, raft.disk_id):
+            self._respond(sender, self._address_book.make_hello(raft.config_history.committed))
             return self._drop("letter_for_another_disk")
-        if envelope.to_boot_id not in (0, raft.me.boot_id):
-            self._answer(sender, self._book.hello(raft.config_history.committed))
+        if envelope.to_boot_id not in (UNKNOWN, raft.me.boot_id):
+            self._respond(sender, self._address_book.make_hello(raft.config_history.committed))
             return self._drop("letter_for_another_boot")
         if status is not SenderStatus.MEMBER:
-            self._accepted.pop(envelope.name, None)
-            return self._refuse(status, sender, envelope, letters)
-        if self._is_second_process(sender):
+            self._verified_senders.pop(sender.name, None)
+            return self._reject_wrong_disk(status, sender, envelope, messages)
+        if self._is_duplicate_process(sender):
             return self._drop("peer_runs_twice")
-        self.replaced.pop(envelope.name, None)
-        raft.peers[envelope.name] = sender
-        raft.is_steady = False
-        self.heard_us[envelope.name] = raft.now.us
-        if self._book.has_key(envelope.name, key, raft.config):
-            self._accepted[envelope.name] = envelope, key, sender
+
+        self.replaced_disks.pop(sender.name, None)
+        self.last_contact_us[sender.name] = raft.now.us
+        raft.observe_peer(sender)
+        if self._address_book.is_trusted_key(sender.name, key, raft.config):
+            self._verified_senders[sender.name] = _VerifiedSender(envelope, key, sender)
         else:
-            letters = [x for x in letters if type(x) not in _COUNTED]
-            letters = [ReadIndex(x.batch) if type(x) is ReadIndex else x for x in letters]
-        return self._read(envelope, key, letters)
+            messages = _without_quorum_votes(messages)
+        return self._filter_messages(envelope, key, messages)
 
-    def _is_second_process(self, sender: Peer) -> bool:
-        """Whether another process with this disk was heard a moment ago. Then this one runs on a
-        copy of the disk, or the node was restarted and must wait for that moment. If a copy that
-        lacks nothing could take the place, the original would miss entries, and end for that."""
-        last = self._accepted.get(sender.name)
-        if last is None or last[0].disk_id != sender.disk_id or last[0].boot_id == sender.boot_id:
+    def _is_duplicate_process(self, sender: Peer) -> bool:
+        """Return whether another process with the sender's disk id was active a moment ago.
+
+        Either the sender runs on a clone of the data directory, or it has just restarted and must
+        wait briefly. If a clone could acknowledge entries, the original would lack those entries,
+        conclude that it has lost data, and exit.
+        """
+        cached = self._verified_senders.get(sender.name)
+        if cached is None or cached.peer.disk_id != sender.disk_id:
             return False
-        silent_us = self.raft.now.us - self.heard_us[sender.name]
-        return silent_us < self.raft.timing.election_us_min
+        if cached.peer.boot_id == sender.boot_id:
+            return False
+        idle_us = self._raft.now.us - self.last_contact_us[sender.name]
+        return idle_us < self._raft.timing.election_us_min
 
-    def _read(self, envelope: Envelope, key: bytes, letters: list[Any]) -> list[Any]:
-        """The letters of a member that are for consensus. Some are for this filter. Those of
-        leaders and candidates count only with our FORMED."""
-        config = self.raft.config
-        is_of_ours = (
-            envelope.bootstrap_checksum == config.formed_checksum or not config.opened_index
+    def _filter_messages(
+        self, envelope: Envelope, key: bytes, messages: list[Message]
+    ) -> list[Message]:
+        """Handle a member's control messages, and return its other acceptable messages."""
+        config = self._raft.config
+        may_lead = (
+            envelope.bootstrap_checksum == config.formed_checksum or not config.bootstrapped_index
         )
-        if is_of_ours and _FOR_THIS_FILTER.isdisjoint(map(type, letters)):
-            return letters  # as nearly always
-        found = []
-        self.raft.is_steady = False
-        for msg in letters:
-            kind = type(msg)
-            if kind in _FOR_THIS_FILTER:
-                self._handle(envelope, key, msg)
-            elif is_of_ours or kind not in _OF_LEADERS:
-                found.append(msg)
-            else:
-                self.raft.counters.add("letter_of_another_formation")
-        return found
+        if may_lead and _CONTROL_TYPES.isdisjoint(map(type, messages)):
+            return messages  # This is the common case.
 
-    def _handle(self, envelope: Envelope, key: bytes, msg: Any) -> None:
-        raft = self.raft
-        name = envelope.name
-        teller = MemberRecord(name, envelope.disk_id, key=key)
-        if isinstance(msg, DiskReplaced | Removed):
-            if not self._book.has_key(name, key, raft.config):
-                raft.counters.add("ended_by_who_was_introduced")  # a stolen key could make many
+        self._raft.request_maintenance()
+        accepted_messages = []
+        for msg in messages:
+            if type(msg) in _CONTROL_TYPES:
+                self._handle_control_message(envelope, key, msg)
+            elif may_lead or type(msg) not in _LEADER_TYPES:
+                accepted_messages.append(msg)
+            else:
+                self._raft.counters.add("letter_of_another_formation")
+        return accepted_messages
+
+    # -- Control messages ------------------------------------------------------------------------
+    def _handle_control_message(self, envelope: Envelope, key: bytes, msg: Message) -> None:
+        if isinstance(msg, Hello):
+            self._handle_hello(envelope, key, msg)
+        elif isinstance(msg, DiskReplaced | Removed):
+            if not self._address_book.is_trusted_key(envelope.name, key, self._raft.config):
+                # A node that was only introduced does not count towards a majority.
+                self._raft.counters.add("ended_by_who_was_introduced")
             elif isinstance(msg, Removed):
-                self._count_removal(name, msg)
+                self._handle_removed(envelope.name, msg)
             else:
-                self._disowned(name, msg)
-        elif isinstance(msg, Hello) and msg.members:
-            self._book.hear(teller, msg, raft.config_history)
-        elif isinstance(msg, Hello):
-            self._book.hear_of_move(teller, msg, raft.config)
-            if msg.index < self._settled.index:
-                sender = Peer(name, envelope.disk_id, envelope.boot_id)
-                self._answer(sender, self._book.introduce(self._settled))
+                self._handle_disk_replaced(envelope.name, msg)
 
-    def _count_removal(self, by: str, msg: Removed) -> None:
-        """Count a member that says that this node was removed; at a majority, end the node. (The
-        node's own log hardly ever says so if it was away at that time.) If the name has joined
-        again since, a lagging member or a late letter may say this wrongly."""
-        raft = self.raft
-        settled = self._settled
-        if settled.is_member(raft.name, raft.disk_id) and msg.index < settled.index:
+    def _handle_hello(self, envelope: Envelope, key: bytes, msg: Hello) -> None:
+        record = MemberRecord(envelope.name, envelope.disk_id, key=key)
+        if msg.members:
+            self._address_book.handle_introduction(record, msg, self._raft.config_history)
+            return
+        self._address_book.handle_announcement(record, msg, self._raft.config)
+        if msg.index < self._committed_config.index:
+            sender = Peer(envelope.name, envelope.disk_id, envelope.boot_id)
+            self._respond(sender, self._address_book.make_introduction(self._committed_config))
+
+    def _handle_removed(self, reporter: str, msg: Removed) -> None:
+        """Count a report that this node was removed, and exit once a majority agrees.
+
+        A node that was offline during its removal is unlikely to ever receive that log entry.
+        """
+        raft = self._raft
+        config = self._committed_config
+        # If this name has joined again, a lagging member may still report the earlier removal.
+        if config.is_member(raft.name, raft.disk_id) and msg.index < config.index:
             raft.counters.add("removed_by_who_lags")
             return
-        others = {name for name in self._config.voters if name != raft.name}
-        if by in others and by not in self._removed_by:
-            self._removed_by.add(by)
-            message = f"{by} says that {raft.name} was removed from the cluster"
+        other_voters = set(self._latest_config.voters) - {raft.name}
+        if reporter in other_voters and reporter not in self._removal_reporters:
+            self._removal_reporters.add(reporter)
+            message = f"{reporter} says that {raft.name} was removed from the cluster"
             raft.send(Local.EVENT_LOOP, LogLine("warning", "removed", message))
-        if len(self._removed_by & others) >= majority(len(others)):
-            raise removal(raft.name, msg.index)
+        if len(self._removal_reporters & other_voters) >= majority(len(other_voters)):
+            raise make_removal_error(raft.name, msg.index)
 
-    def _refuse(
-        self, status: SenderStatus, sender: Peer, envelope: Envelope, letters: list[Any]
-    ) -> list[Any]:
-        """Refuse a member's name and key with a disk that is not the member's."""
+    def _handle_disk_replaced(self, reporter: str, msg: DiskReplaced) -> None:
+        """Count a report that the cluster knows this node's name with a different disk id.
+
+        A node without data exits at once. A node with a configuration waits for a majority.
+        """
+        raft = self._raft
+        directory = self.identity.directory
+        if self._address_book.is_replaying(raft.config):
+            # The leader has already let this node join, so the reporter is lagging.
+            raft.counters.add("disowned_by_who_lags")
+            return
+        self._replacement_reporters.add(reporter)
+        if raft.config.is_formed:
+            if len(self._replacement_reporters) < majority(len(raft.config.voters)):
+                return
+            reporters = ", ".join(sorted(self._replacement_reporters))
+            raise FatalError(
+                ExitCode.DISK_REPLACED,
+                f"{directory} holds an earlier or another formation of this cluster: "
+                f"{reporters} know another disk as {raft.name}. "
+                f"Put today's data directory back. {_REJOIN_ADVICE}",
+            )
+        message = (
+            f"DiskReplaced: {raft.name} is a member of this cluster with another disk than "
+            f"the empty one in {directory}. Put the old data directory back. {_REJOIN_ADVICE}"
+        )
+        if msg.is_bootstrapped:
+            raise EvictedError(ExitCode.DISK_REPLACED, message)
+        raise FatalError(
+            ExitCode.DISK_REPLACED,
+            f"{message}. If the cluster never opened (its nodes say so), nothing was acknowledged: "
+            "stop all nodes and empty all data directories",
+        )
+
+    # -- Rejecting a sender ----------------------------------------------------------------------
+    def _notify_removed(self, member: MemberRecord) -> None:
+        """Send Removed to a former member, unless a new node has taken over its name."""
+        is_name_reused = self._latest_config.get_disk_id(member.name) != UNKNOWN
+        if not is_name_reused and member.name != self._raft.name:
+            notice = Removed(self._committed_config.index, member.disk_id)
+            self._respond(Peer(member.name, UNKNOWN, UNKNOWN), notice)
+
+    def _reject_wrong_disk(
+        self, status: SenderStatus, sender: Peer, envelope: Envelope, messages: list[Message]
+    ) -> list[Message]:
+        """Reject a sender that has a member's name and key, but not that member's disk id."""
+        config = self._raft.config
         if status is SenderStatus.INVITED:
             return self._drop("peer_is_only_invited")
-        # It may be a later disk of that member. A new node may not know its own FORMED yet.
-        if (
-            envelope.bootstrap_checksum == self.raft.config.formed_checksum
-            or self._book.is_replaying(self.raft.config)
-        ):
+        # A sender with the same initial configuration may be a legitimate replacement that this
+        # node has not learned of. A node that has just joined may not be able to compare yet.
+        has_same_bootstrap = envelope.bootstrap_checksum == config.formed_checksum
+        if has_same_bootstrap or self._address_book.is_replaying(config):
             return self._drop("peer_disk_unknown")
-        # Its disk was replaced or emptied, or belongs to an earlier formation: tell it so.
-        for msg in letters:
+
+        # One of the two nodes was wiped, or has data from an earlier bootstrap. It may be this one.
+        for msg in messages:
             if isinstance(msg, DiskReplaced):
-                self._disowned(sender.name, msg)
-        if self.replaced.get(sender.name) != sender.disk_id:
-            self.replaced[sender.name] = sender.disk_id
-            self._say_replaced(sender)
-        self._answer(sender, DiskReplaced(is_bootstrapped=self.raft.config.opened_index > 0))
+                self._handle_disk_replaced(sender.name, msg)
+        if self.replaced_disks.get(sender.name) != sender.disk_id:
+            self.replaced_disks[sender.name] = sender.disk_id
+            self._log_replaced_disk(sender.name)
+        self._respond(sender, DiskReplaced(is_bootstrapped=config.bootstrapped_index > 0))
         return self._drop("peer_disk_replaced")
 
-    def _say_replaced(self, sender: Peer) -> None:
-        raft = self.raft
-        size = len(raft.config.voters)
-        message = (
-            f"{sender.name} has come with another disk than the cluster's member {sender.name}"
-        )
+    def _log_replaced_disk(self, name: str) -> None:
+        config = self._raft.config
         severity = "warning"
-        if size - len(self.replaced) < majority(size):
-            severity = "error"  # never left out, however soon after another line of this reason
+        message = f"{name} has come with another disk than the cluster's member {name}"
+        if len(config.voters) - len(self.replaced_disks) < majority(len(config.voters)):
+            severity = "error"  # Errors are exempt from the log's rate limit.
             message += (
-                f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced))} were members and "
-                f"are gone; this disk holds what it had. Put the old data directories back"
+                f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced_disks))} were "
+                "members and are gone; this disk holds what it had. Put the old data directories "
+                "back"
             )
-            if not raft.config.opened_index:
+            if not config.bootstrapped_index:
                 message += (
                     ", or, as the cluster never opened and nothing was acknowledged, empty all"
                 )
-        raft.send(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
+        self._raft.send(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
 
-    def _disowned(self, by: str, msg: DiskReplaced) -> None:
-        """Another node knows another disk under our name. An empty disk ends its node at once; one
-        that has a configuration only when a majority of the members says so."""
-        raft = self.raft
-        if self._book.is_replaying(raft.config):
-            raft.counters.add("disowned_by_who_lags")  # the leader has already let this node join
-            return
-        self._disowned_by.add(by)
-        size = len(raft.config.voters)
-        if raft.config.is_formed and len(self._disowned_by) < majority(size):
-            return
-        if raft.config.is_formed:
-            what = (
-                f"{self.identity.directory} holds an earlier or another formation of this cluster: "
-                f"{', '.join(sorted(self._disowned_by))} know another disk as {raft.name}. "
-                f"Put today's data directory back. {REJOIN}"
-            )
-        else:
-            what = (
-                f"DiskReplaced: {raft.name} is a member of this cluster with another disk than "
-                f"the empty one in {self.identity.directory}. Put the old data directory back. "
-                f"{REJOIN}"
-            )
-            if msg.is_bootstrapped:
-                raise EvictedError(ExitCode.DISK_REPLACED, what)
-            what += (
-                ". If the cluster never opened (its nodes say so), nothing was acknowledged: "
-                "stop all nodes and empty all data directories"
-            )
-        raise FatalError(ExitCode.DISK_REPLACED, what)
-
-    # -- other clusters, in words ----------------------------------------------------------------
-    def _compare(self, sender: Peer, letters: list[Any]) -> None:
-        """A node of another cluster: log what differs, or send it our settings so that it can."""
-        for msg in letters:
+    def _report_cluster_mismatch(self, sender: Peer, messages: list[Message]) -> None:
+        """Log how the sender's settings differ, or send it this node's settings so that it can."""
+        for msg in messages:
             if isinstance(msg, ClusterMismatched):
-                message = f"{sender.name} belongs to another cluster than this node: "
-                message += "; ".join(self._differences(msg)) or _RESTORED_APART
-                self.raft.send(Local.EVENT_LOOP, LogLine("error", "misfit", message))
+                differences = self.identity.describe_mismatch(msg)
+                message = f"{sender.name} belongs to another cluster than this node: {differences}"
+                self._raft.send(Local.EVENT_LOOP, LogLine("error", "misfit", message))
                 return
-        self._answer(sender, self._mismatch())
+        self._respond(sender, self.identity.make_mismatch_message())
 
-    def _mismatch(self) -> ClusterMismatched:
-        seed = self.identity.seed
-        limits = self.identity.limits
-        names = tuple(sorted(seed.names))
-        # This hash is enough to compare two tokens, but not to learn one.
-        token = blake2b(seed.token.encode(), digest_size=8, person=b"dkv token").digest()
-        return ClusterMismatched(names, token, seed.authority[:8], tuple(limits))
+    def _respond(self, recipient: Peer, msg: Message) -> None:
+        """Send a rate-limited response, so that two nodes cannot respond to each other forever.
 
-    def _differences(self, theirs: ClusterMismatched) -> list[str]:
-        ours = self._mismatch()
-        found = []
-        if theirs.names != ours.names:
-            found.append(
-                f"its --initial-cluster names {', '.join(theirs.names)}, "
-                f"ours {', '.join(ours.names)}"
-            )
-        if theirs.token_check != ours.token_check:
-            found.append("its --initial-cluster-token differs")
-        if theirs.authority_check != ours.authority_check:
-            found.append("its certificates are of another authority")
-        limits = zip(ClusterLimits._fields, ours.limits, theirs.limits, strict=False)
-        for name, our, their in limits:
-            if our != their:
-                found.append(f"its --{name.replace('_', '-')} is {their}, ours {our}")
-        return found
+        The limit is per recipient and message type, so a Hello does not suppress a DiskReplaced.
+        """
+        raft = self._raft
+        last_response_us = self._last_response_us.get((recipient.name, type(msg)))
+        interval_us = raft.timing.election_us_max
+        if last_response_us is None or raft.now.us - last_response_us >= interval_us:
+            self._last_response_us[recipient.name, type(msg)] = raft.now.us
+            raft.request_maintenance()
+            raft.send(recipient, msg)
 
-    # -- answers ---------------------------------------------------------------------------------
-    def _answer(self, to: Peer, msg: Any) -> None:
-        """Send each kind of answer once per election timeout and member, so that two nodes do not
-        answer each other for ever. Kinds are counted apart: a Hello must not suppress a
-        DiskReplaced."""
-        now = self.raft.now.us
-        answer = (to.name, type(msg))
-        pause_us = self.raft.timing.election_us_max
-        if now - self._answered_us.get(answer, -pause_us) >= pause_us:
-            self._answered_us[answer] = now
-            self.raft.is_steady = False
-            self.raft.send(to, msg)
-
-    def _drop(self, reason: str) -> list[Any]:
-        self.raft.counters.add(reason)
+    def _drop(self, counter_name: str) -> list[Message]:
+        """Count a rejected frame, and return an empty list of messages."""
+        self._raft.counters.add(counter_name)
         return []
+
+
+def _without_quorum_votes(messages: list[Message]) -> list[Message]:
+    """Remove everything that would count towards a majority, including the term of a ReadIndex."""
+    return [
+        ReadIndex(msg.batch) if isinstance(msg, ReadIndex) else msg
+        for msg in messages
+        if type(msg) not in _QUORUM_TYPES
+    ]

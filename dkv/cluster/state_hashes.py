@@ -1,130 +1,151 @@
-"""Compares the replicas: collects the state hashes that voters report to the leader.
+"""Detects diverged replicas by comparing hashes of their state.
 
-They report at regular entries, and at the first entry of each leader. A hash covers everything ever
-written, so a new leader finds again what the one before it had found, also after restarts.
+Every voter reports its state hash to the leader at regular log indexes, and at the first entry of
+each term. A hash covers everything ever written, so a new leader rediscovers any divergence that
+its predecessor had found, even after restarts.
 
-The hash that a majority of all voters has is written into the log. A replica whose hash differs
-then stops, before anyone trusts its state. If hashes differ and none has a majority, nobody knows
-which replica is right. Then all go on, and people are told.
+When a majority of the voters agrees, the leader appends their hash to the log. A replica with a
+different hash stops when it applies that entry. If the hashes differ and none has a majority,
+nobody knows which replica is right. Then all replicas keep running, and the leader logs an error.
 """
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from dkv.messages.address import Local, Peer
 from dkv.messages.entries import EntryKind, pack_state_hash
 from dkv.messages.messages import LogLine, StateHashed
-from dkv.raft import leader
+from dkv.raft import proposals
 from dkv.raft.core import Raft
 from dkv.raft.quorum import majority
 from dkv.raft.roles import Leader
 
-_INDEXES_MAX = 8
+_MAX_TRACKED_INDEXES = 8
 
-Voter = tuple[str, int]  # name and disk
+
+class Voter(NamedTuple):
+    """A voter's name and the id of its data directory. A replaced disk is a different voter."""
+
+    name: str
+    disk_id: int
 
 
 class ReportedHashes:
-    """The reports for the last eight indexes. `first` is the leader's first entry."""
+    """The most recent hashes that were reported to a leader whose term began at `first_index`."""
 
-    def __init__(self, first: int) -> None:
-        self._first = first
-        self._reports: dict[int, dict[Voter, int]] = {}  # index → voter → state hash
-        self._announced: set[int] = set()
+    def __init__(self, first_index: int) -> None:
+        self._first_index = first_index
+        self._hashes_by_index: dict[int, dict[Voter, int]] = {}
+        self._announced_indexes: set[int] = set()
 
     def add(self, index: int, voter: Voter, state_hash: int) -> None:
-        if index < self._first:
+        """Record a voter's hash at a log index. Indexes from earlier terms are ignored."""
+        if index < self._first_index:
             return
-        self._reports.setdefault(index, {})[voter] = state_hash
-        while len(self._reports) > _INDEXES_MAX:
-            oldest = min(self._reports)
-            del self._reports[oldest]
-            self._announced.discard(oldest)
+        self._hashes_by_index.setdefault(index, {})[voter] = state_hash
+        while len(self._hashes_by_index) > _MAX_TRACKED_INDEXES:
+            oldest_index = min(self._hashes_by_index)
+            del self._hashes_by_index[oldest_index]
+            self._announced_indexes.discard(oldest_index)
 
-    def to_announce(self, index: int, voters: Sequence[Voter]) -> int | None:
-        """Return, once, the hash that a majority of the voters has; else None. At the leader's
-        first entry it is returned only if a voter differs, so that an election costs one entry."""
-        counts = Counter(self._at(index, voters).values())
-        if index in self._announced or max(counts.values(), default=0) < majority(len(voters)):
+    def take_majority_hash(self, index: int, voters: Sequence[Voter]) -> int | None:
+        """Return the majority's hash if it should be appended to the log, once per index."""
+        counts = Counter(self._hashes_at(index, voters).values())
+        if index in self._announced_indexes or not _has_majority(counts, voters):
             return None
-        if index == self._first and len(counts) == 1:
+        # If nobody disagrees at the start of a term, an election should not cost a second entry.
+        if index == self._first_index and len(counts) == 1:
             return None
-        self._announced.add(index)
-        return counts.most_common(1)[0][0]
+        self._announced_indexes.add(index)
+        [(state_hash, _count)] = counts.most_common(1)
+        return state_hash
 
-    def split(self, voters: Sequence[Voter]) -> tuple[str, ...]:
-        """Return the names of the voters among which hashes have differed since a majority last
-        agreed."""
+    def find_diverged(self, voters: Sequence[Voter]) -> tuple[str, ...]:
+        """Return the names of the voters with conflicting hashes since a majority last agreed."""
         names: set[str] = set()
-        for index in sorted(self._reports, reverse=True):
-            hashes = self._at(index, voters)
+        for index in sorted(self._hashes_by_index, reverse=True):
+            hashes = self._hashes_at(index, voters)
             counts = Counter(hashes.values())
-            if max(counts.values(), default=0) >= majority(len(voters)):
+            if _has_majority(counts, voters):
                 break
             if len(counts) > 1:
-                names.update(hashes)
+                names.update(name for name, _disk_id in hashes)
         return tuple(sorted(names))
 
-    def _at(self, index: int, voters: Sequence[Voter]) -> dict[str, int]:
-        reports = self._reports.get(index, {})
-        return {voter[0]: reports[voter] for voter in voters if voter in reports}
+    def _hashes_at(self, index: int, voters: Sequence[Voter]) -> dict[Voter, int]:
+        hashes = self._hashes_by_index.get(index, {})
+        return {voter: hashes[voter] for voter in voters if voter in hashes}
 
 
-class HashComparison:
+def _has_majority(hash_counts: Counter[int], voters: Sequence[Voter]) -> bool:
+    return max(hash_counts.values(), default=0) >= majority(len(voters))
+
+
+class StateHashChecker:
+    """Reports this node's hashes while it is a follower, and compares hashes while it leads."""
+
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._own: StateHashed | None = None  # this node's latest one, unless it led then
-        self._lead: Leader | None = None  # the leadership to which the next two belong
-        self._reported = ReportedHashes(0)
-        self._differing: tuple[str, ...] = ()
+        self._own_report: StateHashed | None = None
+        # The reports and the diverged voters are valid only while `_leader` is the current role.
+        self._leader: Leader | None = None
+        self._reports = ReportedHashes(0)
+        self._diverged_voters: tuple[str, ...] = ()
 
     @property
-    def differing(self) -> tuple[str, ...]:
-        """The voters whose states differ without a majority; () unless this node leads."""
-        return self._differing if self._lead is self._raft.role else ()
+    def diverged_voters(self) -> tuple[str, ...]:
+        """The voters whose hashes conflict without a majority. Empty unless this node leads."""
+        return self._diverged_voters if self._leader is self._raft.role else ()
 
-    def report(self, peer: Peer, msg: StateHashed) -> None:
-        """A leader counts the hash, also a repeated one, because the voters may have changed.
-        Another node sends its own to the leader; that of a third node comes too late."""
+    def handle_report(self, sender: Peer, msg: StateHashed) -> None:
+        """Compare a hash if this node is the leader. Otherwise forward this node's own hash."""
         raft = self._raft
-        role = self._raft.role
-        if not isinstance(role, Leader):
-            if peer == raft.me:
-                self._own = msg
-                self.repeat()
-        elif raft.config.is_voter(peer.name, peer.disk_id) and msg.index <= raft.commit_index:
-            if role is not self._lead:
-                self._reported = ReportedHashes(role.first)
-                self._differing = ()
-                self._lead = role
-            self._reported.add(msg.index, (peer.name, peer.disk_id), msg.state_hash)
-            agreed = self._reported.to_announce(msg.index, self._voters())
-            if agreed is not None:
-                leader.append(raft, role, EntryKind.STATE_HASH, pack_state_hash(msg.index, agreed))
-            self._log_split()
+        if isinstance(raft.role, Leader):
+            if raft.config.is_voter(sender.name, sender.disk_id) and msg.index <= raft.commit_index:
+                self._compare(raft.role, Voter(sender.name, sender.disk_id), msg)
+        elif sender == raft.me:
+            self._own_report = msg
+            self._send_own_report()
 
-    def repeat(self) -> None:
-        """With each regular heartbeat: a follower's report may have been lost with a connection,
-        and a leader's voters may have changed."""
+    def on_heartbeat(self) -> None:
+        """Recheck a divergence, as the voters may have changed, or repeat a possibly lost hash."""
+        if self.diverged_voters:
+            self._update_divergence()
+        else:
+            self._send_own_report()
+
+    def _send_own_report(self) -> None:
         role = self._raft.role
-        if self.differing:
-            self._log_split()
-        elif self._own and role.leader and not isinstance(role, Leader):
-            self._raft.send(role.leader, self._own)
+        if self._own_report and role.leader and not isinstance(role, Leader):
+            self._raft.send(role.leader, self._own_report)
+
+    def _compare(self, leader: Leader, voter: Voter, msg: StateHashed) -> None:
+        """Evaluate a report, even a repeated one, because the voters may have changed."""
+        if leader is not self._leader:
+            self._leader = leader
+            self._reports = ReportedHashes(leader.first_index)
+            self._diverged_voters = ()
+        self._reports.add(msg.index, voter, msg.state_hash)
+        majority_hash = self._reports.take_majority_hash(msg.index, self._voters())
+        if majority_hash is not None:
+            payload = pack_state_hash(msg.index, majority_hash)
+            proposals.append_entry(self._raft, leader, EntryKind.STATE_HASH, payload)
+        self._update_divergence()
 
     def _voters(self) -> list[Voter]:
         config = self._raft.config
-        return [(name, config.get_disk_id(name)) for name in config.voters]
+        return [Voter(name, config.get_disk_id(name)) for name in config.voters]
 
-    def _log_split(self) -> None:
-        """Log when replicas begin or cease to differ without a majority."""
-        before = self._differing
-        self._differing = self._reported.split(self._voters())
-        if self._differing == before:
+    def _update_divergence(self) -> None:
+        """Recompute `diverged_voters`, and log any change."""
+        names = self._reports.find_diverged(self._voters())
+        if names == self._diverged_voters:
             return
-        if self._differing:
+        self._diverged_voters = names
+        if names:
             message = (
-                f"the state hashes of {', '.join(self._differing)} differ, and no majority agrees "
+                f"the state hashes of {', '.join(names)} differ, and no majority agrees "
                 'so far: clients may get different answers from them. See "Replicas differ" in '
                 "docs/operations/recovery.md"
             )

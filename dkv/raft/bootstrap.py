@@ -1,43 +1,56 @@
-"""How a new cluster begins: its first leader appends FORMED, and OPENED once all have that.
+"""Bootstrapping a new cluster.
 
-`configuration` says why every founder must take part.
+Members are identified by their disk id, the random id of their data directory. The initial members
+know only each other's names, so a new cluster starts in three steps:
+
+1. A first leader is elected unanimously.
+2. The leader appends an INITIAL_CONFIG entry, which records the disk id that each vote came from.
+3. When all members have that entry, the leader appends a BOOTSTRAPPED entry. The cluster serves
+   clients once BOOTSTRAPPED is committed.
+
+A majority would not be enough in step 1. Suppose that n1 and n2 acknowledge a write, and then n2 is
+wiped while n1 is partitioned away. n3 and the empty n2 could bootstrap a second cluster that lacks
+the write.
 """
 
 from dkv.ids import NONCE_BYTES
 from dkv.messages.entries import EntryKind, pack_bootstrapped
-from dkv.raft import leader, membership_rules
+from dkv.raft import membership, proposals
 from dkv.raft.configuration import pack_members
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader
 
 
-def form(raft: Raft, lead: Leader, votes: dict[str, int]) -> None:
-    """Append FORMED, the first configuration: the disks that voted (name → disk)."""
-    since = raft.now.wall_ms
+def append_initial_members(raft: Raft, leader: Leader, votes: dict[str, int]) -> None:
+    """Append the INITIAL_CONFIG entry. `votes` maps the name of each voter to its disk id."""
     records = [
-        raft.describe(name)._replace(disk_id=disk, added_at_ms=since)
-        for name, disk in votes.items()
+        raft.lookup_initial_member(name)._replace(disk_id=disk_id, added_at_ms=raft.now.wall_ms)
+        for name, disk_id in votes.items()
     ]
-    leader.append(raft, lead, EntryKind.INITIAL_CONFIG, pack_members(records))
+    proposals.append_entry(raft, leader, EntryKind.INITIAL_CONFIG, pack_members(records))
 
 
-def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
-    """Append OPENED once every member has acknowledged FORMED. Clients are served from then on, at
-    the feature level that all members know. The cluster's nonce is this node's boot id, which is
-    drawn at random at each start."""
+def maybe_complete(raft: Raft, leader: Leader) -> None:
+    """Append BOOTSTRAPPED once every member has INITIAL_CONFIG and has reported its version."""
     config = raft.config
-    if config.opened_index or raft.commit_index < lead.first:
+    if config.bootstrapped_index or raft.commit_index < leader.first_index:
         return
-    level = membership_rules.common_level(raft, lead)
-    if level and all(p.match_index >= config.formed_index for p in lead.progress.values()):
+    if any(progress.match_index < config.formed_index for progress in leader.progress.values()):
+        return
+    if feature_level := membership.common_feature_level(raft, leader):
+        # The nonce distinguishes this cluster from an earlier cluster with the same settings.
+        # The boot id is suitable because every process start generates a random one.
         nonce = raft.me.boot_id.to_bytes(NONCE_BYTES)
-        leader.append(raft, lead, EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, nonce))
+        proposals.append_entry(
+            raft, leader, EntryKind.BOOTSTRAPPED, pack_bootstrapped(feature_level, nonce)
+        )
 
 
-def missing(raft: Raft, lead: Leader) -> tuple[str, ...]:
-    """The members that have not acknowledged FORMED; () once the cluster is open."""
+def missing_members(raft: Raft, leader: Leader) -> tuple[str, ...]:
+    """Return the names of the members that the bootstrap is still waiting for."""
     if raft.is_bootstrapped:
         return ()
+    required_index = max(raft.config.formed_index, 1)
     return tuple(
-        n for n, p in lead.progress.items() if p.match_index < max(raft.config.formed_index, 1)
+        name for name, progress in leader.progress.items() if progress.match_index < required_index
     )

@@ -1,6 +1,4 @@
-"""When an entry is committed (thesis §3.5, §3.6.2): the leader counts acknowledgements."""
-
-from operator import attrgetter
+"""How the leader counts acknowledgements and advances the commit index (thesis §3.5, §3.6.2)."""
 
 from dkv.messages.address import Peer
 from dkv.messages.messages import AppendAccepted
@@ -9,50 +7,45 @@ from dkv.raft.core import Raft
 from dkv.raft.quorum import majority_value
 from dkv.raft.roles import Leader
 
-_match_of = attrgetter("match_index")
 
-
-def count_appended(raft: Raft, lead: Leader, peer: Peer, msg: AppendAccepted) -> None:
-    """Count a member's acknowledgement."""
-    progress = lead.progress_of(peer)
+def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: AppendAccepted) -> None:
+    """Advance a follower's match index, and commit what a majority now has."""
+    progress = leader.find_progress(sender)
     if progress is None or msg.index > raft.tail.last.index:
         return
     checksum = raft.tail.checksum_at(msg.index)
     if checksum is not None and checksum != msg.checksum:
-        # The next Append has this leader's checksum there; the member compares it and stops.
+        # The logs have diverged. The next AppendEntries carries the leader's checksum for this
+        # index, which makes the follower notice the divergence and stop.
         raft.counters.add("acknowledgements_diverged")
         progress.probe_from(msg.index + 1)
         return
-    progress.heard_us = raft.now.us
-    sent_us = progress.record_ack(peer.disk_id, msg.index)
+    # Entries that the leader is deliberately delaying do not count as lag.
+    expected_index = min(raft.commit_index, leader.send_schedule.flushed_index)
+    progress.record_contact(raft.now.us, is_caught_up=msg.index >= expected_index)
+    sent_us = progress.record_ack(sender.disk_id, msg.index)
     if sent_us is not None:
         raft.append_latency.add(raft.now.us - sent_us)
-    if msg.index >= min(raft.commit_index, lead.released):
-        progress.caught_up_us = raft.now.us
     if msg.index > raft.commit_index:
-        _advance_commit(raft, lead)
+        _maybe_commit(raft, leader)
 
 
-def count_own_log(raft: Raft, lead: Leader) -> None:
-    """The own log has saved more: count that like an acknowledgement."""
-    if lead.own is not None:
-        lead.own.record_ack(raft.disk_id, raft.persisted_index)
+def acknowledge_own_log(raft: Raft, leader: Leader) -> None:
+    """Count the leader's own persisted entries like an acknowledgement from a follower."""
+    if leader.own_progress is not None:
+        leader.own_progress.record_ack(raft.disk_id, raft.persisted_index)
         if raft.persisted_index > raft.commit_index:
-            _advance_commit(raft, lead)
+            _maybe_commit(raft, leader)
 
 
-def _advance_commit(raft: Raft, lead: Leader) -> None:
-    """Commit the entries that a majority holds, up to one of this term (thesis §3.6.2, Figure
-    8)."""
-    index = majority_value(map(_match_of, lead.voters))
-    if index < lead.first or index <= raft.commit_index:
+def _maybe_commit(raft: Raft, leader: Leader) -> None:
+    index = majority_value([voter.match_index for voter in leader.voters])
+    # An entry from an earlier term can still be overwritten even if a majority has it (thesis
+    # Figure 3.7). Such entries are committed only together with an entry of the current term.
+    if index < leader.first_index or index <= raft.commit_index:
         return
-    is_first = raft.commit_index < lead.first
+    is_first_commit_of_term = raft.commit_index < leader.first_index
     raft.commit_to(index)
-    while lead.uncommitted and lead.uncommitted[0][0] <= index:
-        raft.commit_latency.add(raft.now.us - lead.uncommitted.popleft()[1])
-    if index >= lead.race_index:
-        for progress in lead.others:
-            progress.saves_first = progress.match_index >= index
-    if is_first:
-        reads.confirm(raft, lead)
+    leader.record_commit(index, raft.now.us, raft.commit_latency)
+    if is_first_commit_of_term:
+        reads.release_confirmed_reads(raft, leader)

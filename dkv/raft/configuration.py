@@ -1,26 +1,27 @@
-"""The configuration: who is a member, who votes, and how entries of the log change that.
+"""The cluster configuration: who is a member, who votes, and how log entries change that.
 
-A member is identified by its disk id. Before the first configuration there are only names, so the
-first election is unanimous: every initial member must vote (`formed_index` is 0). Its leader's
-first entry, FORMED, lists the disks that voted. A majority would not be enough: n1 and n2 could
-acknowledge a write, n2 be wiped, n1 be cut off, and n3 with the empty n2 would found a second
-cluster that lacks the write.
+A member is identified by its name and its disk id, the random id of its data directory. A node that
+loses its data therefore cannot vote a second time under its old identity. There are three kinds of
+members:
 
-A later entry, MEMBERS, holds a complete new configuration, in which one member was added, removed
-or changed (thesis §4.1), so the majorities before and after overlap. It takes effect when it is in
-the log, and no longer if it is truncated. It also has the feature level (`dkv.release`) that all
-members know; a node without it cannot be a member.
+    invited   was added by an operator but has not joined yet, so it has no disk id
+    learner   receives all entries, but does not count towards a majority (§4.2.1)
+    voter     counts towards a majority
 
-    invited   a record without a disk: the node has not come yet
-    learner   receives all entries, but does not count for a majority (§4.2.1)
-    voter     counts
+Three kinds of log entries change the configuration. Each takes effect as soon as it is in the log,
+and is undone if it is truncated (§4.1):
+
+    INITIAL_CONFIG  records the disk ids of the initial members; see `dkv.raft.bootstrap`
+    BOOTSTRAPPED    completes the bootstrap, and sets the first feature level (`dkv.release`)
+    CONFIG_CHANGE   holds a complete new member list and feature level. At most one member differs
+                    from the previous list, so the old and the new majorities overlap.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dkv.ids import UNKNOWN
 from dkv.messages.entries import NO_CHECKSUM, Entry, EntryKind, read_level
@@ -28,18 +29,30 @@ from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 
-MAX_REMOVED_MEMBERS = 64  # removed disks that are told so; letters of older ones are only ignored
+# This many removed members are remembered, so that they can be notified of their removal.
+# Messages from members that were removed earlier are just ignored.
+MAX_REMOVED_MEMBERS = 64
 
 
 class MemberRecord(NamedTuple):
-    """A member. Addresses are HOST:PORT, or empty if unknown. `key` is the Curve public key and
-    `certificate` its text; both are empty without security. `since` is Unix ms, to show to
-    people."""
+    """One member of a configuration. The field order is part of the log format.
+
+    Attributes:
+        name: The node name.
+        disk_id: The id of the member's data directory, or UNKNOWN if the node has not joined yet.
+        is_voter: Whether the member counts towards a majority.
+        promote: One stored flag with two meanings; see `awaits_promotion` and `is_replaceable`.
+        peer_address: HOST:PORT of the peer port, or empty if unknown.
+        client_address: HOST:PORT of the client port, or empty if unknown.
+        key: The CurveZMQ public key. Empty if security is disabled.
+        certificate: The certificate for `key`. Empty if security is disabled.
+        added_at_ms: When the member was added, in Unix time. For display only.
+    """
 
     name: str
     disk_id: int = UNKNOWN
     is_voter: bool = True
-    promote: bool = False  # the disk that takes the record votes once close; see is_replaceable
+    promote: bool = False
     peer_address: str = ""
     client_address: str = ""
     key: bytes = b""
@@ -47,20 +60,35 @@ class MemberRecord(NamedTuple):
     added_at_ms: int = 0
 
     @property
+    def awaits_promotion(self) -> bool:
+        """Whether the leader makes this member a voter as soon as it has caught up."""
+        return not self.is_voter and self.promote
+
+    @property
     def is_replaceable(self) -> bool:
-        """Whether this voter's disk may be lost, so that another disk may take its place."""
+        """Whether an operator has allowed this voter to rejoin with a new disk."""
         return self.is_voter and self.promote
 
 
 @dataclass(frozen=True)
 class Configuration:
-    """`index` is that of the entry with this configuration (0: none). `removed` are former
-    members."""
+    """The members of the cluster as of one log entry.
+
+    Attributes:
+        records: The current members, sorted by name.
+        formed_index: The index of the INITIAL_CONFIG entry, or 0 if there is none yet.
+        formed_checksum: The checksum of the INITIAL_CONFIG entry, which distinguishes two
+            clusters that were bootstrapped with the same settings.
+        bootstrapped_index: The index of the BOOTSTRAPPED entry, or 0 if there is none yet.
+        index: The index of the entry that created this configuration, or 0 for the initial one.
+        removed: The most recently removed members, oldest first.
+        feature_level: The feature level that every member must support.
+    """
 
     records: tuple[MemberRecord, ...]
     formed_index: int = 0
-    formed_checksum: bytes = NO_CHECKSUM  # the checksum of the FORMED entry
-    opened_index: int = 0
+    formed_checksum: bytes = NO_CHECKSUM
+    bootstrapped_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()
     feature_level: int = BOOTSTRAP_LEVEL
@@ -71,162 +99,204 @@ class Configuration:
 
     @cached_property
     def names(self) -> tuple[str, ...]:
+        """The names of all members."""
         return tuple(record.name for record in self.records)
 
     @cached_property
     def voters(self) -> tuple[str, ...]:
+        """The names of the voters."""
         return tuple(record.name for record in self.records if record.is_voter)
 
     @cached_property
     def members(self) -> tuple[tuple[str, int], ...]:
-        """(name, disk) of each member. The disk is UNKNOWN before FORMED, and until an invited node
-        joins."""
+        """The (name, disk id) pairs of all members."""
         return tuple((record.name, record.disk_id) for record in self.records)
+
+    @cached_property
+    def retired_keys(self) -> dict[bytes, MemberRecord]:
+        """The keys of removed members that no current member uses, mapped to their last owner."""
+        current_keys = {record.key for record in self.records}
+        return {
+            record.key: record
+            for record in self.removed
+            if record.key and record.key not in current_keys
+        }
 
     @property
     def is_formed(self) -> bool:
+        """Whether the INITIAL_CONFIG entry has recorded the disk ids of the initial members."""
         return self.formed_index > 0
 
     @property
     def has_obsolete_level(self) -> bool:
         """Whether the cluster is bootstrapped, at a feature level that is no longer supported."""
-        return self.opened_index > 0 and self.feature_level < MIN_SUPPORTED_LEVEL
+        return self.bootstrapped_index > 0 and self.feature_level < MIN_SUPPORTED_LEVEL
 
     @property
     def votes_needed(self) -> int:
+        """The number of votes that win an election. The first election must be unanimous."""
         size = len(self.voters)
         return majority(size) if self.is_formed else size
 
     def record(self, name: str) -> MemberRecord | None:
+        """Return the member with this name, or None."""
         return self._by_name.get(name)
 
     def get_disk_id(self, name: str) -> int:
-        """The disk of a member; UNKNOWN before FORMED, and if the name is no member's."""
+        """Return a member's disk id, or UNKNOWN if there is no such member or it has none yet."""
         record = self._by_name.get(name)
         return UNKNOWN if record is None else record.disk_id
 
-    def is_member(self, name: str, disk: int) -> bool:
-        """Whether this is the disk of a member, learners included."""
+    def is_member(self, name: str, disk_id: int) -> bool:
+        """Return whether a node is a voter or learner. Disk ids are compared once `is_formed`."""
         record = self._by_name.get(name)
-        return record is not None and (not self.formed_index or record.disk_id == disk != UNKNOWN)
+        if record is None:
+            return False
+        return not self.is_formed or (disk_id != UNKNOWN and record.disk_id == disk_id)
 
-    def is_voter(self, name: str, disk: int) -> bool:
-        """Whether votes and acknowledgements of this disk count."""
+    def is_voter(self, name: str, disk_id: int) -> bool:
+        """Return whether a node is a voter. Disk ids are compared once `is_formed`."""
         record = self._by_name.get(name)
-        return (
-            record is not None
-            and record.is_voter
-            and (not self.formed_index or record.disk_id == disk)
-        )
+        if record is None or not record.is_voter:
+            return False
+        return not self.is_formed or record.disk_id == disk_id
 
-    @cached_property
-    def spent_keys(self) -> dict[bytes, MemberRecord]:
-        """Keys that removed members had and no member has now, each with its last owner."""
-        present = {record.key for record in self.records}
-        return {gone.key: gone for gone in self.removed if gone.key and gone.key not in present}
-
-    def has_removed(self, disk: int) -> bool:
-        return any(record.disk_id == disk for record in self.removed)
+    def has_removed(self, disk_id: int) -> bool:
+        """Return whether this disk id belongs to a recently removed member."""
+        return any(record.disk_id == disk_id for record in self.removed)
 
 
 def initial_configuration(names: Iterable[str]) -> Configuration:
-    """The configuration of a cluster that has not formed."""
+    """Return the configuration before the first election, in which only the names are known."""
     return Configuration(tuple(MemberRecord(name) for name in sorted(names)))
 
 
+def apply_entry(entry: Entry, config: Configuration) -> Configuration:
+    """Compute the configuration that is in effect once an entry is in the log.
+
+    Args:
+        entry: A log entry of any kind.
+        config: The configuration before the entry.
+
+    Returns:
+        A new configuration, or `config` itself if the entry is not a configuration change.
+    """
+    if entry.kind == EntryKind.INITIAL_CONFIG:
+        return Configuration(
+            records=read_records(unpack(entry.payload, use_list=False)),
+            formed_index=entry.index,
+            formed_checksum=entry.checksum,
+            index=entry.index,
+        )
+    if entry.kind == EntryKind.BOOTSTRAPPED:
+        return replace(
+            config,
+            bootstrapped_index=entry.index,
+            index=entry.index,
+            feature_level=read_level(entry.payload),
+        )
+    if entry.kind == EntryKind.CONFIG_CHANGE:
+        feature_level, records, removed = unpack(entry.payload, use_list=False)
+        return replace(
+            config,
+            records=read_records(records),
+            removed=read_records(removed),
+            index=entry.index,
+            feature_level=feature_level,
+        )
+    return config
+
+
+def last_obsolete_index(history: Iterable[Configuration]) -> int:
+    """Return the index of the entry that left the last obsolete feature level, or 0."""
+    indexes = [new.index for old, new in pairwise(history) if old.has_obsolete_level]
+    return max(indexes, default=0)
+
+
+class ConfigurationHistory:
+    """The latest configuration, and the earlier ones that a log truncation could bring back.
+
+    Attributes:
+        committed: The newest configuration that is known to be committed, or the initial one.
+    """
+
+    def __init__(self, configs: Iterable[Configuration]) -> None:
+        self._configs = list(configs)
+        assert self._configs, "the initial configuration is missing"
+        self.committed = self._configs[0]
+
+    @property
+    def latest(self) -> Configuration:
+        """The configuration in effect, which may not be committed yet."""
+        return self._configs[-1]
+
+    def add(self, entry: Entry) -> Configuration:
+        """Apply a newly appended entry, and return the latest configuration."""
+        config = apply_entry(entry, self.latest)
+        if config is not self.latest:
+            self._configs.append(config)
+        return self.latest
+
+    def truncate(self, index: int) -> Configuration:
+        """Undo the entries from `index` on, and return the latest remaining configuration."""
+        while len(self._configs) > 1 and self.latest.index >= index:
+            self._configs.pop()
+        return self.latest
+
+    def commit_to(self, commit_index: int) -> None:
+        """Discard the configurations that a committed configuration has superseded."""
+        while len(self._configs) > 1 and self._configs[1].index <= commit_index:
+            del self._configs[0]
+        self.committed = self._configs[0]
+
+
 def pack_members(members: Iterable[tuple[object, ...]]) -> bytes:
-    """The payload of FORMED: member records, or their first fields."""
+    """Encode the payload of an INITIAL_CONFIG entry. Records may omit trailing fields."""
     return pack(tuple(sorted(members)))
 
 
 def pack_change(
     records: Iterable[MemberRecord],
     removed: Iterable[MemberRecord],
-    level: int = MIN_SUPPORTED_LEVEL,
+    feature_level: int = MIN_SUPPORTED_LEVEL,
 ) -> bytes:
-    """The payload of MEMBERS. It begins with the level, which the state machine reads as well
-    (`dkv.messages.entries.read_level`)."""
-    return pack((level, tuple(sorted(records)), tuple(removed)))
+    """Encode the payload of a CONFIG_CHANGE entry.
 
-
-def read_records(rows: Iterable[tuple[object, ...]]) -> tuple[MemberRecord, ...]:
-    return tuple(MemberRecord(*row) for row in rows)  # type: ignore[arg-type]
-
-
-def apply_entry(entry: Entry, configuration: Configuration) -> Configuration:
-    """The configuration after `entry` is in the log. It holds at once, until the entry is
-    truncated."""
-    if entry.kind == EntryKind.INITIAL_CONFIG:
-        rows = unpack(entry.payload, use_list=False)
-        return Configuration(read_records(rows), entry.index, entry.checksum, 0, entry.index)
-    if entry.kind == EntryKind.BOOTSTRAPPED:
-        level = read_level(entry.payload)
-        return replace(
-            configuration, opened_index=entry.index, index=entry.index, feature_level=level
-        )
-    if entry.kind == EntryKind.CONFIG_CHANGE:
-        level, records, removed = unpack(entry.payload, use_list=False)
-        return replace(
-            configuration,
-            records=read_records(records),
-            removed=read_records(removed),
-            index=entry.index,
-            feature_level=level,
-        )
-    return configuration
-
-
-def last_obsolete_index(history: Iterable[Configuration]) -> int:
-    """Return the index of the entry that ended an obsolete feature level, or 0 if there is none."""
-    indexes = [new.index for old, new in pairwise(history) if old.has_obsolete_level]
-    return max(indexes, default=0)
-
-
-class ConfigurationHistory:
-    """The configuration in force, and earlier ones that a truncation may bring back.
-
-    The first one is committed (or the initial one of the founders); the entries of the others may
-    still be truncated.
+    The feature level comes first, so that the state machine can read it without knowing the rest.
     """
+    return pack((feature_level, tuple(sorted(records)), tuple(removed)))
 
-    def __init__(self, known: Iterable[Configuration]) -> None:
-        self._known = list(known)
-        assert self._known, "there are founders at least"
-        self.committed = self._known[0]  # the last one that is known to be committed
 
-    @property
-    def latest(self) -> Configuration:
-        return self._known[-1]
-
-    def add(self, entry: Entry) -> Configuration:
-        """Add the configuration of a new entry, if it has one. Returns the one in force."""
-        new = apply_entry(entry, self.latest)
-        if new is not self.latest:
-            self._known.append(new)
-        return self.latest
-
-    def truncate(self, index: int) -> Configuration:
-        """The entries from `index` on are gone. Returns the configuration in force."""
-        while len(self._known) > 1 and self.latest.index >= index:
-            self._known.pop()
-        return self.latest
-
-    def commit_to(self, commit: int) -> None:
-        """Everything through `commit` is committed, so older configurations are not needed."""
-        while len(self._known) > 1 and self._known[1].index <= commit:
-            del self._known[0]
-        self.committed = self._known[0]
+def read_records(rows: Iterable[tuple[Any, ...]]) -> tuple[MemberRecord, ...]:
+    """Convert decoded msgpack arrays to member records."""
+    return tuple(MemberRecord(*row) for row in rows)
 
 
 def pack_configuration(config: Configuration) -> bytes:
-    """The configuration as bytes, for snapshots and for a log without its head."""
-    entries = (config.formed_index, config.formed_checksum, config.opened_index, config.index)
-    return pack((config.feature_level, config.records, config.removed, *entries))
+    """Encode a configuration for a reader that lacks its log entries, as after a snapshot."""
+    return pack(
+        (
+            config.feature_level,
+            config.records,
+            config.removed,
+            config.formed_index,
+            config.formed_checksum,
+            config.bootstrapped_index,
+            config.index,
+        )
+    )
 
 
-def unpack_configuration(packed: bytes) -> Configuration:
-    fields = unpack(packed, use_list=False)
-    level, present, former, formed_index, formed, opened_index, index = fields
-    records = read_records(present)
-    removed = read_records(former)
-    return Configuration(records, formed_index, formed, opened_index, index, removed, level)
+def unpack_configuration(data: bytes) -> Configuration:
+    """Decode the result of `pack_configuration`."""
+    fields = unpack(data, use_list=False)
+    level, records, removed, formed_index, formed_checksum, bootstrapped_index, index = fields
+    return Configuration(
+        records=read_records(records),
+        formed_index=formed_index,
+        formed_checksum=formed_checksum,
+        bootstrapped_index=bootstrapped_index,
+        index=index,
+        removed=read_records(removed),
+        feature_level=level,
+    )

@@ -1,62 +1,60 @@
-"""Forwarding: a node that does not lead passes its gateway's batches to the leader, once, and the
-leader's answers back (thesis §6.2)."""
+"""Forwards client requests to the leader, and relays the leader's responses (thesis §6.2).
+
+Requests come in batches from the gateway, the local actor that serves clients. A batch is forwarded
+at most once, so it cannot circle between nodes that disagree about the leader.
+"""
+
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.messages.address import GATEWAY, Peer
-from dkv.messages.messages import Propose, ReadIndex, ReadIndexResponse, Refused
-from dkv.raft.core import SPACE_CRITICAL, Raft
+from dkv.messages.messages import DiskPressure, Propose, ReadIndex, ReadIndexResponse, Refused
+from dkv.raft.core import Raft
 from dkv.raft.roles import Follower, Role
 
 
-def forward_proposal(raft: Raft, role: Role, peer: Peer, msg: Propose) -> None:
-    """Refuse a proposal if this node's disk takes no entries: then it would never learn the result.
-    The refusal is definite."""
-    if peer != raft.me or role.leader is None:
-        _refuse(raft, peer, msg.batch)
-    elif raft.disk_pressure >= SPACE_CRITICAL:
+def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None:
+    """Forward a batch of writes to the leader, or reject it without any effect."""
+    if sender != raft.me or role.leader is None:
+        _reject(raft, sender, msg.batch)
+    elif raft.disk_pressure >= DiskPressure.CRITICAL:
+        # This node could not store the entry, so it would never learn the result.
         raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
-        raft.outbox.append(
-            (
-                role.leader,
-                Propose(
-                    batch=msg.batch,
-                    ttl_ms=msg.ttl_ms,
-                    round=role.round,
-                    needs_space=msg.needs_space,
-                    requests=msg.requests,
-                ),
-            )
-        )
+        # The latest heartbeat round lets the leader estimate how old the request is.
+        raft.send(role.leader, replace(msg, round=role.round))
 
 
-def forward_read(raft: Raft, role: Role, peer: Peer, msg: ReadIndex) -> None:
-    """This node's term confirms the leader, unless its disk may have been put back: such a disk
-    forgets its votes."""
-    if peer != raft.me or role.leader is None:
-        _refuse(raft, peer, msg.batch)
+def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> None:
+    """Forward a ReadIndex request to the leader, or reject it."""
+    if sender != raft.me or role.leader is None:
+        _reject(raft, sender, msg.batch)
+        return
+    # Including the term confirms the leader; see `dkv.raft.reads`. A node whose disk may have been
+    # rolled back must not do that, because it may have forgotten a vote in a later term.
+    can_confirm = isinstance(role, Follower) and role.passed_rollback_check
+    raft.send(role.leader, ReadIndex(msg.batch, term=raft.term if can_confirm else 0))
+
+
+def _reject(raft: Raft, sender: Peer, batch_id: int) -> None:
+    """Reject a batch because no leader is known, or because it was already forwarded once."""
+    if sender == raft.me:
+        raft.send(GATEWAY, Refused(batch_id, Code.NO_LEADER))
     else:
-        term = raft.term if type(role) is Follower and role.is_disk_checked else 0
-        raft.outbox.append((role.leader, ReadIndex(batch=msg.batch, term=term)))
+        raft.send(sender, Refused(batch_id, Code.NOT_LEADER))
 
 
-def _refuse(raft: Raft, peer: Peer, batch: int) -> None:
-    """This node knows no leader, or the batch was forwarded once already."""
-    if peer == raft.me:
-        raft.send(GATEWAY, Refused(batch, Code.NO_LEADER))
-    else:
-        raft.send(peer, Refused(batch, Code.NOT_LEADER))
-
-
-def return_read_index(raft: Raft, _role: Role, _peer: Peer, msg: ReadIndexResponse) -> None:
-    """Pass the answer on. If this node's disk takes no entries and the index is beyond its log,
-    refuse the reads, because the state would never get there."""
-    if raft.disk_pressure >= SPACE_CRITICAL and msg.index > raft.tail.last.index:
+def handle_read_index_response(
+    raft: Raft, _role: Role, _sender: Peer, msg: ReadIndexResponse
+) -> None:
+    """Relay the read index to the gateway, unless a full disk keeps this node from reaching it."""
+    if raft.disk_pressure >= DiskPressure.CRITICAL and msg.index > raft.tail.last.index:
         raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
         raft.send(GATEWAY, msg)
 
 
-def return_refusal(raft: Raft, _role: Role, _peer: Peer, msg: Refused) -> None:
-    if msg.batch:  # no gateway uses 0
+def handle_refused(raft: Raft, _role: Role, _sender: Peer, msg: Refused) -> None:
+    """Relay the leader's rejection to the gateway."""
+    if msg.batch:  # A gateway's batch ids start at 1.
         raft.send(GATEWAY, msg)

@@ -1,11 +1,11 @@
-"""What Raft does with a letter: it checks the term, then calls the handler of the present role.
+"""Message dispatch: checks a message's term, then calls the handler for the current role.
 
-The table is complete: every role has a handler for every letter that can arrive. If a letter means
-nothing to a role, the handler is `ignored`. A test finds missing pairs.
+The dispatch table is complete. Every role has a handler for every message type that can arrive,
+even if that handler is `ignore`. A unit test checks that no combination is missing.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple, TypeGuard, get_args
 
 from dkv.messages.address import Peer
 from dkv.messages.messages import (
@@ -24,6 +24,7 @@ from dkv.messages.messages import (
     HeartbeatResponse,
     Installed,
     InstallSnapshot,
+    Message,
     NextExpiry,
     Persisted,
     PreVote,
@@ -42,8 +43,7 @@ from dkv.raft import (
     election,
     follower,
     forwarding,
-    leader,
-    log_retention,
+    proposals,
     reads,
     replication,
     snapshots,
@@ -51,104 +51,36 @@ from dkv.raft import (
 from dkv.raft.core import Raft
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
 
+# A handler's arguments are the Raft state, the current role, the sender and the message.
 Handler = Callable[[Raft, Any, Peer, Any], None]
-MAX_TERM = 2**40  # one election per millisecond for 34 years; a higher term is refused
+
 ROLES = (Follower, PreCandidate, Candidate, Leader)
 
+# Higher terms are rejected as corrupt. This is enough for an election per millisecond for 34 years.
+MAX_TERM = 2**40
 
-def ignored(_raft: Raft, _role: Role, _peer: Peer, _letter: Any) -> None:
-    """This letter means nothing to this role. Usually it is late."""
-
-
-def obey(raft: Raft, role: Role, peer: Peer, msg: Any) -> None:
-    """A candidate that hears the leader of its own term follows it."""
-    if not isinstance(role, Leader):
-        election.become_follower(raft, raft.term)
-        HANDLERS[Follower, type(msg)](raft, raft.role, peer, msg)
-
-
-def note_saved(raft: Raft, role: Role, _me: Peer, msg: Persisted) -> None:
-    raft.write_saved(msg.sequence)
-    if type(role) is Leader:
-        commit.count_own_log(raft, role)
-
-
-def pass_fetched(raft: Raft, role: Role, _me: Peer, msg: Fetched) -> None:
-    raft.state_machine.hand_over_fetched(
-        msg, min(raft.commit_index, raft.persisted_index), raft.outbox
-    )
-    if isinstance(role, Leader):
-        replication.send_fetched(raft, role, msg)
-
-
-def note_space(raft: Raft, _role: Role, _me: Peer, msg: DiskSpaceChanged) -> None:
-    raft.disk_pressure = msg.disk_pressure
-
-
-def note_stall(raft: Raft, _role: Role, _me: Peer, msg: StallChanged) -> None:
-    raft.stalled = msg.part
-
-
-def note_durable(raft: Raft, _role: Role, _me: Peer, msg: Durable) -> None:
-    machine = raft.state_machine
-    machine.durable_index = max(machine.durable_index, msg.index)
-    machine.quota_reached = msg.is_full
-    machine.proposed_compaction = msg.compaction
-
-
-def note_next_expiry(raft: Raft, _role: Role, _me: Peer, msg: NextExpiry) -> None:
-    raft.state_machine.next_expiry = msg
-
-
-# Letter → the role that it is meant for, the handler of that role, and that of the other roles.
-_TABLE: dict[type, tuple[type, Handler, Handler]] = {
-    PreVote: (Role, election.answer_pre_vote, ignored),
-    PreVoteResponse: (PreCandidate, election.count_pre_vote, ignored),
-    RequestVote: (Role, election.answer_vote, ignored),
-    VoteResponse: (Candidate, election.count_vote, ignored),
-    TimeoutNow: (Follower, election.take_over, ignored),
-    AppendEntries: (Follower, follower.answer_append, obey),
-    Heartbeat: (Follower, follower.answer_heartbeat, obey),
-    Commit: (Follower, follower.learn_commit, obey),
-    AppendAccepted: (Leader, commit.count_appended, ignored),
-    AppendRejected: (Leader, replication.go_back, ignored),
-    HeartbeatResponse: (Leader, replication.count_heartbeat, ignored),
-    Propose: (Leader, leader.propose, forwarding.forward_proposal),
-    ReadIndex: (Leader, reads.execute_read, forwarding.forward_read),
-    ReadIndexResponse: (Role, forwarding.return_read_index, ignored),
-    Refused: (Role, forwarding.return_refusal, ignored),
-    InstallSnapshot: (Follower, snapshots.answer_offer, obey),
-    ChunkRequest: (Leader, snapshots.read_chunk, snapshots.pass_request),
-    ChunkRead: (Leader, snapshots.send_chunk, ignored),
-    Chunk: (Follower, snapshots.pass_chunk, ignored),
-    Installed: (Role, snapshots.install, ignored),
-    Persisted: (Role, note_saved, ignored),
-    Fetched: (Role, pass_fetched, ignored),
-    BaseAdvanced: (Role, log_retention.note_base, ignored),
-    DiskSpaceChanged: (Role, note_space, ignored),
-    StallChanged: (Role, note_stall, ignored),
-    Durable: (Role, note_durable, ignored),
-    NextExpiry: (Role, note_next_expiry, ignored),
-}
-
-HANDLERS: dict[tuple[type, type], Handler] = {
-    (role, msg): handler if issubclass(role, meant) else otherwise
-    for msg, (meant, handler, otherwise) in _TABLE.items()
-    for role in ROLES
-}
-
-# Letters with a term: the receiver adopts a higher one, and refuses a letter with a lower one.
-_REQUESTS: set[type] = {RequestVote, AppendEntries, Heartbeat, Commit, TimeoutNow, InstallSnapshot}
-MESSAGES_WITH_TERM: frozenset[type] = frozenset(
-    _REQUESTS | {VoteResponse, AppendAccepted, AppendRejected, HeartbeatResponse}
+# These messages carry the sender's current term (thesis §3.3).
+MessageWithTerm = (
+    AppendEntries
+    | AppendAccepted
+    | AppendRejected
+    | Heartbeat
+    | HeartbeatResponse
+    | Commit
+    | RequestVote
+    | VoteResponse
+    | TimeoutNow
+    | InstallSnapshot
 )
+MESSAGES_WITH_TERM = frozenset(get_args(MessageWithTerm))
 
-# Letters that carry `acknowledged`, which counts whatever their term is.
-_INFORMED: frozenset[type] = frozenset((Heartbeat, PreVote, PreVoteResponse, RequestVote))
+# These messages carry the acknowledged indexes for `dkv.raft.rollback_detection`.
+_MessageWithAcks = Heartbeat | PreVote | PreVoteResponse | RequestVote
+_MESSAGES_WITH_ACKS = frozenset(get_args(_MessageWithAcks))
 
-# The letters of writes and reads. Every other letter brings chores.
-_ORDINARY: frozenset[type] = frozenset(
-    (
+# Reads and writes need only these messages. All others trigger `turn.run_maintenance`.
+_FAST_PATH_TYPES = frozenset(
+    {
         Propose,
         AppendEntries,
         AppendAccepted,
@@ -158,72 +90,199 @@ _ORDINARY: frozenset[type] = frozenset(
         Heartbeat,
         HeartbeatResponse,
         ReadIndexResponse,
-    )
+    }
 )
 
 
-def receive(raft: Raft, peer: Peer, msg: Any) -> None:
-    """Process one letter: check its term, then call the handler of the present role."""
-    kind = type(msg)
-    if kind not in _ORDINARY:
-        raft.is_steady = False
-    if kind is AppendEntries and not _is_coherent(msg):
+def receive(raft: Raft, sender: Peer, msg: Message) -> None:
+    """Handle one message. Any responses are added to Raft's outbox.
+
+    Args:
+        raft: This node.
+        sender: An authenticated member, or `raft.me` if the message is from a local actor.
+        msg: A message of one of the types in `HANDLERS`.
+
+    Raises:
+        FatalError: The log has diverged, or the cluster's feature level is not supported.
+    """
+    if type(msg) not in _FAST_PATH_TYPES:
+        raft.request_maintenance()
+    if isinstance(msg, AppendEntries) and not _is_well_formed(msg):
         raft.counters.add("appends_incoherent")
         return
-    if kind in _INFORMED and msg.acknowledged and raft.hear_of_acknowledged(msg.acknowledged):
-        return  # this disk has lost data, so it must promise nothing more
-    if kind in MESSAGES_WITH_TERM and msg.term != raft.term and not _pass_term(raft, peer, msg):
+    # Acknowledged indexes refer to committed entries, so they are valid regardless of the term.
+    if _has_acks(msg) and msg.acknowledged:
+        raft.acknowledged.merge(msg.acknowledged, raft.config)
+        if raft.detect_data_loss(raft.acknowledged.get(raft.disk_id)):
+            return
+    if _has_term(msg) and not _accept_term(raft, sender, msg):
         return
-    if kind is PreVoteResponse and raft.term < msg.term <= MAX_TERM:
-        election.become_follower(raft, msg.term)
-    HANDLERS[type(raft.role), kind](raft, raft.role, peer, msg)
+    if isinstance(msg, PreVoteResponse) and raft.term < msg.term <= MAX_TERM:
+        raft.become_follower(msg.term)
+    handler = HANDLERS[type(raft.role), type(msg)]
+    handler(raft, raft.role, sender, msg)
 
 
-def _pass_term(raft: Raft, peer: Peer, msg: Any) -> bool:
-    """Whether the role's handler may see a letter of another term. Adopts a higher term."""
+def _has_acks(msg: Message) -> TypeGuard[_MessageWithAcks]:
+    return type(msg) in _MESSAGES_WITH_ACKS
+
+
+def _has_term(msg: Message) -> TypeGuard[MessageWithTerm]:
+    return type(msg) in MESSAGES_WITH_TERM
+
+
+def _accept_term(raft: Raft, sender: Peer, msg: MessageWithTerm) -> bool:
+    """Step down if the message has a higher term, and return whether to handle the message."""
+    if msg.term == raft.term:
+        return True
     if msg.term > MAX_TERM:
         raft.counters.add("terms_absurd")
         return False
     if msg.term < raft.term:
-        _answer_the_past(raft, peer, msg)
+        _reject_stale_message(raft, sender, msg)
         return False
-    is_unbidden = isinstance(msg, RequestVote) and not msg.transfer
-    if is_unbidden and election.hears_a_leader(raft, raft.role):
+    # A candidate must not disrupt a working leader, unless that leader asked it to (§4.2.3).
+    if isinstance(msg, RequestVote) and not msg.transfer and election.has_active_leader(raft):
         raft.counters.add("votes_ignored_under_a_leader")
         return False
-    election.become_follower(raft, msg.term)
+    raft.become_follower(msg.term)
     return True
 
 
-def _answer_the_past(raft: Raft, peer: Peer, msg: Any) -> None:
-    """A request with an old term is answered with the new one; an answer with an old term is
-    dropped."""
+def _reject_stale_message(raft: Raft, sender: Peer, msg: MessageWithTerm) -> None:
+    """Respond to a request from an earlier term with the current term. Drop other messages."""
     if isinstance(msg, RequestVote):
-        raft.send(peer, VoteResponse(raft.term, False))
+        raft.send(sender, VoteResponse(raft.term, granted=False))
     elif isinstance(msg, AppendEntries):
-        last = raft.tail.last.index
-        raft.send(peer, AppendRejected(raft.term, msg.prev_index, last, 0, 0))
-    elif isinstance(msg, Heartbeat):
-        raft.send(
-            peer,
-            HeartbeatResponse(
-                raft.term,
-                0,
-                raft.disk_pressure,
-                *raft.settings.advertised_release,
-                stalled=raft.stalled,
-            ),
+        rejection = AppendRejected(
+            term=raft.term,
+            prev_index=msg.prev_index,
+            last_index=raft.tail.last.index,
+            hint_term=0,
+            hint_index=0,
         )
+        raft.send(sender, rejection)
+    elif isinstance(msg, Heartbeat):
+        release = raft.settings.advertised_release
+        response = HeartbeatResponse(
+            term=raft.term,
+            round=0,
+            disk_pressure=raft.disk_pressure,
+            feature_level=release.level,
+            version=release.version,
+            stalled=raft.stalled_component,
+        )
+        raft.send(sender, response)
     else:
         raft.counters.add("letters_of_older_terms")
 
 
-def _is_coherent(msg: AppendEntries) -> bool:
-    """Whether the terms can be those of a leader's log: they never fall, and none exceeds the
-    leader's. The first entry is never sent, because all members have it."""
+def _is_well_formed(msg: AppendEntries) -> bool:
+    """Return whether a correct leader could have sent this message.
+
+    The terms in a log never decrease, and never exceed the leader's term. Entry 1 is never sent,
+    because every node creates it from its own settings.
+    """
     term = msg.prev_term
-    for fields in msg.entries:
-        if fields[0] < term:
+    for entry in msg.entries:
+        if entry.term < term:
             return False
-        term = fields[0]
+        term = entry.term
     return msg.prev_index >= 1 and term <= msg.term
+
+
+def ignore(_raft: Raft, _role: Role, _sender: Peer, _msg: Message) -> None:
+    """Drop a message that is irrelevant in the current role, usually because it arrived late."""
+
+
+def step_down_and_handle(raft: Raft, role: Role, sender: Peer, msg: Message) -> None:
+    """Make a candidate a follower, because another node has won the election for this term."""
+    if not isinstance(role, Leader):
+        raft.become_follower(raft.term)
+        HANDLERS[Follower, type(msg)](raft, raft.role, sender, msg)
+
+
+# -- Reports from the local actors ---------------------------------------------------------------
+def _handle_persisted(raft: Raft, role: Role, _sender: Peer, msg: Persisted) -> None:
+    raft.complete_writes(msg.sequence)
+    if isinstance(role, Leader):
+        commit.acknowledge_own_log(raft, role)
+
+
+def _handle_fetched(raft: Raft, role: Role, _sender: Peer, msg: Fetched) -> None:
+    raft.state_machine.dispatch_fetched(msg, raft.applicable_index, raft.outbox)
+    if isinstance(role, Leader):
+        replication.send_fetched_entries(raft, role, msg)
+
+
+def _handle_base_advanced(raft: Raft, _role: Role, _sender: Peer, msg: BaseAdvanced) -> None:
+    raft.complete_trim(msg.base)
+
+
+def _handle_health_report(
+    raft: Raft, _role: Role, _sender: Peer, msg: DiskSpaceChanged | StallChanged
+) -> None:
+    raft.observe_local_health(msg)
+
+
+def _handle_state_machine_report(
+    raft: Raft, _role: Role, _sender: Peer, msg: Durable | NextExpiry
+) -> None:
+    raft.state_machine.observe(msg)
+
+
+# -- The dispatch table --------------------------------------------------------------------------
+class _Route(NamedTuple):
+    """How one message type is dispatched.
+
+    Attributes:
+        role: The role that the message is meant for. The base class `Role` matches every role.
+        handler: The handler for that role.
+        fallback: The handler for all other roles.
+    """
+
+    role: type[Role]
+    handler: Handler
+    fallback: Handler = ignore
+
+
+_ROUTES: dict[type[Message], _Route] = {
+    # Elections
+    PreVote: _Route(Role, election.handle_pre_vote),
+    PreVoteResponse: _Route(PreCandidate, election.handle_pre_vote_response),
+    RequestVote: _Route(Role, election.handle_request_vote),
+    VoteResponse: _Route(Candidate, election.handle_vote_response),
+    TimeoutNow: _Route(Follower, election.handle_timeout_now),
+    # Replication
+    AppendEntries: _Route(Follower, follower.handle_append_entries, step_down_and_handle),
+    Heartbeat: _Route(Follower, follower.handle_heartbeat, step_down_and_handle),
+    Commit: _Route(Follower, follower.handle_commit, step_down_and_handle),
+    AppendAccepted: _Route(Leader, commit.handle_append_accepted),
+    AppendRejected: _Route(Leader, replication.handle_append_rejected),
+    HeartbeatResponse: _Route(Leader, replication.handle_heartbeat_response),
+    # Client requests
+    Propose: _Route(Leader, proposals.handle_propose, forwarding.forward_proposal),
+    ReadIndex: _Route(Leader, reads.handle_read_index, forwarding.forward_read_index),
+    ReadIndexResponse: _Route(Role, forwarding.handle_read_index_response),
+    Refused: _Route(Role, forwarding.handle_refused),
+    # Snapshots
+    InstallSnapshot: _Route(Follower, snapshots.handle_install_snapshot, step_down_and_handle),
+    ChunkRequest: _Route(Leader, snapshots.handle_chunk_request, snapshots.forward_chunk_request),
+    ChunkRead: _Route(Leader, snapshots.handle_chunk_read),
+    Chunk: _Route(Follower, snapshots.handle_chunk),
+    Installed: _Route(Role, snapshots.handle_installed),
+    # Reports from the local actors
+    Persisted: _Route(Role, _handle_persisted),
+    Fetched: _Route(Role, _handle_fetched),
+    BaseAdvanced: _Route(Role, _handle_base_advanced),
+    DiskSpaceChanged: _Route(Role, _handle_health_report),
+    StallChanged: _Route(Role, _handle_health_report),
+    Durable: _Route(Role, _handle_state_machine_report),
+    NextExpiry: _Route(Role, _handle_state_machine_report),
+}
+
+HANDLERS: dict[tuple[type[Role], type[Message]], Handler] = {
+    (role, message_type): route.handler if issubclass(role, route.role) else route.fallback
+    for message_type, route in _ROUTES.items()
+    for role in ROLES
+}

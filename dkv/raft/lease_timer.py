@@ -1,39 +1,60 @@
-"""When sessions and leases expire: the leader writes the cluster's time into the log.
+"""Cluster time, and the leader's timer for expiring leases and client sessions.
 
-The state machine states the next expiry (`StateMachineTracker.next_expiry`), and lets things expire only
-when it applies a TICK. Holders that could not renew, because there was no leader or it refused all
-writes, get some time first.
+Replicas must expire the same leases at the same log index, so they cannot use their own clocks.
+Instead, the leader stamps every entry with the cluster time, a millisecond counter that advances
+only while there is a leader. The state machine reports its next expiry time. When that time has
+come, the leader appends an EXPIRE entry, and applying that entry performs the expiry.
 """
 
-from dkv.limits import EXPIRY_GRACE_US
-from dkv.messages.entries import EntryKind
-from dkv.raft import leader
-from dkv.raft.core import Raft
-from dkv.raft.roles import Leader
-
-CLOCK_ENTRY_MS = 1_000  # while leases exist, cluster time is written to the log this often
+from dkv.limits import EXPIRY_GRACE_US, MS
+from dkv.messages.messages import NextExpiry
 
 
-def postpone(raft: Raft, lead: Leader) -> None:
-    """Holders cannot renew now. A slow state machine may not even have reported their leases."""
-    lead.grace_us = raft.now.us + EXPIRY_GRACE_US
-    lead.tick(raft.now.us)  # cluster time goes on
+class ClusterClock:
+    """Continues the cluster time of the last log entry, using the leader's monotonic clock."""
+
+    def __init__(self, cluster_time_ms: int, now_us: int, max_step_us: int) -> None:
+        self._time_ms = float(cluster_time_ms)
+        self._updated_us = now_us
+        self._max_step_us = max_step_us
+
+    def advance(self, now_us: int) -> int:
+        """Advance the clock, and return the cluster time in milliseconds.
+
+        One call adds at most `max_step_us`, so that a pause of the leader does not expire leases.
+        """
+        elapsed_us = min(now_us - self._updated_us, self._max_step_us)
+        self._updated_us = now_us
+        self._time_ms += max(elapsed_us, 0) / MS
+        return int(self._time_ms)
 
 
-def expire(raft: Raft, lead: Leader) -> None:
-    """Let what is due expire."""
-    expiry = raft.state_machine.next_expiry
-    if not expiry.cluster_time_ms:
-        return
-    tick = lead.tick(raft.now.us)
-    if (
-        expiry.cluster_time_ms <= tick
-        and expiry.applied_index >= lead.ticked
-        and raft.now.us >= lead.grace_us
-    ):
-        leader.append(raft, lead, EntryKind.EXPIRE, b"")
-        lead.ticked = raft.tail.last.index
-    elif expiry.has_leases and tick - raft.cluster_time_ms >= CLOCK_ENTRY_MS:
-        # The next leader continues from the time of the last entry. Without this one, an election
-        # in an idle cluster would start every TTL again.
-        leader.append(raft, lead, EntryKind.NOOP, b"")
+class LeaseTimer:
+    """Decides when the leader appends an EXPIRE entry.
+
+    Clients cannot renew their leases during an election, or while the leader rejects all writes.
+    Nothing expires for a grace period afterwards.
+
+    Each leader has its own timer. So if an EXPIRE entry is lost in a failover, the next leader
+    appends another.
+    """
+
+    def __init__(self, now_us: int) -> None:
+        self._grace_until_us = now_us + EXPIRY_GRACE_US
+        self._last_expire_index = 0
+
+    def restart_grace_period(self, now_us: int) -> None:
+        """Postpone all expiry, because clients cannot renew at the moment."""
+        self._grace_until_us = now_us + EXPIRY_GRACE_US
+
+    def is_due(self, expiry: NextExpiry, cluster_time_ms: int, now_us: int) -> bool:
+        """Return whether to append an EXPIRE entry, given the state machine's latest report."""
+        return (
+            expiry.cluster_time_ms <= cluster_time_ms
+            and expiry.applied_index >= self._last_expire_index
+            and now_us >= self._grace_until_us
+        )
+
+    def await_entry(self, index: int) -> None:
+        """Ignore the state machine's reports until it has applied the EXPIRE entry at `index`."""
+        self._last_expire_index = index

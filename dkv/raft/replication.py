@@ -1,7 +1,19 @@
-"""Replication (thesis §3.5): what the leader sends to each member, and what it sends again."""
+"""The leader's side of log replication (thesis §3.5): entries, heartbeats and retransmission.
 
-from dkv.limits import NEVER_US, take_within_size
-from dkv.messages.address import Local, Peer
+A commit needs only a majority, so the leader saves CPU by batching its messages to everyone else:
+
+- New entries, and the heartbeats that confirm reads, go at once to the members that formed the
+  previous majority.
+- A member with active clients is sent entries at once, and the commit index that they wait for.
+- All other updates are delayed by a few milliseconds, and then sent together.
+
+If a preferred member fails, another member completes the majority after that delay, and is
+preferred from then on. After each periodic heartbeat, all members are sent the next entry at once,
+so that the fastest majority wins. Entries are delayed only in the steady state (`dkv.raft.turn`).
+"""
+
+from dkv.limits import take_within_size
+from dkv.messages.address import GATEWAY, LOG, Peer
 from dkv.messages.entries import Entry, entry_bytes
 from dkv.messages.messages import (
     AppendEntries,
@@ -16,96 +28,96 @@ from dkv.messages.messages import (
     ReplicatedEntry,
 )
 from dkv.raft import member_health, reads, snapshots
-from dkv.raft.core import Beat, Raft
+from dkv.raft.core import HeartbeatEvent, Raft
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Leader
-from dkv.release import Release
-
-_VERSION_LENGTH_MAX = 64  # of the software version that a member states
-_PART_LENGTH_MAX = 32  # of the name of a stalled part
 
 
-# -- what members are sent -----------------------------------------------------------------------
-def replicate(raft: Raft, lead: Leader) -> None:
-    """Send the members what is new: entries, a round for reads, and the commit index.
+def replicate(raft: Raft, leader: Leader) -> None:
+    """Send new entries, heartbeats for pending reads and the commit index, or schedule them."""
+    schedule = leader.send_schedule
+    if leader.reads.required_round > leader.round:
+        _start_round(raft, leader)
+    is_flush_due = raft.now.us >= schedule.flush_deadline_us
+    if is_flush_due or raft.needs_maintenance:
+        schedule.flush(raft.tail.last.index)
 
-    The majority comes first. Entries and rounds go at once to the members that completed the last
-    majority. A member with clients gets entries at once, and the commit index that they wait for.
-    All else is held back for `append_delay_us` at most, and then sent together. If a member is
-    silent, another one then completes the majority, and so takes its place. After each regular
-    heartbeat all members get the next entry at once, so that the fastest majority wins. No entry
-    is held back while Raft is not steady.
-    """
-    last = raft.tail.last.index
-    commit = raft.commit_index
-    now_us = raft.now.us
-    if lead.reads and lead.reads[-1][0] > lead.round:
-        _start_round(raft, lead)
-    wanted_round = lead.reads[-1][0] if lead.reads else 0
-    is_due = now_us >= lead.release_us
-    holds_back = False
-    if is_due or not raft.is_steady:
-        lead.released = last
-    for progress in lead.others:
-        is_prompt = progress.saves_first or now_us < progress.clients_until_us
-        if progress.next_index <= (last if is_prompt else lead.released):
-            _send_what_is_new(raft, progress)
-        elif progress.next_index <= last:
-            holds_back = True
-        if progress.round_sent < wanted_round:
-            if is_due or progress.answers_first:
-                _send_heartbeat(raft, lead, progress, ())
-            else:
-                holds_back = True
-        if progress.commit_sent < commit:
-            if is_due or progress.commit_sent < progress.awaited:
-                progress.commit_sent = commit
-                raft.outbox.append((progress.peer, Commit(term=raft.term, commit_index=commit)))
-            else:
-                holds_back = True
-    if not holds_back:
-        lead.release_us = NEVER_US
-    elif lead.release_us == NEVER_US:
-        lead.release_us = now_us + raft.timing.append_delay_us
+    has_delayed_updates = False
+    for progress in leader.followers:
+        has_delayed_updates |= _send_updates(raft, leader, progress, is_flush_due)
+    if has_delayed_updates:
+        schedule.schedule_flush(raft.now.us + raft.timing.append_delay_us)
+    else:
+        schedule.cancel_flush()
 
 
-def _send_what_is_new(raft: Raft, progress: Progress) -> None:
+def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_flush_due: bool) -> bool:
+    """Send one member the updates that are due, and return whether any others were delayed."""
+    priority = progress.priority
+    is_delayed = False
+
+    if progress.next_index <= raft.tail.last.index:
+        is_urgent = priority.in_write_quorum or raft.now.us < priority.has_clients_until_us
+        if is_urgent or progress.next_index <= leader.send_schedule.flushed_index:
+            _send_entries(raft, progress)
+        else:
+            is_delayed = True
+
+    if progress.sent_round < leader.reads.required_round:
+        if is_flush_due or priority.in_read_quorum:
+            _send_heartbeat(raft, leader, progress, acknowledged=())
+        else:
+            is_delayed = True
+
+    if progress.sent_commit_index < raft.commit_index:
+        if is_flush_due or progress.sent_commit_index < priority.awaited_index:
+            raft.send(progress.peer, Commit(raft.term, raft.commit_index))
+            progress.record_commit_sent(raft.commit_index)
+        else:
+            is_delayed = True
+    return is_delayed
+
+
+# -- Entries -------------------------------------------------------------------------------------
+def _send_entries(raft: Raft, progress: Progress) -> None:
+    """Send as many entries as flow control allows, or offer a snapshot if they are compacted."""
     tail = raft.tail
     if progress.next_index <= raft.snapshot_index and not progress.installing:
         snapshots.offer(raft, progress)
     while progress.next_index <= tail.last.index and progress.can_send:
-        prev = progress.next_index - 1
-        checksum = tail.checksum_at(prev)
+        prev_index = progress.next_index - 1
+        prev_checksum = tail.checksum_at(prev_index)
         entries, size = tail.slice(
             progress.next_index, tail.last.index, raft.settings.max_append_bytes
         )
-        if checksum is None or not entries:
-            progress.fetching = progress.next_index if checksum is not None else prev
-            raft.send(Local.LOG, Fetch(progress.fetching, tail.last.index))
+        if prev_checksum is None or not entries:
+            # Read from disk what is no longer in memory. `send_fetched_entries` continues.
+            first_missing = prev_index if prev_checksum is None else progress.next_index
+            progress.pause_for_fetch(first_missing)
+            raft.send(LOG, Fetch(first_missing, tail.last.index))
             return
-        _send_append(raft, progress, checksum, entries, size)
+        _send_append(raft, progress, prev_checksum, entries, size)
 
 
-def send_fetched(raft: Raft, lead: Leader, msg: Fetched) -> None:
-    """Send entries that the log has read to the members that need them."""
-    for progress in lead.progress.values():
-        if progress.fetching != msg.first:
+def send_fetched_entries(raft: Raft, leader: Leader, msg: Fetched) -> None:
+    """Send entries that were read from disk to the members that are waiting for them."""
+    for progress in leader.progress.values():
+        if progress.fetch_index != msg.first:
             continue
-        progress.fetching = 0
-        held = [e for e in msg.entries if _is_mine(raft, e)]
-        prev = progress.next_index - 1
-        checksum = raft.tail.checksum_at(prev)
-        if checksum is None and held and held[0].index == prev:
-            checksum = held[0].checksum
-        later = [e for e in held if e.index > prev]
-        if checksum is not None and later and later[0].index == progress.next_index:
-            entries = take_within_size(raft.settings.max_append_bytes, later, entry_bytes)
-            _send_append(raft, progress, checksum, entries, sum(map(entry_bytes, entries)))
+        progress.resume_after_fetch()
+        entries = [entry for entry in msg.entries if _is_still_in_log(raft, entry)]
+        prev_index = progress.next_index - 1
+        prev_checksum = raft.tail.checksum_at(prev_index)
+        if prev_checksum is None and entries and entries[0].index == prev_index:
+            prev_checksum = entries[0].checksum
+        entries = [entry for entry in entries if entry.index > prev_index]
+        if prev_checksum is not None and entries and entries[0].index == progress.next_index:
+            batch = take_within_size(raft.settings.max_append_bytes, entries, entry_bytes)
+            _send_append(raft, progress, prev_checksum, batch, sum(map(entry_bytes, batch)))
 
 
-def _is_mine(raft: Raft, entry: Entry) -> bool:
-    """Whether the entry is still in this log. The log may have read it before a truncation. With
-    the same index and term it is the same entry."""
+def _is_still_in_log(raft: Raft, entry: Entry) -> bool:
+    """Return whether an entry has been neither truncated nor compacted since it was read."""
     tail = raft.tail
     return (
         tail.base.index < entry.index <= tail.last.index and tail.term_at(entry.index) == entry.term
@@ -115,134 +127,121 @@ def _is_mine(raft: Raft, entry: Entry) -> bool:
 def _send_append(
     raft: Raft, progress: Progress, prev_checksum: bytes, entries: tuple[Entry, ...], size: int
 ) -> None:
-    """Send an Append with the member's next entries, which have `size` bytes."""
-    prev = progress.next_index - 1
-    commit = raft.commit_index
-    term = raft.tail.term_at(prev)
-    sent = tuple(map(ReplicatedEntry.from_entry, entries))
-    raft.outbox.append(
-        (
-            progress.peer,
-            AppendEntries(
-                term=raft.term,
-                prev_index=prev,
-                prev_term=term,
-                prev_checksum=prev_checksum,
-                entries=sent,
-                commit_index=commit,
-                match_index=progress.holds,
-                min_match_index=raft.min_match,
-            ),
-        )
+    """Send one AppendEntries with the member's next entries, which take `size` bytes."""
+    prev_index = progress.next_index - 1
+    msg = AppendEntries(
+        term=raft.term,
+        prev_index=prev_index,
+        prev_term=raft.tail.term_at(prev_index),
+        prev_checksum=prev_checksum,
+        entries=tuple(map(ReplicatedEntry.from_entry, entries)),
+        commit_index=raft.commit_index,
+        match_index=progress.required_index,
+        min_match_index=raft.min_match_index,
     )
-    progress.commit_sent = commit
-    progress.asked_us = raft.now.us
+    raft.send(progress.peer, msg)
+    progress.record_commit_sent(raft.commit_index)
+    progress.restart_resend_timer(raft.now.us)
     if entries:
-        progress.record_sent(prev + len(entries), size, raft.now.us)
+        progress.record_sent(prev_index + len(entries), size, raft.now.us)
 
 
-def beat(raft: Raft, lead: Leader) -> None:
-    """The regular heartbeat: a round that goes to every member. It also asks members again whose
-    answer may be lost."""
-    now = raft.now.us
-    timing = raft.timing
-    lead.deadline = now + timing.heartbeat_us
-    held = [DiskAck(p.disk, min(p.match_index, raft.commit_index)) for p in lead.progress.values()]
-    raft.min_match = max(raft.min_match, min(index for _disk, index in held))
-    raft.acknowledged.learn(held, raft.config)
-    _start_round(raft, lead)
-    lead.beats.append((lead.round, now))
-    lead.released = raft.tail.last.index
-    lead.race_index = raft.tail.last.index + 1
-    for progress in lead.others:
-        progress.saves_first = True
-        _send_heartbeat(raft, lead, progress, raft.known_acknowledged)
-        member_health.track_replication(raft, progress)
-        pause_us = timing.heartbeat_us if progress.has_inflight else timing.election_us_min
-        if now - progress.asked_us >= pause_us:
-            _ask_again(raft, progress)
-    raft.keep_watermark_near()
-    raft.events.append(Beat(True))
-    raft.send(Local.GATEWAY, LeaderAlive(raft.commit_index))
+def handle_append_rejected(raft: Raft, leader: Leader, sender: Peer, msg: AppendRejected) -> None:
+    """Probe at an earlier index, because the follower's consistency check has failed.
+
+    The follower's hint lets the leader skip a whole term per round trip, instead of one entry.
+    """
+    progress = leader.find_progress(sender)
+    if progress is None:
+        return
+    progress.record_contact(raft.now.us)
+    if not progress.match_index < msg.prev_index < progress.next_index:
+        raft.counters.add("mismatches_stale")
+        return
+    possible_match = raft.tail.find_conflict_by_term(msg.hint_index, msg.hint_term)
+    progress.probe_from(min(possible_match, msg.last_index, msg.prev_index - 1) + 1)
 
 
-def _ask_again(raft: Raft, progress: Progress) -> None:
-    """Repeat an Append whose letter or acknowledgement may be lost with a connection.
+def _retransmit(raft: Raft, progress: Progress) -> None:
+    """Recover from a message or acknowledgement that a broken connection may have lost.
 
-    An empty Append is enough, and idle members get one too: a member that restarted learns from it
-    how far its log is verified, and a commit index counts only up to there. A probe is sent again
-    as it was. If the entry is no longer in memory, probing starts anew.
+    In the replicating state an empty AppendEntries is enough, because the follower rejects it if
+    entries are missing. Idle followers are sent one too: after a restart, a follower cannot advance
+    its commit index until an AppendEntries has shown how far its log matches.
     """
     if progress.installing or progress.next_index <= raft.snapshot_index:
         snapshots.offer(raft, progress)
         return
-    prev = progress.next_index - 1
-    checksum = raft.tail.checksum_at(prev)
-    if progress.probing or checksum is None:
-        progress.probe_from(progress.next_index if progress.probing else progress.match_index + 1)
+    prev_checksum = raft.tail.checksum_at(progress.next_index - 1)
+    if progress.probing:
+        progress.probe_from(progress.next_index)
+    elif prev_checksum is None:  # The previous entry is no longer in memory.
+        progress.probe_from(progress.match_index + 1)
     else:
-        _send_append(raft, progress, checksum, (), 0)
+        _send_append(raft, progress, prev_checksum, entries=(), size=0)
 
 
-def _start_round(raft: Raft, lead: Leader) -> None:
-    lead.round += 1
-    if lead.own is not None:
-        lead.own.round = lead.round
-    if not lead.others_needed:
-        reads.confirm(raft, lead)
+# -- Heartbeats ----------------------------------------------------------------------------------
+def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
+    """Send the periodic heartbeat to every member, and retransmit what may have been lost."""
+    acks = [
+        DiskAck(progress.acked_disk_id, min(progress.match_index, raft.commit_index))
+        for progress in leader.progress.values()
+    ]
+    raft.advance_min_match(min(ack.index for ack in acks))
+    raft.acknowledged.merge(acks, raft.config)
+
+    _start_round(raft, leader)
+    leader.record_periodic_heartbeat(raft.now.us)
+    leader.send_schedule.start_race(raft.tail.last.index)
+    timing = raft.timing
+    for progress in leader.followers:
+        progress.prioritize_writes()
+        _send_heartbeat(raft, leader, progress, raft.member_acks)
+        member_health.track_replication(raft, progress)
+        resend_after_us = timing.heartbeat_us if progress.has_inflight else timing.election_us_min
+        if raft.now.us - progress.last_sent_us >= resend_after_us:
+            _retransmit(raft, progress)
+
+    raft.persist_watermark()
+    raft.emit(HeartbeatEvent(is_caught_up=True))
+    raft.send(GATEWAY, LeaderAlive(raft.commit_index))
+
+
+def _start_round(raft: Raft, leader: Leader) -> None:
+    """Start a heartbeat round. If the leader is the only voter, the round is complete at once."""
+    leader.start_round()
+    if leader.follower_acks_needed == 0:
+        reads.release_confirmed_reads(raft, leader)
 
 
 def _send_heartbeat(
-    raft: Raft, lead: Leader, progress: Progress, acknowledged: tuple[DiskAck, ...]
+    raft: Raft, leader: Leader, progress: Progress, acknowledged: tuple[DiskAck, ...]
 ) -> None:
-    progress.round_sent = lead.round
-    progress.commit_sent = raft.commit_index
-    raft.outbox.append(
-        (
-            progress.peer,
-            Heartbeat(
-                term=raft.term,
-                round=lead.round,
-                commit_index=raft.commit_index,
-                match_index=progress.holds,
-                min_match_index=raft.min_match,
-                acknowledged=acknowledged,
-            ),
-        )
+    msg = Heartbeat(
+        term=raft.term,
+        round=leader.round,
+        commit_index=raft.commit_index,
+        match_index=progress.required_index,
+        min_match_index=raft.min_match_index,
+        acknowledged=acknowledged,
     )
+    raft.send(progress.peer, msg)
+    progress.record_heartbeat_sent(leader.round, raft.commit_index)
 
 
-# -- what members answer -------------------------------------------------------------------------
-def go_back(raft: Raft, lead: Leader, peer: Peer, msg: AppendRejected) -> None:
-    """The member's log differs before the entries that were sent: go back by one term per round
-    trip (§5.3)."""
-    progress = lead.progress_of(peer)
+def handle_heartbeat_response(
+    raft: Raft, leader: Leader, sender: Peer, msg: HeartbeatResponse
+) -> None:
+    """Record a member's status, and release the reads that its response confirms."""
+    progress = leader.find_progress(sender)
     if progress is None:
         return
-    progress.heard_us = raft.now.us
-    if msg.prev_index <= progress.match_index or msg.prev_index >= progress.next_index:
-        raft.counters.add("mismatches_stale")
-        return
-    base = raft.tail.base.index
-    place = max(raft.tail.find(msg.hint_index, msg.hint_term), base)
-    progress.probe_from(min(place, msg.last_index, msg.prev_index - 1) + 1)
-
-
-def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, msg: HeartbeatResponse) -> None:
-    progress = lead.progress_of(peer)
-    if progress is None:
-        return
-    progress.heard_us = raft.now.us
-    if progress.match_index >= raft.commit_index:
-        progress.caught_up_us = raft.now.us
-    if msg.disk_pressure != progress.space:
-        progress.space = msg.disk_pressure
-        lead.others_space = lead.space_of_others()
-    progress.bootstraps_alone = msg.bootstraps_alone
-    progress.stalled = msg.stalled[:_PART_LENGTH_MAX]
-    progress.release_boot = peer.boot_id
-    if progress.release != (msg.feature_level, msg.version):
-        progress.release = Release(msg.feature_level, msg.version[:_VERSION_LENGTH_MAX])
-    progress.round = max(progress.round, min(msg.round, lead.round))
-    if progress.round > lead.confirmed:
-        reads.confirm(raft, lead)
+    progress.record_contact(raft.now.us, is_caught_up=progress.match_index >= raft.commit_index)
+    has_pressure_changed = msg.disk_pressure != progress.status.disk_pressure
+    progress.status.update(msg, sender.boot_id)
+    if has_pressure_changed:
+        leader.update_quorum_disk_pressure()
+    progress.record_heartbeat_ack(min(msg.round, leader.round))
+    if progress.acked_round > leader.reads.confirmed_round:
+        reads.release_confirmed_reads(raft, leader)

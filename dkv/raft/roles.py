@@ -1,164 +1,290 @@
-"""What a node knows only in its present role (Figure 2 of Raft).
+"""The state that a node has only as a follower, candidate or leader (thesis Figure 3.1).
 
-Each object lasts for one term at most, so nothing has to be reset. The rules are functions in other
-files; `election` changes the role.
+Every role change creates a new object, which lives for at most one term, so no field ever has to
+be reset. The `become_*` methods of `core.Raft` change the role.
 """
 
 from collections import deque
+from dataclasses import dataclass
+from typing import NamedTuple
 
+from dkv.counters import Histogram
 from dkv.ids import UNKNOWN
-from dkv.limits import EXPIRY_GRACE_US, MS, NEVER_US, SECOND
-from dkv.messages.address import Destination, Peer
-from dkv.messages.messages import RequestVote
+from dkv.limits import Timing
+from dkv.messages.address import Peer
+from dkv.messages.messages import DiskPressure, RequestVote
 from dkv.raft.configuration import Configuration
+from dkv.raft.leader_state import (
+    LeadershipTransfer,
+    LocalHealthTimers,
+    ReadIndexQueue,
+    SendSchedule,
+)
+from dkv.raft.lease_timer import ClusterClock, LeaseTimer
 from dkv.raft.progress import Progress
+from dkv.raft.quorum import majority, majority_value
 
-HEARTBEAT_HISTORY_LENGTH = 256  # regular heartbeats, from which a leader tells the age of a letter
+# The leader remembers this many periodic heartbeats, to estimate the age of forwarded requests.
+HEARTBEAT_HISTORY_LENGTH = 256
 
 
 class Role:
+    """The base class of all roles.
+
+    Attributes:
+        deadline: When the election timer expires or, for a leader, when the next periodic
+            heartbeat is due. In monotonic microseconds.
+        leader: The leader of the current term, if known. Its ids come from its own messages,
+            because the local configuration may not list the leader yet.
+        round: The sequence number of the leader's latest heartbeat that this node knows of.
+    """
+
     def __init__(self, deadline: int) -> None:
-        self.deadline = deadline  # of the election timeout, or of a leader's next regular heartbeat
-        # With the disk that the leader itself stated: this log may not know that disk yet.
+        self.deadline = deadline
         self.leader: Peer | None = None
-        self.round = 0  # the leader's latest round of heartbeats, as far as this node knows
+        self.round = 0
+
+    def reschedule_election(self, deadline_us: int) -> None:
+        """Move the election timer of a node that is not the leader."""
+        self.deadline = deadline_us
 
 
 class Follower(Role):
-    """`verified` is the last index at which an Append of this term matched the leader's log.
+    """The state of a follower.
 
-    A commit index, in any letter, counts only up to there. A Commit may overtake the Append that
-    replaces this log's wrong entries (those of a leader that lost its term before a majority had
-    them).
+    Attributes:
+        last_contact_us: When the last message from the leader arrived.
+        verified_index: The log is known to match the current leader's log through this index. A
+            follower never commits beyond it, because a commit index can overtake the AppendEntries
+            that replaces uncommitted entries from an earlier leader.
+        passed_rollback_check: Whether the log contains everything that the leader knows this node
+            to have acknowledged; see `dkv.raft.rollback_detection`.
+        next_maintenance_us: Heartbeats that arrive before this time do not trigger periodic work.
     """
 
-    def __init__(self, now_us: int, timeout_us: int) -> None:
-        super().__init__(now_us + timeout_us)
-        self.timeout_us = timeout_us  # drawn once per term, not per letter
-        self.heard_us = 0
-        self.verified = 0
-        self.is_disk_checked = False  # the log has all that this leader knows the disk to have held
-        self.chores_us = 0  # from when on a heartbeat also brings chores
+    def __init__(self, now_us: int, election_timeout_us: int) -> None:
+        super().__init__(now_us + election_timeout_us)
+        self._election_timeout_us = election_timeout_us
+        self.last_contact_us = 0
+        self.verified_index = 0
+        self.passed_rollback_check = False
+        self.next_maintenance_us = 0
 
-    def follow(self, peer: Peer, now_us: int) -> None:
-        """`peer` is the leader of this term and was heard just now."""
-        assert self.leader is None or self.leader.name == peer.name, (self.leader, peer)
-        self.leader, self.heard_us, self.deadline = peer, now_us, now_us + self.timeout_us
+    def follow(self, leader: Peer, now_us: int) -> None:
+        """Record a message from the leader of this term, and restart the election timer."""
+        assert self.leader is None or self.leader.name == leader.name, (self.leader, leader)
+        self.leader = leader
+        self.last_contact_us = now_us
+        self.deadline = now_us + self._election_timeout_us
+
+    def record_heartbeat(self, leader: Peer, heartbeat_round: int, now_us: int) -> None:
+        """Like `follow`, but also remember the heartbeat's round."""
+        self.follow(leader, now_us)
+        self.round = heartbeat_round
+
+    def pass_rollback_check(self) -> None:
+        """Record that the leader's information shows no sign of lost entries."""
+        self.passed_rollback_check = True
+
+    def confirm_match(self, index: int) -> None:
+        """Record that the log matches the leader's log through `index`."""
+        self.verified_index = max(self.verified_index, index)
+
+    def defer_maintenance(self, until_us: int) -> None:
+        """Keep heartbeats from triggering periodic work before the given time."""
+        self.next_maintenance_us = until_us
 
 
 class Campaign(Role):
-    """The votes of one election: name → disk. If a name answers with another disk, that disk has
-    replaced the first. This happens only before FORMED; afterwards letters from other disks are not
-    accepted."""
+    """The base class of the roles that collect votes.
+
+    Attributes:
+        votes: The disk id (the id of the data directory) of each supporter, by name. During
+            bootstrap a node may be wiped and vote again; the new disk id then replaces the old.
+    """
 
     def __init__(self, deadline: int) -> None:
         super().__init__(deadline)
         self.votes: dict[str, int] = {}
 
-    def count(self, config: Configuration, peer: Peer, granted: bool) -> bool:
-        """Count an answer. Returns whether the election is won."""
-        if granted and config.is_voter(peer.name, peer.disk_id):
-            self.votes[peer.name] = peer.disk_id
+    def record_vote(self, config: Configuration, voter: Peer, *, granted: bool) -> bool:
+        """Count a response, and return whether this node now has enough votes."""
+        if granted and config.is_voter(voter.name, voter.disk_id):
+            self.votes[voter.name] = voter.disk_id
         return len(self.votes) >= config.votes_needed
 
 
 class PreCandidate(Campaign):
-    """Asks for pre-votes. It has not voted for itself, so it may still vote for another node."""
+    """Collects pre-votes. It has not voted for itself, so it may still vote for another node."""
 
 
 class Candidate(Campaign):
-    """Asks for votes. Its own vote is sealed too, so it counts only once it is on disk."""
+    """Collects votes. Its own vote counts only once that vote is on disk.
 
-    def __init__(self, deadline: int, request: RequestVote, again_us: int) -> None:
+    Attributes:
+        request: The vote request of this election.
+        resend_at_us: When to repeat the request; see `election.resend_vote_requests`.
+    """
+
+    def __init__(self, deadline: int, request: RequestVote, resend_at_us: int) -> None:
         super().__init__(deadline)
-        # see `election.ask_again`
         self.request = request
-        self.again_us = again_us
+        self.resend_at_us = resend_at_us
+
+    def schedule_resend(self, at_us: int) -> None:
+        """Schedule the next repetition of the vote request."""
+        self.resend_at_us = at_us
+
+
+class _SentHeartbeat(NamedTuple):
+    round: int
+    sent_us: int
+
+
+@dataclass(slots=True)
+class _UncommittedEntry:
+    index: int
+    appended_us: int
 
 
 class Leader(Role):
+    """The state of a leader.
+
+    Attributes:
+        first_index: The index of the first entry of this term.
+        progress: The replication state of every member that has joined, by name.
+        own_progress: The leader's own element of `progress`, or None if the latest configuration
+            removes the leader.
+        followers: All members other than the leader, including learners.
+        voters: All voters, including the leader if it is one.
+        follower_acks_needed: How many other voters the leader needs for a majority.
+        quorum_disk_pressure: The disk pressure of the other voters in the majority with the most
+            free space. So one full disk out of three does not stop writes.
+    """
+
     def __init__(
-        self, me: Peer, first: int, now_us: int, tick: int, durable: int, step_us: int
+        self,
+        *,
+        me: Peer,
+        timing: Timing,
+        now_us: int,
+        first_index: int,
+        cluster_time_ms: int,
+        durable_index: int,
     ) -> None:
         super().__init__(now_us)
         self.leader = me
-        self.first = first  # of its own term; entries before it do not commit by counting (§5.4.2)
-        self._clock_ms = float(tick)
-        self._clock_us = now_us
-        self._clock_step_us = step_us
+        self.first_index = first_index
+        self._me = me
+        self._timing = timing
 
-        # The members; see `leader.follow_configuration`.
-        self.progress: dict[str, Progress] = {}  # of every member that has a disk
-        self.own: Progress | None = None  # None: the newest configuration removes this disk
-        self.others: list[Progress] = []
+        self.progress: dict[str, Progress] = {}
+        self.own_progress: Progress | None = None
+        self.followers: list[Progress] = []
         self.voters: list[Progress] = []
-        self.others_needed = 0  # so many other voters are a majority with this node
-        self.others_space = 0  # see `space_of_others`
-        self.followed_until_us = 0  # until then, the majority was heard recently enough
+        self.follower_acks_needed = 0
+        self.quorum_disk_pressure: int = DiskPressure.NONE
 
-        # See `replication`.
-        self.beats: deque[tuple[int, int]] = deque(
-            maxlen=HEARTBEAT_HISTORY_LENGTH
-        )  # (round, when it began)
-        self.race_index = first  # until this entry is committed, all members get entries at once
-        self.released = first  # every member may get the entries through this one
-        self.release_us = NEVER_US  # when members get what is held back
-        self.uncommitted: deque[tuple[int, int]] = deque()  # (index, since us), for the metrics
+        self.send_schedule = SendSchedule(first_index)
+        self.reads = ReadIndexQueue()
+        self.transfer = LeadershipTransfer()
+        self.health_timers = LocalHealthTimers(durable_index, now_us)
+        self.clock = ClusterClock(cluster_time_ms, now_us, max_step_us=timing.election_us_min)
+        self.lease_timer = LeaseTimer(now_us)
 
-        # See `reads`. The batches that wait, oldest first: (round, index, who asked, batch).
-        self.reads: deque[tuple[int, int, Destination, int]] = deque()
-        self.confirmed = 0  # the latest round that a majority has answered
+        self._quorum_active_until_us = 0
+        self._heartbeats: deque[_SentHeartbeat] = deque(maxlen=HEARTBEAT_HISTORY_LENGTH)
+        self._uncommitted: deque[_UncommittedEntry] = deque()
+        self._last_compaction: tuple[bytes, ...] = ()
 
-        # See `transfer`.
-        self.transferee = ""  # the next leader, during a transfer; no proposals are taken meanwhile
-        self.transferee_told = False
-        self.transfer_until_us = 0
-        self.stall_retry_us = 0  # a stalled leader begins no transfer before this time
-        self.disk_low_us = 0  # since when its own disk has been low; 0: it is not
-        # when state.db last made progress
-        self.durable = durable
-        self.durable_us = now_us
+    # -- Members ---------------------------------------------------------------------------------
+    def track_members(self, config: Configuration, progress: dict[str, Progress]) -> None:
+        """Switch to a new configuration, given the progress of each member that has joined."""
+        me = self._me
+        self.voters = [progress[name] for name in config.voters]
+        self.progress = progress
+        self.own_progress = progress[me.name] if config.is_member(me.name, me.disk_id) else None
+        self.followers = [member for member in progress.values() if member.name != me.name]
+        self.follower_acks_needed = majority(len(self.voters))
+        if config.is_voter(me.name, me.disk_id):
+            self.follower_acks_needed -= 1
+        self.update_quorum_disk_pressure()
 
-        # What it has appended for the state machine. These entries may be lost with the
-        # leadership; then the next leader appends them again.
-        self.ticked = 0  # the index of its last TICK
-        self.grace_us = now_us + EXPIRY_GRACE_US  # nothing expires before this time
-        self.compaction: tuple[bytes, ...] = ()
-
-    def progress_of(self, peer: Peer) -> Progress | None:
-        """The member's progress, or None if this is not the member's disk."""
+    def find_progress(self, peer: Peer) -> Progress | None:
+        """Return a sender's progress, or None if its name and disk id are not a member's."""
         progress = self.progress.get(peer.name)
-        return progress if progress and progress.member_disk in (UNKNOWN, peer.disk_id) else None
+        if progress is not None and progress.disk_id in (UNKNOWN, peer.disk_id):
+            return progress
+        return None
 
-    def note_clients(self, now_us: int, peer: Peer, index: int) -> None:
-        """Clients of this member wait until it has applied `index`. More will follow, so it gets
-        entries at once for a second."""
-        progress = self.progress.get(peer.name)
+    def update_quorum_disk_pressure(self) -> None:
+        """Recompute `quorum_disk_pressure` from what the voters have reported."""
+        pressures = sorted(
+            voter.status.disk_pressure for voter in self.voters if voter is not self.own_progress
+        )
+        best_pressures = pressures[: self.follower_acks_needed]
+        self.quorum_disk_pressure = max(best_pressures, default=DiskPressure.NONE)
+
+    def has_lost_quorum(self, now_us: int) -> bool:
+        """Return whether no majority has responded recently (CheckQuorum, thesis §6.2).
+
+        Such a leader steps down, so that clients do not keep waiting for it.
+        """
+        if now_us <= self._quorum_active_until_us:
+            return False
+        if self.own_progress is not None:
+            self.own_progress.record_contact(now_us)
+        contact_us = majority_value(voter.last_contact_us for voter in self.voters)
+        self._quorum_active_until_us = contact_us + self._timing.step_down_us
+        return now_us > self._quorum_active_until_us
+
+    # -- Heartbeats and forwarded requests -------------------------------------------------------
+    def start_round(self) -> None:
+        """Start a new heartbeat round, which the leader itself acknowledges at once."""
+        self.round += 1
+        if self.own_progress is not None:
+            self.own_progress.record_heartbeat_ack(self.round)
+
+    def record_periodic_heartbeat(self, now_us: int) -> None:
+        """Record that the current round goes to every member, and schedule the next such round."""
+        self._heartbeats.append(_SentHeartbeat(self.round, now_us))
+        self.deadline = now_us + self._timing.heartbeat_us
+
+    def record_forwarded_request(self, sender: Peer, awaited_index: int, now_us: int) -> None:
+        """Prioritize a member whose clients are waiting for it to apply `awaited_index`."""
+        progress = self.progress.get(sender.name)
         if progress is not None:
-            progress.awaited = max(progress.awaited, index)
-            progress.clients_until_us = now_us + SECOND
+            progress.prioritize_for_clients(awaited_index, now_us)
 
-    def tick(self, now_us: int) -> int:
-        """Cluster time in ms. It continues from the log's last tick by this node's monotonic clock.
-        One turn adds at most one election timeout, so that sessions do not expire because of an
-        outage."""
-        passed = min(now_us - self._clock_us, self._clock_step_us)
-        self._clock_us = now_us
-        self._clock_ms += max(passed, 0) / MS
-        return int(self._clock_ms)
+    def request_age_us(self, now_us: int, sender_round: int) -> int:
+        """Estimate the minimum age of a forwarded request, without comparing two nodes' clocks.
 
-    def space_of_others(self) -> int:
-        """How full the disks of the best voters are that make a majority with the leader. So one
-        full disk of three does not stop the others."""
-        spaces = sorted(p.space for p in self.voters if p is not self.own)
-        return spaces[self.others_needed - 1] if self.others_needed else 0
-
-    def age_us(self, now_us: int, last_heard: int) -> int:
-        """The minimum age of a letter whose sender had last heard the round `last_heard`. (A letter
-        may have waited in a queue for long, because this node was stopped.)"""
+        A request can wait in a queue for a long time, for example while the leader is paused. Its
+        sender had not seen any heartbeat after `sender_round`, so the request is about as old as
+        the next heartbeat. Only periodic heartbeats count, because others do not go to everyone.
+        """
         age_us = 0
-        for round_, began_us in reversed(self.beats):  # other rounds do not go to every member
-            if round_ <= last_heard:
+        for heartbeat in reversed(self._heartbeats):
+            if heartbeat.round <= sender_round:
                 break
-            age_us = now_us - began_us
+            age_us = now_us - heartbeat.sent_us
         return age_us
+
+    # -- Entries ---------------------------------------------------------------------------------
+    def record_append(self, index: int, now_us: int) -> None:
+        """Start measuring the commit latency of a new entry."""
+        self._uncommitted.append(_UncommittedEntry(index, now_us))
+
+    def record_commit(self, index: int, now_us: int, latency: Histogram) -> None:
+        """Record the latency of the entries through `index`, and which members committed them."""
+        while self._uncommitted and self._uncommitted[0].index <= index:
+            latency.add(now_us - self._uncommitted.popleft().appended_us)
+        if index >= self.send_schedule.race_index:
+            for progress in self.followers:
+                progress.update_write_priority(index)
+
+    def claim_compaction(self, requests: tuple[bytes, ...]) -> bool:
+        """Return True once for each new automatic compaction that the state machine requests."""
+        is_new = requests != self._last_compaction
+        self._last_compaction = requests
+        return is_new and bool(requests)

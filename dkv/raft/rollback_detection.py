@@ -1,13 +1,17 @@
-"""Finds disks that were put back to an earlier state. Every member remembers what each has held.
+"""Detects a member whose disk was rolled back, for example by restoring a VM snapshot.
 
-For each disk this is the highest index that was both committed and acknowledged by it. Such an
-entry is never truncated, so a log that ends before it has lost it. (An entry that was only
-acknowledged proves nothing, because a later term may replace it.) The numbers spread like this:
+Raft assumes that a node never forgets what it has acknowledged. To check this, every member
+remembers, for each disk id (the random id of a data directory), the highest index that is both
+committed and acknowledged by that disk. A committed entry is never truncated, so a log that ends
+before this index has lost data. An uncommitted entry proves nothing, because a later leader may
+replace it.
 
-    a leader learns them from acknowledgements, and sends them with its regular heartbeats
-    each member saves them in its watermark file, together with writes that happen anyway
-    candidates and voters tell each other, so no majority in which one member remembers can elect a
-    leader with the help of a disk that was put back
+The indexes spread as follows:
+
+- The leader derives them from acknowledgements, and includes them in periodic heartbeats.
+- Every member stores them on disk, along with writes that happen anyway.
+- Candidates and voters exchange them. So a rolled-back node cannot help to elect a leader as long
+  as one member of the electing majority remembers its index.
 """
 
 from collections.abc import Iterable
@@ -17,24 +21,26 @@ from dkv.raft.configuration import Configuration
 
 
 class AcknowledgedIndexes:
-    def __init__(self, known: Iterable[DiskAck] = ()) -> None:
-        self._known = dict(known)
+    """The highest committed index that each member's disk is known to have acknowledged."""
 
-    def of(self, disk: int) -> int:
-        """The index that this disk must hold; 0 if nothing is known."""
-        return self._known.get(disk, 0)
+    def __init__(self, acks: Iterable[DiskAck] = ()) -> None:
+        self._index_by_disk_id: dict[int, int] = dict(acks)
 
-    def learn(self, held: Iterable[DiskAck], config: Configuration) -> None:
-        """Take what another member knows, for members' disks only. The numbers only grow: a lower
-        one is merely older."""
-        disks = {disk for _name, disk in config.members if disk}
-        for disk, index in held:
-            if disk in disks and index > self.of(disk):
-                self._known[disk] = index
+    def get(self, disk_id: int) -> int:
+        """Return the index that this disk must contain, or 0 if nothing is known."""
+        return self._index_by_disk_id.get(disk_id, 0)
 
-    def of_members(self, config: Configuration) -> tuple[DiskAck, ...]:
-        """What this node knows of the members' disks, to be sent and saved."""
-        known = self._known
+    def merge(self, acks: Iterable[DiskAck], config: Configuration) -> None:
+        """Keep the highest index for each disk. Disks that are not in `config` are ignored."""
+        member_disk_ids = {record.disk_id for record in config.records if record.disk_id}
+        for disk_id, index in acks:
+            if disk_id in member_disk_ids and index > self.get(disk_id):
+                self._index_by_disk_id[disk_id] = index
+
+    def for_members(self, config: Configuration) -> tuple[DiskAck, ...]:
+        """Return the known indexes of the members of `config`."""
         return tuple(
-            [DiskAck(disk, known[disk]) for _name, disk in config.members if known.get(disk)]
+            DiskAck(record.disk_id, index)
+            for record in config.records
+            if (index := self.get(record.disk_id))
         )

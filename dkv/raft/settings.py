@@ -1,4 +1,4 @@
-"""What Raft is told at its start and never changes."""
+"""The Raft settings, which are fixed for the lifetime of a process."""
 
 from typing import NamedTuple
 
@@ -8,22 +8,33 @@ from dkv.release import CURRENT_RELEASE, Release
 
 
 class RaftSettings(NamedTuple):
-    """The defaults are those of a real node. Tests choose others."""
+    """The settings of one node. The defaults are the production values.
+
+    Attributes:
+        timing: The heartbeat interval and the timeouts.
+        retention: How much of the log to keep. None keeps every entry.
+        release: The version and feature level of this software; see `dkv.release`.
+        max_append_bytes: The size limit for the entries in one AppendEntries. A larger entry is
+            sent on its own.
+        max_feature_level: The operator's cap on the cluster's feature level, which keeps a
+            downgrade possible.
+        bootstraps_alone: Whether this node would bootstrap a single-node cluster if it started
+            with an empty data directory.
+    """
 
     timing: Timing = Timing()
-    retention: LogRetention | None = RETENTION  # None: the log keeps every entry
+    retention: LogRetention | None = RETENTION
     release: Release = CURRENT_RELEASE
-    max_append_bytes: int = (
-        MAX_APPEND_BYTES  # of the entries in one Append; a larger entry has its own
-    )
-    max_feature_level: int | None = (
-        None  # the operator holds the cluster's feature level at this one
-    )
-    bootstraps_alone: bool = False  # with an empty data directory, it would form a cluster of one
+    max_append_bytes: int = MAX_APPEND_BYTES
+    max_feature_level: int | None = None
+    bootstraps_alone: bool = False
 
     @property
     def advertised_release(self) -> Release:
-        """The release as this node states it to a leader, which raises the cluster's level no
-        higher. The node can still read and apply everything up to the level of `release`."""
+        """The release that this node reports to the leader, capped at `max_feature_level`.
+
+        The leader does not raise the cluster's feature level above the advertised level. The node
+        can still read and apply everything up to the level of `release`.
+        """
         level, version = self.release
         return Release(min(level, self.max_feature_level or level), version)

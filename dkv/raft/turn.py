@@ -1,125 +1,136 @@
-"""What Raft does in a turn, after all letters have been received: the chores, then `end`.
+"""What Raft does after it has handled a batch of messages: maintenance, then sending.
 
-Chores are what only time or a rare event brings. They are due at the role's deadline, with the
-regular heartbeats, after any letter that is not ordinary, and in every turn while Raft is not
-steady. So none waits longer than a heartbeat.
+A turn is the handling of one batch. Maintenance covers timeouts, heartbeats, lease expiry,
+automatic membership changes and log trimming. To keep reads and writes cheap, most turns skip it.
+Maintenance runs:
+
+- at the role's deadline and with periodic heartbeats, so no work waits longer than a heartbeat;
+- after `Raft.request_maintenance`, which every uncommon message triggers;
+- in every turn until the node has reached a steady state.
 """
 
 from dkv.messages.address import Local
-from dkv.messages.entries import WINDOW_BYTES, EntryKind, pack_batch
+from dkv.messages.entries import WINDOW_BYTES
 from dkv.messages.messages import LogLine
 from dkv.raft import (
     bootstrap,
     election,
-    leader,
-    lease_timer,
     log_retention,
-    membership_rules,
+    membership,
+    proposals,
     replication,
     transfer,
 )
 from dkv.raft.core import Raft
-from dkv.raft.roles import Candidate, Follower, Leader
+from dkv.raft.roles import Candidate, Leader
 
 
-def begin(raft: Raft) -> None:
-    """Before the first turn: follow no leader, and wait for an election timeout."""
-    raft.role = Follower(raft.now.us, raft.draw_timeout())
+def finish(raft: Raft) -> int:
+    """Replicate and persist new entries, and pass committed entries to the state machine.
 
+    Afterwards the outbox contains all messages of this turn.
 
-def end(raft: Raft) -> int:
-    """Send and write what is new, and pass on what is committed. `raft.out` then has all that must
-    be sent. Returns when the next turn must begin even if nothing arrives (monotonic us)."""
+    Returns:
+        When the next turn must run even if no message arrives, in monotonic microseconds.
+    """
     role = raft.role
-    deadline = min(role.deadline, raft.leaving_us or role.deadline)
-    if type(role) is Leader:
+    deadline = role.deadline
+    if raft.exit_at_us:
+        deadline = min(deadline, raft.exit_at_us)
+    if isinstance(role, Leader):
         replication.replicate(raft, role)
-        deadline = min(deadline, role.release_us)
-    elif type(role) is Candidate:
-        deadline = min(deadline, role.again_us)
-    if raft.writes.unwritten:
-        raft.write()
-    ready = min(raft.commit_index, raft.persisted_index)
-    if raft.state_machine.dispatched_index < ready:
-        raft.state_machine.hand_over(raft.tail, raft.log_size, ready, raft.outbox)
+        deadline = min(deadline, role.send_schedule.flush_deadline_us)
+    elif isinstance(role, Candidate):
+        deadline = min(deadline, role.resend_at_us)
+
+    if raft.log_writer.unwritten:
+        raft.persist()
+    ready_index = raft.applicable_index
+    if raft.state_machine.dispatched_index < ready_index:
+        raft.state_machine.dispatch(raft.tail, raft.log_size, ready_index, raft.outbox)
     if raft.tail.bytes > WINDOW_BYTES:
-        raft.tail.shed(WINDOW_BYTES, ready)  # the log has them
+        # Committed, persisted entries can be read back from disk if they are needed again.
+        raft.tail.evict(WINDOW_BYTES, ready_index)
     return deadline
 
 
-def do_chores(raft: Raft) -> None:
-    """Do the chores, and find out whether Raft is steady: a leader is known and stays; an entry of
-    its term and the configuration are committed; the cluster is open, at the level on offer."""
+def run_maintenance(raft: Raft) -> None:
+    """Handle expired timers, and do the other work that most turns skip.
+
+    Raises:
+        EvictedError: This node was removed from the cluster.
+    """
     role = raft.role
     if isinstance(role, Leader):
-        _lead(raft, role)
+        _run_leader_maintenance(raft, role)
     elif raft.now.us >= role.deadline:
         election.pre_campaign(raft)
-    elif isinstance(role, Candidate) and raft.now.us >= role.again_us:
-        election.ask_again(raft, role)
-    membership_rules.end_if_removed(raft)
-    if (
-        raft.term,
-        raft.voted_for,
-    ) != raft.writes.hard_state:  # no other Write of this turn saved them
-        raft.write()
+    elif isinstance(role, Candidate) and raft.now.us >= role.resend_at_us:
+        election.resend_vote_requests(raft, role)
+    membership.exit_if_removed(raft)
+    raft.persist_hard_state()
     log_retention.trim(raft)
+    raft.finish_maintenance(repeat=not _is_steady_state(raft))
+
+
+def _is_steady_state(raft: Raft) -> bool:
+    """Return whether no election, catch-up, bootstrap, reconfiguration or upgrade is pending."""
     config = raft.config
-    raft.is_steady = (
+    return (
         raft.role.leader is not None
-        and not (transfer.is_under_way(raft) or raft.leaving_us)
+        and not transfer.is_in_progress(raft)
+        and not raft.exit_at_us
         and raft.has_caught_up
-        and 0 < config.opened_index <= config.index <= raft.commit_index
+        and 0 < config.bootstrapped_index <= config.index <= raft.commit_index
         and config.feature_level >= raft.settings.advertised_release.level
     )
 
 
-def _lead(raft: Raft, lead: Leader) -> None:
-    """The chores of a leader."""
-    for progress in lead.others:
-        progress.peer = raft.peer(progress.name)
-    if _must_step_down(raft, lead):
-        election.become_follower(raft, raft.term)
+def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
+    for progress in leader.followers:
+        progress.update_peer(raft.peer(progress.name))
+    if _must_step_down(raft, leader):
+        raft.become_follower(raft.term)
         return
-    if raft.now.us >= lead.deadline:
-        replication.beat(raft, lead)
-        transfer.give_way(raft, lead)
-        transfer.hand_over_if_stalled(raft, lead)
-    bootstrap.open_when_all_have_formed(raft, lead)
-    membership_rules.make_due_change(raft, lead)
-    if raft.commit_index >= lead.first:
-        if leader.refusal(raft, lead, grows=False) is None:
-            lease_timer.expire(raft, lead)
-            _propose_compaction(raft, lead)
-        else:
-            lease_timer.postpone(raft, lead)
-    # A leader leaves once its removal is committed (thesis §4.2.2). One whose promotion is not
-    # committed yet must stay to commit it.
-    settled = raft.config_history.committed
-    me = (raft.name, raft.disk_id)
-    if settled.is_formed and not settled.is_voter(*me) and not raft.config.is_voter(*me):
-        transfer.abdicate(raft, lead)
-        election.become_follower(raft, raft.term)
-    elif lead.transferee:
-        transfer.go_on(raft, lead)
+    if raft.now.us >= leader.deadline:
+        replication.broadcast_heartbeat(raft, leader)
+        transfer.hand_over_if_disk_low(raft, leader)
+        transfer.hand_over_if_stalled(raft, leader)
+    bootstrap.maybe_complete(raft, leader)
+    membership.propose_automatic_change(raft, leader)
+    proposals.propose_housekeeping(raft, leader)
+    if _is_no_longer_voter(raft):
+        transfer.hand_over_after_removal(raft, leader)
+        raft.become_follower(raft.term)
+    elif leader.transfer.target:
+        transfer.advance(raft, leader)
 
 
-def _must_step_down(raft: Raft, lead: Leader) -> bool:
-    if leader.has_lost_its_majority(raft, lead):
+def _is_no_longer_voter(raft: Raft) -> bool:
+    """Return whether this node votes in neither the committed nor the latest configuration.
+
+    A removed leader stays until its removal is committed (thesis §4.2.2). Likewise, a leader whose
+    own promotion is not committed yet must stay to commit it.
+    """
+    committed_config = raft.config_history.committed
+    return (
+        committed_config.is_formed
+        and not committed_config.is_voter(raft.name, raft.disk_id)
+        and not raft.config.is_voter(raft.name, raft.disk_id)
+    )
+
+
+def _must_step_down(raft: Raft, leader: Leader) -> bool:
+    """Return whether the leader has lost its quorum or has a stalled disk, and record which."""
+    if leader.has_lost_quorum(raft.now.us):
         raft.counters.add("step_downs_majority_silent")
         return True
-    if leader.has_stalled(raft):
+    if raft.log_writer.oldest_write_age_us(raft.now.us) > raft.timing.stall_us:
         raft.counters.add("step_downs_disk_stalled")
-        message = "this node no longer leads, because its disk has taken seconds for a write"
-        message += ": look for other work on that disk, or for its failure"
+        message = (
+            "this node no longer leads, because its disk has taken seconds for a write: "
+            "look for other work on that disk, or for its failure"
+        )
         raft.send(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", message))
         return True
     return False
-
-
-def _propose_compaction(raft: Raft, lead: Leader) -> None:
-    """Append, once, what the state machine's retention policy asks for."""
-    if raft.state_machine.proposed_compaction != lead.compaction:
-        lead.compaction = raft.state_machine.proposed_compaction
-        if lead.compaction:  # without an origin: no client waits
-            leader.append(raft, lead, EntryKind.COMMANDS, pack_batch("", 0, 0, lead.compaction))

@@ -14,7 +14,7 @@ from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import AdminCall, AdminResponse, PeerList
+from dkv.messages.messages import AdminCall, AdminResponse, MemberAddress, PeerList
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import assemble
 from tests.support import next_release
@@ -66,7 +66,7 @@ class Members:
         keys = {n: self.nodes[n].key for n in self.names} | {name: key_of(name, certificate)}
         texts = {n: self.nodes[n].certificate for n in self.names}
         texts[name] = certificate_of(name, certificate)
-        members = tuple((n, f"{n}:2380", key, f"{n}:3000") for n, key in keys.items())
+        members = tuple(MemberAddress(n, f"{n}:2380", key, f"{n}:3000") for n, key in keys.items())
         peer_list = PeerList(members, certificates=tuple(texts.items()))
         plan = next(iter(self.nodes.values())).plan
         plan = changed(

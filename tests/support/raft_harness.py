@@ -19,6 +19,7 @@ from dkv.messages.messages import (
 from dkv.raft import handlers, turn
 from dkv.raft.configuration import Configuration, MemberRecord, initial_configuration
 from dkv.raft.core import Raft, RecoveredState
+from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 
@@ -97,7 +98,7 @@ class RaftHarness:
         self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
         self.counters = self.raft.counters
         self.raft.peers = {"n2": N2, "n3": N3}  # as the peer filter remembers them
-        turn.begin(self.raft)
+        self.raft.start()
         self.end()
 
     def take(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
@@ -107,20 +108,18 @@ class RaftHarness:
         return self.end()
 
     def end(self) -> list[tuple[Any, Any]]:
-        if not self.raft.is_steady or self.raft.now.us >= self.raft.role.deadline:
-            turn.do_chores(self.raft)
-        turn.end(self.raft)
-        out = self.raft.outbox
-        self.raft.outbox = []
-        return out
+        if self.raft.needs_maintenance or self.raft.now.us >= self.raft.role.deadline:
+            turn.run_maintenance(self.raft)
+        turn.finish(self.raft)
+        return self.raft.take_outbox()
 
     def wait(self, us: int) -> list[tuple[Any, Any]]:
-        self.raft.now = Instant(self.raft.now.us + us, 0)
+        self.raft.start_turn(Instant(self.raft.now.us + us, 0))
         return self.end()
 
     def save(self) -> list[tuple[Any, Any]]:
         """Let the log acknowledge every `Write` so far."""
-        return self.take(N1, Persisted(self.raft.writes.number))
+        return self.take(N1, Persisted(self.raft.log_writer.sequence))
 
     def append(
         self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0
@@ -152,8 +151,9 @@ def to(peer: Any, out: list[tuple[Any, Any]]) -> list[Any]:
 
 
 def writes(out: list[tuple[Any, Any]]) -> list[Persist]:
-    return [msg for msg in to(Local.LOG, out) if isinstance(msg, Persist)]
+    return [msg.persist for msg in to(Local.LOG, out) if isinstance(msg, WriteRequest)]
 
 
 def sealed(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-    return [pair for write in writes(out) for pair in write.send_after_sync]
+    requests = [msg for msg in to(Local.LOG, out) if isinstance(msg, WriteRequest)]
+    return [pair for write in requests for pair in write.send_after_sync]

@@ -131,8 +131,8 @@ def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
         return False
     book = node.address_book
     config = node.raft.config
-    is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
-    disk = node.actors.disk_id  # not `book.is_new`, whose bugs the thief shall find
+    is_in_use = stolen.name in book.names(config) and book.lookup_key(stolen.name) == stolen.key
+    disk = node.actors.disk_id  # not `book.is_bootstrapping`, whose bugs the thief shall find
     is_known = config.is_member(node.name, disk) or config.has_removed(disk)
     return bool(is_in_use and not (config.is_formed and is_known))
 

@@ -140,7 +140,7 @@ class Node:
 
     @property
     def address_book(self) -> Any:
-        return self.actors.consensus._book  # type: ignore[union-attr]
+        return self.actors.consensus._address_book  # type: ignore[union-attr]
 
     @property
     def state(self) -> Any:

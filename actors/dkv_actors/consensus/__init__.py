@@ -1,0 +1,1 @@
+"""The consensus actor, which runs Raft and cluster management."""

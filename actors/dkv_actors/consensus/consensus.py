@@ -1,7 +1,7 @@
-"""The consensus actor: puts Raft (dkv/raft) together with what surrounds it (dkv/cluster).
+"""The consensus actor, which connects Raft (`dkv.raft`) with cluster management (`dkv.cluster`).
 
-It also packs the frames to other nodes, seals letters into Writes for the log, tells the event loop
-the addresses and keys of the members, and reports facts for `status`.
+The actor authenticates incoming frames, drives Raft, and encodes Raft's messages to other nodes.
+It also keeps the event loop informed of the members' addresses and keys.
 """
 
 from typing import Any
@@ -13,10 +13,11 @@ from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
 from dkv.cluster.announcer import Announcer
 from dkv.cluster.catch_up import CatchUp
+from dkv.cluster.identity import ClusterIdentity
 from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.cluster.leader_notifier import LeaderNotifier
-from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
-from dkv.cluster.state_hashes import HashComparison
+from dkv.cluster.peer_filter import PeerFilter
+from dkv.cluster.state_hashes import StateHashChecker
 from dkv.messages.address import Instant, Local, Outbox, Peer, PeerConnection
 from dkv.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
 from dkv.messages.messages import (
@@ -28,6 +29,7 @@ from dkv.messages.messages import (
     Envelope,
     FromPeer,
     LogLine,
+    Message,
     OutgoingFrame,
     PeerList,
     Persist,
@@ -38,16 +40,20 @@ from dkv.messages.messages import (
 )
 from dkv.raft import handlers, transfer, turn
 from dkv.raft.configuration import Configuration
-from dkv.raft.core import Raft, Reconfigured
+from dkv.raft.core import ConfigChangeEvent, Raft
+from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 
-NON_RAFT_MESSAGES: frozenset[type] = frozenset(
-    (AccessChanged, AdminCall, AdminResponse, StateHashed, PeerList, Stop)
+NON_RAFT_MESSAGES = frozenset(
+    {AccessChanged, AdminCall, AdminResponse, StateHashed, PeerList, Stop}
 )
+
+# To bound the size of a frame, it contains at most one of these messages.
+_LARGE_MESSAGES = frozenset({AppendEntries, Propose, Chunk})
 
 
 class Consensus:
-    """The actor. See `dkv_actors.actor.Actor` for `deadline`, `handle` and `facts`."""
+    """The consensus actor. It implements `dkv_actors.actor.Actor`."""
 
     name = Local.CONSENSUS
 
@@ -56,183 +62,237 @@ class Consensus:
         raft: Raft,
         identity: ClusterIdentity,
         peer_list: PeerList,
-        serial_of: SerialReader = no_serial,
-        joined: Configuration | None = None,
+        read_serial: SerialReader = no_serial,
+        join_config: Configuration | None = None,
     ) -> None:
-        self._raft = raft
+        """Create the actor. Raft starts with the first call to `handle`.
+
+        Args:
+            raft: The Raft state that was recovered from disk.
+            identity: The cluster that this node belongs to.
+            peer_list: The addresses, keys and certificates from this node's settings.
+            read_serial: Reads a certificate's serial number.
+            join_config: The configuration that the leader returned when this node joined, if any.
+        """
+        self.deadline = 0
         self.counters = raft.counters
         self.append_latency = raft.append_latency
         self.commit_latency = raft.commit_latency
-        book = AddressBook(raft.name, raft.disk_id, raft.config, peer_list, serial_of, joined)
-        self._book = book
-        raft.describe = book.describe
-        self._peer_filter = PeerFilter(raft, book, identity)
-        self._hashes = HashComparison(raft)
-        self._admin = Admin(raft, book, self._hashes)
-        self._announcer = Announcer(raft, book, self._admin)
-        self._news = LeaderNotifier(raft, self._peer_filter.heard_us)
+
+        self._raft = raft
+        self._address_book = AddressBook(
+            raft.name, raft.disk_id, raft.config, peer_list, read_serial, join_config
+        )
+        self._peer_filter = PeerFilter(raft, self._address_book, identity)
+        self._hash_checker = StateHashChecker(raft)
+        self._admin = Admin(raft, self._address_book, self._hash_checker)
+        self._announcer = Announcer(raft, self._address_book, self._admin)
+        self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
         self._catch_up = CatchUp(raft)
-        self._roster = PeerList(())  # as it was last sent
-        self._roster_source: tuple[Any, ...] | None = None  # from what that one was made
-        self._stopping_us = 0  # after a Stop: until when leadership may still be transferred
-        self._begun = False
-        self._routes: dict[
-            Peer, tuple[PeerConnection, Envelope]
-        ] = {}  # made once between two chores
-        self.deadline = 0
 
-    def handle(self, batch: list[Any], now: Instant) -> Outbox:
+        self._is_started = False
+        # During shutdown, leadership may be transferred until this time. Otherwise 0.
+        self._shutdown_deadline_us = 0
+        self._published_peer_list = PeerList(())
+        self._peer_list_cache_key: object = None
+        self._envelope_cache: dict[Peer, Envelope] = {}
+
+    def handle(self, batch: list[Message], now: Instant) -> Outbox:
+        """Handle a batch of messages and any expired timers.
+
+        Args:
+            batch: Messages from the local actors, and frames from other nodes. May be empty.
+            now: The current time.
+
+        Returns:
+            The messages and frames to send, in order.
+
+        Raises:
+            FatalError: This node must stop, for example because it was removed from the cluster.
+        """
         raft = self._raft
-        raft.now = now
-        out: Outbox = [] if self._begun else self._begin()
-        for msg in batch:
-            sender = raft.me
-            letters = [msg]
-            if type(msg) is FromPeer:  # one at a time: a frame may change who is a member
-                sender, letters = self._peer_filter.read(msg.key, msg.frame)
-            for admitted in letters:
-                if type(admitted) in NON_RAFT_MESSAGES:
-                    self._handle_beside_raft(sender, admitted)
-                else:
-                    handlers.receive(raft, sender, admitted)
-                if raft.events or self._admin.waiting:
-                    self._follow_raft()
-        if self._stopping_us:
-            if isinstance(raft.role, Leader):
-                transfer.hand_over(raft, raft.role)
-            else:  # it still votes, but must not win: its end would cost one more election
-                raft.role.deadline = self._stopping_us + raft.timing.election_us_min
-        if not raft.is_steady or now.us >= raft.role.deadline:
-            self._do_chores(out)
-        self.deadline = turn.end(raft)
-        if raft.outbox:
-            self._address(out)
-        if self._stopping_us:
-            # Until the successor leads, it may need this node's vote, perhaps a second time.
-            is_needed = transfer.is_under_way(raft) or raft.role.leader is None
-            if now.us < self._stopping_us and is_needed:
-                self.deadline = min(self.deadline, self._stopping_us)
-            else:
-                self._stopping_us = 0
-                out.append((Local.NODE, Stopped(self.name.value)))
-        return out
+        raft.start_turn(now)
+        outbox: Outbox = []
+        if not self._is_started:
+            self._start(outbox)
 
-    def _begin(self) -> Outbox:
-        self._begun, self._news.led_us = True, self._raft.now.us
-        turn.begin(self._raft)
+        for msg in batch:
+            if isinstance(msg, FromPeer):
+                # Frames are authenticated one by one, because each may change the member list.
+                sender, peer_messages = self._peer_filter.receive(msg.key, msg.frame)
+                for peer_message in peer_messages:
+                    self._dispatch(sender, peer_message)
+            else:
+                self._dispatch(raft.me, msg)
+
+        if self._shutdown_deadline_us:
+            self._give_up_leadership()
+        if raft.needs_maintenance or now.us >= raft.role.deadline:
+            self._run_maintenance(outbox)
+        self.deadline = turn.finish(raft)
+        if raft.outbox:
+            self._flush_raft_outbox(outbox)
+        if self._shutdown_deadline_us:
+            self._maybe_finish_shutdown(outbox)
+        return outbox
+
+    def _start(self, outbox: Outbox) -> None:
+        self._is_started = True
+        self._leader_notifier.start()
+        self._raft.start(self._address_book.lookup_initial_member)
         if warning := bootstrap_guard.own_warning(self._raft):
             self._raft.send(Local.EVENT_LOOP, LogLine("warning", "bootstrap", warning))
-        self._announcer.say_hello()
-        return self._update_roster()
+        self._announcer.broadcast_hello()
+        self._publish_peer_list(outbox)
 
-    def _handle_beside_raft(self, sender: Peer, msg: Any) -> None:
-        raft = self._raft
-        role = self._raft.role
-        if isinstance(msg, Stop):
-            patience_us = raft.timing.election_us_max if isinstance(role, Leader) else 0
-            self._stopping_us = raft.now.us + patience_us
-            return
-        raft.is_steady = False
-        if isinstance(msg, AdminCall):
-            self._admin.ask(sender, msg)
-        elif isinstance(msg, AdminResponse):
-            self._admin.return_answer(msg)
-        elif isinstance(msg, AccessChanged):
-            self._book.access = msg.access
-        elif isinstance(msg, StateHashed):
-            self._hashes.report(sender, msg)
+    def _dispatch(self, sender: Peer, msg: Message) -> None:
+        if type(msg) not in NON_RAFT_MESSAGES:
+            handlers.receive(self._raft, sender, msg)
+        elif isinstance(msg, Stop):
+            self._begin_shutdown()
         else:
-            self._reload_roster(msg)
+            self._handle_cluster_message(sender, msg)
+        if self._raft.events or self._admin.pending:
+            self._process_raft_events()
 
-    def _follow_raft(self) -> None:
-        """Bring what surrounds Raft up to date, before anything reads it."""
-        events = self._raft.events
-        self._raft.events = []
-        for event in events:
-            if isinstance(event, Reconfigured):
-                self._book.follow(event.before, event.now)
+    def _handle_cluster_message(self, sender: Peer, msg: Message) -> None:
+        self._raft.request_maintenance()
+        match msg:
+            case AdminCall():
+                self._admin.handle_call(sender, msg)
+            case AdminResponse():
+                self._admin.handle_response(msg)
+            case AccessChanged():
+                self._address_book.update_revocations(msg.access)
+            case StateHashed():
+                self._hash_checker.handle_report(sender, msg)
+            case PeerList():
+                self._reload_peer_list(msg)
+
+    def _process_raft_events(self) -> None:
+        """Bring the cluster components up to date with Raft, before the next message uses them."""
+        for event in self._raft.take_events():
+            if isinstance(event, ConfigChangeEvent):
+                self._address_book.apply_config_change(event.old_config, event.new_config)
             else:
-                if event.is_current:
-                    self._book.confirm()
-                self._hashes.repeat()
-        self._admin.answer_waiting()
+                if event.is_caught_up:
+                    self._address_book.clear_introductions()
+                self._hash_checker.on_heartbeat()
+        self._admin.poll()
 
-    def _do_chores(self, out: Outbox) -> None:
+    def _run_maintenance(self, outbox: Outbox) -> None:
+        """Do the periodic work of Raft and the cluster components; see `dkv.raft.turn`."""
         raft = self._raft
         if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
-            self._announcer.say_hello()  # no leader was heard for an election timeout
-        self._announcer.announce_move()
-        turn.do_chores(raft)
-        if raft.events or self._admin.waiting:
-            self._follow_raft()
-        self._news.tell_gateway()
+            # The election timer has expired. This node may have missed a membership change.
+            self._announcer.broadcast_hello()
+        self._announcer.maybe_update_own_record()
+        turn.run_maintenance(raft)
+        self._process_raft_events()
+        self._leader_notifier.update()
         self._catch_up.update()
-        self._routes.clear()
-        out.extend(self._update_roster())
+        self._envelope_cache.clear()
+        self._publish_peer_list(outbox)
 
-    # -- the roster ------------------------------------------------------------------------------
-    def _reload_roster(self, msg: PeerList) -> None:
-        """Take over the members' addresses and keys after the certificate files were read again."""
-        self._book.read_settings(msg, self._raft.config)
-        # Send the roster even if it is the same: it also makes the ports check their keys.
-        self._roster_source = None
-        self._roster = PeerList(())
-
-    def _update_roster(self) -> Outbox:
-        """The roster, if it has changed. It must go out before this turn's other letters: the event
-        loop needs the keys and addresses in it to send them."""
+    # -- Shutdown --------------------------------------------------------------------------------
+    def _begin_shutdown(self) -> None:
+        """Give a leader time to transfer its leadership. Any other node stops at once."""
         raft = self._raft
-        known = raft.config, self._book.newer, self._book.changes
-        if known == self._roster_source:
-            return []
-        self._roster_source = known
-        peer_list = self._book.peer_list(raft.config)
-        if peer_list == self._roster:
-            return []
-        self._roster = peer_list
-        links: Outbox = [(Local.EVENT_LOOP, peer_list)]
-        return links if peer_list.unconfirmed else [*links, (Local.GATEWAY, peer_list)]
+        timeout_us = raft.timing.election_us_max if isinstance(raft.role, Leader) else 0
+        self._shutdown_deadline_us = raft.now.us + timeout_us
 
-    # -- frames ----------------------------------------------------------------------------------
-    def _address(self, out: Outbox) -> None:
-        """Move Raft's letters to `out`. Those to other nodes are packed into frames, and those
-        inside Writes are sealed."""
-        posted = self._raft.outbox
-        self._raft.outbox = []
-        groups: dict[Peer, list[Any]] = {}
-        msg: Any  # Raft's Writes hold peers and letters, not yet names and frames
-        for to, msg in posted:
-            kind = type(msg)
-            if type(to) is Peer:
-                groups.setdefault(to, []).append(msg)
-                is_large = kind is AppendEntries or kind is Propose or kind is Chunk
-                if is_large or len(groups[to]) == MAX_MESSAGES_PER_FRAME:
-                    out.append(self._frame(to, groups.pop(to)))
-            elif kind is Persist and msg.send_after_sync:
-                sealed = []
-                for peer, promise in msg.send_after_sync:
-                    sealed.append(OutgoingFrame(peer.name, self._frame(peer, [promise])[1]))
-                out.append((to, replace(msg, send_after_sync=tuple(sealed))))
+    def _give_up_leadership(self) -> None:
+        raft = self._raft
+        if isinstance(raft.role, Leader):
+            transfer.hand_over_before_shutdown(raft, raft.role)
+        else:
+            # This node still votes, but must not win, or its exit would cause another election.
+            raft.role.reschedule_election(self._shutdown_deadline_us + raft.timing.election_us_min)
+
+    def _maybe_finish_shutdown(self, outbox: Outbox) -> None:
+        raft = self._raft
+        # Until the successor has won, it may need this node's vote, possibly more than once.
+        is_still_needed = transfer.is_in_progress(raft) or raft.role.leader is None
+        if is_still_needed and raft.now.us < self._shutdown_deadline_us:
+            self.deadline = min(self.deadline, self._shutdown_deadline_us)
+        else:
+            self._shutdown_deadline_us = 0
+            outbox.append((Local.NODE, Stopped(self.name.value)))
+
+    # -- The peer list ---------------------------------------------------------------------------
+    def _reload_peer_list(self, peer_list: PeerList) -> None:
+        """Take the members' addresses and keys from reloaded settings and certificate files."""
+        self._address_book.load_settings(peer_list, self._raft.config)
+        # Publish the list even if it is unchanged, because that makes the ports recheck their keys.
+        self._peer_list_cache_key = None
+        self._published_peer_list = PeerList(())
+
+    def _publish_peer_list(self, outbox: Outbox) -> None:
+        """Send the peer list if it has changed.
+
+        The list must precede Raft's messages in the outbox, because the event loop needs its
+        addresses and keys to deliver them.
+        """
+        config = self._raft.config
+        cache_key = (config, self._address_book.introductions, self._address_book.version)
+        if cache_key == self._peer_list_cache_key:
+            return
+        self._peer_list_cache_key = cache_key
+        peer_list = self._address_book.peer_list(config)
+        if peer_list == self._published_peer_list:
+            return
+        self._published_peer_list = peer_list
+        outbox.append((Local.EVENT_LOOP, peer_list))
+        # Addresses that only another member has vouched for must not be passed on to clients.
+        if not peer_list.unconfirmed:
+            outbox.append((Local.GATEWAY, peer_list))
+
+    # -- Encoding --------------------------------------------------------------------------------
+    def _flush_raft_outbox(self, outbox: Outbox) -> None:
+        """Move Raft's messages to `outbox`, combining the messages for each peer into frames."""
+        messages_by_peer: dict[Peer, list[Message]] = {}
+        for destination, msg in self._raft.take_outbox():
+            if isinstance(destination, Peer):
+                assert not isinstance(msg, bytes)
+                messages = messages_by_peer.setdefault(destination, [])
+                messages.append(msg)
+                if type(msg) in _LARGE_MESSAGES or len(messages) == MAX_MESSAGES_PER_FRAME:
+                    frame = self._encode_frame(destination, messages_by_peer.pop(destination))
+                    outbox.append((PeerConnection(destination.name), frame))
+            elif type(msg) is WriteRequest:
+                outbox.append((destination, self._encode_write(msg)))
             else:
-                out.append((to, msg))
-        for to, group in groups.items():
-            out.append(self._frame(to, group))
+                outbox.append((destination, msg))
+        for peer, messages in messages_by_peer.items():
+            outbox.append((PeerConnection(peer.name), self._encode_frame(peer, messages)))
 
-    def _frame(self, to: Peer, letters: list[Any]) -> tuple[PeerConnection, bytes]:
-        route = self._routes.get(to)
-        if route is None:
-            route = self._routes[to] = PeerConnection(to.name), self._peer_filter.envelope(to)
-        return route[0], encode_frame(route[1], letters)
+    def _encode_write(self, request: WriteRequest) -> Persist:
+        """Attach the frames that the log actor must send once the write is durable."""
+        if not request.send_after_sync:
+            return request.persist
+        frames = [
+            OutgoingFrame(peer.name, self._encode_frame(peer, [msg]))
+            for peer, msg in request.send_after_sync
+        ]
+        return replace(request.persist, send_after_sync=tuple(frames))
 
-    # -- facts -----------------------------------------------------------------------------------
+    def _encode_frame(self, recipient: Peer, messages: list[Message]) -> bytes:
+        envelope = self._envelope_cache.get(recipient)
+        if envelope is None:
+            envelope = self._peer_filter.make_envelope(recipient)
+            self._envelope_cache[recipient] = envelope
+        return encode_frame(envelope, messages)
+
+    # -- Status ----------------------------------------------------------------------------------
     def is_bootstrapping(self) -> bool:
-        """Whether this is a founder whose log has no configuration yet. Any thread may ask."""
+        """Return whether this is an initial member without a configuration yet. Thread-safe."""
         return not (self._raft.joining or self._raft.config.is_formed)
 
     def status(self) -> dict[str, Any]:
+        """Return this actor's section of the node status. The keys are part of the protocol."""
         raft = self._raft
         role = raft.role
-        facts: dict[str, Any] = {
+        status: dict[str, Any] = {
             "role": type(role).__name__.lower(),
             "term": raft.term,
             "vote": raft.voted_for,
@@ -241,7 +301,7 @@ class Consensus:
             "commit": raft.commit_index,
             "saved": raft.persisted_index,
             "handed": raft.state_machine.dispatched_index,
-            "held_by_all": raft.min_match,
+            "held_by_all": raft.min_match_index,
             "disk": raft.disk_id,
             "boot": raft.me.boot_id,
             "formed": raft.config.is_formed,
@@ -250,10 +310,12 @@ class Consensus:
             "level": raft.config.feature_level,
             "level_max": raft.settings.max_feature_level,
             "version": raft.settings.release.version,
-            "replaced": sorted(self._peer_filter.replaced),
+            "replaced": sorted(self._peer_filter.replaced_disks),
             "counters": self.counters.as_dict(),
         }
         if isinstance(role, Leader):
-            facts["match"] = {name: p.match_index for name, p in role.progress.copy().items()}
-            facts["differing"] = self._hashes.differing
-        return facts
+            status["match"] = {
+                name: progress.match_index for name, progress in role.progress.items()
+            }
+            status["differing"] = self._hash_checker.diverged_voters
+        return status

@@ -1,0 +1,1 @@
+"""The log actor, which writes the Raft log, term and vote to disk."""

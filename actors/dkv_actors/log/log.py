@@ -1,13 +1,19 @@
-"""The log actor: stores Raft entries, term and vote, and only then sends what depends on them.
+"""The log actor, which persists Raft's entries, term and vote.
 
-All Writes of a turn become one transaction. After its commit, the letters that were sealed in these
-Writes (acknowledgements, votes, candidacies) are true, and are sent. The log does not decide what
-is committed; consensus tells it. Of the entries it interprets only those that change the
-configuration, because their content must outlive them when they are deleted.
+All writes in a batch become one transaction (group commit). A write may carry messages that promise
+durability: acknowledgements, votes and vote requests. The actor sends those only after the
+transaction is on disk.
 
-If term or vote have changed, the watermark is written before any letter leaves. Everything else is
-a chore: the watermark's index, the disk's space, checkpoints, giving space back. Chores follow a
-write within 100 ms, and run at most that often while entries come.
+The actor also maintains the watermark, a small separate file that records what the log must at
+least contain. At startup, the watermark reveals a log that has lost data. A new term or vote is
+written to the watermark before any message is sent. The watermark's index is updated lazily.
+
+That update is part of maintenance, together with checkpointing, shrinking the database file and
+measuring free disk space. Maintenance runs within 100 ms of a write, and no more often than that
+while writes keep coming.
+
+The actor does not decide what is committed. The only entries that it interprets are configuration
+changes, because their content must survive log compaction.
 """
 
 from collections import deque
@@ -19,6 +25,7 @@ from dkv.errors import ExitCode, FatalError
 from dkv.limits import KIB, MIB, MS, NEVER_US
 from dkv.messages.address import CONSENSUS, Instant, Local, Outbox, PeerConnection
 from dkv.messages.entries import (
+    CHECKSUM_BYTES,
     CONFIGURATION_KINDS,
     Entry,
     LogPosition,
@@ -36,6 +43,8 @@ from dkv.messages.messages import (
     Fetch,
     Fetched,
     Installed,
+    Message,
+    OutgoingFrame,
     Persist,
     Persisted,
     Stop,
@@ -51,17 +60,50 @@ from dkv_actors.storage.interfaces import (
     rebase_hard_state,
 )
 
-MAX_FETCH_BYTES = 4 * MIB  # of entries that are read at once; two entries may be larger
+MAX_FETCH_BYTES = 4 * MIB
 MAINTENANCE_INTERVAL_US = 100 * MS
-_SLOW_SYNC_US = 2 * MS  # the other actors should not wait for a longer one
-# So much is a large write. The disk's space is checked after it; it is far below the reserve.
-_STEP_BYTES = 128 * KIB
-_OVERHEAD_BYTES = 8 * KIB  # that an entry may take on the disk beside its payload
+
+# An fsync that takes this long should not block the other actors.
+_SLOW_SYNC_US = 2 * MS
+# An fsync that takes longer than this counts as a stall.
+_STALLED_SYNC_US = 100 * MS
+# After a stalled fsync, the disk counts as slow for this many times the stall's duration. So
+# repeated stalls block the other actors for at most 2 % of the time.
+_STALL_PENALTY_FACTOR = 50
+
+# Free disk space is measured after writing this much, which is far less than the disk reserve.
+_LARGE_WRITE_BYTES = 128 * KIB
+# An entry may take this much disk space in addition to its payload.
+_ENTRY_OVERHEAD_BYTES = 8 * KIB
+
+_IMPOSSIBLE_CHECKSUM = b"\xff" * CHECKSUM_BYTES
+
+
+class _SyncLatency:
+    """Predicts whether the next fsync will be slow. A disk counts as slow until it proves fast."""
+
+    def __init__(self) -> None:
+        self._moving_average_us = _SLOW_SYNC_US
+        self._slow_until_us = 0
+
+    def record(self, duration_us: int, now_us: int) -> None:
+        self._moving_average_us += (duration_us - self._moving_average_us) // 4
+        if duration_us > _STALLED_SYNC_US:
+            penalty_us = duration_us * _STALL_PENALTY_FACTOR
+            self._slow_until_us = max(self._slow_until_us, now_us + penalty_us)
+
+    def is_slow(self, now_us: int) -> bool:
+        return self._moving_average_us >= _SLOW_SYNC_US or now_us < self._slow_until_us
 
 
 class Log:
-    """The actor. `recent` and `configuring` are what the start checks found: the positions of the
-    entries after the watermark, and the indexes of the entries that change the configuration."""
+    """The log actor. It implements `dkv_actors.actor.Actor`.
+
+    Attributes:
+        deadline: When maintenance is due, in monotonic microseconds.
+        busy_since_us: When the running call to `handle` began, or 0 if there is none. Other
+            threads read this to detect a hung disk.
+    """
 
     name = Local.LOG
 
@@ -70,275 +112,345 @@ class Log:
         log_store: LogStore,
         watermark_store: WatermarkStore,
         disk_space: DiskSpace,
-        hard: HardState,
+        hard_state: HardState,
         watermark: Watermark,
         last: LogPosition,
-        recent: Iterable[LogPosition],
-        configuring: Iterable[int],
+        uncommitted: Iterable[LogPosition],
+        config_indexes: Iterable[int],
         counters: Counters,
     ) -> None:
+        """Create the actor for a log that has passed the startup checks.
+
+        Args:
+            log_store: Stores the entries and the hard state.
+            watermark_store: Stores the watermark.
+            disk_space: Measures the free space.
+            hard_state: The hard state in `log_store`.
+            watermark: The watermark in `watermark_store`.
+            last: The position of the last entry.
+            uncommitted: The positions of the entries after the watermark, in order.
+            config_indexes: The indexes of the entries that change the configuration, in order.
+            counters: The actor's metrics.
+        """
         self.counters = counters
-        self.deadline = 0  # of the chores
+        self.deadline = 0
+        self.busy_since_us = 0
         self._log_store = log_store
         self._watermark_store = watermark_store
         self._disk_space = disk_space
-        # the watermark as it was last written
-        self._hard = hard
-        self._watermark = watermark
-        # For the next one: the last entry that is committed and saved, and what others have saved.
-        self._reached: tuple[int, int, bytes] = watermark.index, watermark.term, watermark.checksum
-        self._acknowledged = watermark.acknowledged
-        self._recent: deque[tuple[int, int, bytes]] = deque(recent)
-        self._last = last.index
-        self._configuring = deque(configuring)
-        self._number = 0  # of the last Write
-        self._sync_us = _SLOW_SYNC_US  # the recent average; a disk must first prove to be quick
-        self._wary_us = 0  # the disk has stalled, and counts as slow until then
-        # when they last ran, and after what
-        self._chores_us = -MAINTENANCE_INTERVAL_US
-        self._chores_number = 0
-        self._written_bytes = 0  # since the chores
-        self._unchecked_bytes = 0  # since the disk's space was checked
-        self._space = 0
-        self._must_sync = False  # the next chores write the watermark even if it is unchanged
-        self.busy_since_us = 0  # when the turn that goes on began; 0: none does
+        self._sync_latency = _SyncLatency()
 
-    def may_be_slow(self, batch: list[Any], now_us: int) -> bool:
-        """Whether the turn for this batch may take more than about 2 ms. Only a few new entries on
-        a quick disk do not."""
+        self._hard_state = hard_state
+        self._last_index = last.index
+        self._uncommitted = deque(uncommitted)
+        self._config_indexes = deque(config_indexes)
+        self._last_sequence = 0
+
+        self._watermark = watermark
+        # The commit position and the members' acknowledged indexes go into the next watermark.
+        self._commit_position = watermark.position
+        self._member_acks = watermark.acknowledged
+
+        self._last_maintenance_us = -MAINTENANCE_INTERVAL_US
+        self._sequence_at_maintenance = 0
+        self._bytes_since_maintenance = 0
+        self._bytes_since_space_check = 0
+        self._disk_pressure = DiskPressure.NONE
+        self._is_disk_check_requested = False
+
+    def may_be_slow(self, batch: list[Message], now_us: int) -> bool:
+        """Return whether handling this batch may take more than about 2 ms.
+
+        The event loop handles such a batch on a background thread. Only small appends to a fast
+        disk are handled inline.
+        """
         size = 0
         for msg in batch:
-            if type(msg) is not Persist or msg.truncate_from:
+            if not isinstance(msg, Persist) or msg.truncate_from:
                 return True
             for entry in msg.entries:
                 size += len(entry.payload)
-        is_slow = self._sync_us >= _SLOW_SYNC_US or now_us < self._wary_us
-        return is_slow or size > _STEP_BYTES or now_us >= self.deadline
+        return (
+            size > _LARGE_WRITE_BYTES
+            or now_us >= self.deadline
+            or self._sync_latency.is_slow(now_us)
+        )
 
-    def handle(self, batch: list[Any], now: Instant) -> Outbox:
+    def handle(self, batch: list[Message], now: Instant) -> Outbox:
+        """Execute a batch of requests as one transaction, then run maintenance if it is due.
+
+        Args:
+            batch: The requests. May be empty.
+            now: The current time.
+
+        Returns:
+            The responses, and the frames for other nodes that were waiting for the writes.
+
+        Raises:
+            FatalError: The storage has failed, is corrupt, or has lost data.
+        """
         self.busy_since_us = now.us
         try:
-            return self._turn(batch, now)
+            return self._handle_batch(batch, now)
         except self._log_store.errors as error:
             raise self._log_store.to_fatal_error(error) from error
-        except FatalError as fault:
-            if fault.exit_code is ExitCode.FILES_CHANGED:
-                self._watermark_store.write(self._watermark)  # its file may be the one
+        except FatalError as error:
+            if error.exit_code is ExitCode.FILES_CHANGED:
+                # The file that was changed externally may be the watermark, so restore it.
+                self._watermark_store.write(self._watermark)
             raise
         finally:
             self.busy_since_us = 0
 
-    def _turn(self, batch: list[Any], now: Instant) -> Outbox:
-        out: Outbox = []
-        sealed: Outbox = []
-        number = self._number
+    def _handle_batch(self, batch: list[Message], now: Instant) -> Outbox:
+        outbox: Outbox = []
+        send_after_sync: list[OutgoingFrame] = []
+        previous_sequence = self._last_sequence
         is_stopping = False
         for msg in batch:
-            if type(msg) is Persist:
-                self._write(msg, sealed)
-            elif type(msg) is Stop:
-                is_stopping = True
-            elif type(msg) is Fetch:  # entries up to the base are deleted
-                is_kept = msg.first > self._hard.base.index
-                entries = self._read(msg.first, msg.last) if is_kept else ()
-                out.append((CONSENSUS, Fetched(msg.first, entries)))
-            elif type(msg) is AdvanceBase:
-                out.append((CONSENSUS, BaseAdvanced(self._advance_base(msg.through))))
-            elif type(msg) is Installed:
-                self._rebase(msg)
-            elif type(msg) is CheckDisk:
-                self._must_sync = True
-            else:
-                assert type(msg) is DeclareDataLost, msg
-                self._declare_data_lost(msg)
-        took_us = self._log_store.commit()
-        if took_us:
-            self._sync_us += (took_us - self._sync_us) // 4
-        if (
-            took_us > MAINTENANCE_INTERVAL_US
-        ):  # stalls may cost the other actors one slow sync per period
-            self._wary_us = max(
-                self._wary_us, now.us + took_us * MAINTENANCE_INTERVAL_US // _SLOW_SYNC_US
-            )
-        hard = self._hard
-        watermark = self._watermark
-        if (
-            hard.term != watermark.current_term
-            or hard.voted_for != watermark.voted_for
-            or is_stopping
-        ):
+            match msg:
+                case Persist():
+                    self._write(msg)
+                    send_after_sync += msg.send_after_sync
+                case Fetch():
+                    outbox.append((CONSENSUS, self._fetch(msg)))
+                case AdvanceBase():
+                    self._trim(msg.through)
+                    outbox.append((CONSENSUS, BaseAdvanced(self._hard_state.base)))
+                case Installed():
+                    self._reset_to_snapshot(msg)
+                case CheckDisk():
+                    self._is_disk_check_requested = True
+                case DeclareDataLost():
+                    self._declare_data_lost(msg)
+                case Stop():
+                    is_stopping = True
+                case _:
+                    raise AssertionError(msg)
+
+        sync_us = self._log_store.commit()
+        if sync_us:
+            self._sync_latency.record(sync_us, now.us)
+        if self._has_new_term_or_vote() or is_stopping:
             self._write_watermark()
-        if self._number > number:
-            out.append((CONSENSUS, Persisted(self._number)))
-        out += sealed
+        if self._last_sequence > previous_sequence:
+            outbox.append((CONSENSUS, Persisted(self._last_sequence)))
+        for member, frame in send_after_sync:
+            outbox.append((PeerConnection(member), frame))
+
         if is_stopping:
-            self._log_store.close()
-            self._watermark_store.close()
-            out.append((Local.NODE, Stopped(self.name.value)))
-            self.deadline = NEVER_US
+            self._stop(outbox)
         elif now.us >= self.deadline:
-            self._do_chores(now, out)
+            self._run_maintenance(now, outbox)
         else:
-            self.deadline = self._chores_us + MAINTENANCE_INTERVAL_US
-            if self._unchecked_bytes > _STEP_BYTES:
-                self._check_space(out)
-        return out
+            self.deadline = self._last_maintenance_us + MAINTENANCE_INTERVAL_US
+            if self._bytes_since_space_check > _LARGE_WRITE_BYTES:
+                self._check_disk_space(outbox)
+        return outbox
 
-    # -- writes ----------------------------------------------------------------------------------
-    def _write(self, write: Persist, sealed: Outbox) -> None:
-        assert write.sequence == self._number + 1, (write.sequence, self._number)
-        self._number, recent = write.sequence, self._recent
-        if write.truncate_from:
-            self._truncate(write.truncate_from)
-        if write.truncate_from or write.entries:
-            self._log_store.replace(write.truncate_from, write.entries)
-            self.counters.add("entries", len(write.entries))
-        for entry in write.entries:
-            assert entry.index == self._last + 1, (entry.index, self._last)
-            self._last = entry.index
-            recent.append((entry.index, entry.term, entry.checksum))
+    def _stop(self, outbox: Outbox) -> None:
+        self._log_store.close()
+        self._watermark_store.close()
+        outbox.append((Local.NODE, Stopped(self.name.value)))
+        self.deadline = NEVER_US
+
+    # -- Writing ---------------------------------------------------------------------------------
+    def _write(self, msg: Persist) -> None:
+        """Add a write to the open transaction."""
+        assert msg.sequence == self._last_sequence + 1, (msg.sequence, self._last_sequence)
+        self._last_sequence = msg.sequence
+        if msg.truncate_from:
+            self._forget_entries_from(msg.truncate_from)
+        if msg.truncate_from or msg.entries:
+            self._log_store.replace(msg.truncate_from, msg.entries)
+            self.counters.add("entries", len(msg.entries))
+        for entry in msg.entries:
+            assert entry.index == self._last_index + 1, (entry.index, self._last_index)
+            self._last_index = entry.index
+            self._uncommitted.append(entry_position(entry))
             if entry.kind in CONFIGURATION_KINDS:
-                self._configuring.append(entry.index)
-            self._written_bytes += len(entry.payload)
-            self._unchecked_bytes += len(entry.payload) + _OVERHEAD_BYTES
-        if write.term != self._hard.term or write.voted_for != self._hard.voted_for:
-            self._hard = self._hard._replace(term=write.term, voted_for=write.voted_for)
-            self._log_store.set_hard_state(self._hard)
-        if write.acknowledged:
-            self._acknowledged = write.acknowledged
-        while recent and recent[0][0] <= write.commit_index:
-            self._reached = recent.popleft()  # committed and, after this turn, saved
-        for name, frame in write.send_after_sync:
-            sealed.append((PeerConnection(name), frame))
+                self._config_indexes.append(entry.index)
+            self._bytes_since_maintenance += len(entry.payload)
+            self._bytes_since_space_check += len(entry.payload) + _ENTRY_OVERHEAD_BYTES
 
-    def _truncate(self, index: int) -> None:
-        assert self._reached[0] < index <= self._last + 1, (index, self._reached, self._last)
-        while self._recent and self._recent[-1][0] >= index:
-            self._recent.pop()
-        while self._configuring and self._configuring[-1] >= index:
-            self._configuring.pop()
-        self._last = index - 1
-        assert self._last >= self._hard.base.index, (index, self._hard.base)
+        if msg.term != self._hard_state.term or msg.voted_for != self._hard_state.voted_for:
+            self._hard_state = self._hard_state._replace(term=msg.term, voted_for=msg.voted_for)
+            self._log_store.set_hard_state(self._hard_state)
+        if msg.acknowledged:
+            self._member_acks = msg.acknowledged
+        while self._uncommitted and self._uncommitted[0].index <= msg.commit_index:
+            self._commit_position = self._uncommitted.popleft()
+
+    def _forget_entries_from(self, index: int) -> None:
+        """Update the in-memory bookkeeping for a truncation."""
+        assert index > self._commit_position.index, (index, self._commit_position)
+        assert self._hard_state.base.index < index <= self._last_index + 1, index
+        while self._uncommitted and self._uncommitted[-1].index >= index:
+            self._uncommitted.pop()
+        while self._config_indexes and self._config_indexes[-1] >= index:
+            self._config_indexes.pop()
+        self._last_index = index - 1
+
+    def _has_new_term_or_vote(self) -> bool:
+        return (
+            self._hard_state.term != self._watermark.current_term
+            or self._hard_state.voted_for != self._watermark.voted_for
+        )
 
     def _write_watermark(self) -> None:
-        """Call this only after the commit."""
+        """Write the watermark. No transaction may be open, or it could get ahead of the log."""
         watermark = Watermark(
-            *self._reached, self._hard.term, self._hard.voted_for, self._acknowledged
+            index=self._commit_position.index,
+            term=self._commit_position.term,
+            checksum=self._commit_position.checksum,
+            current_term=self._hard_state.term,
+            voted_for=self._hard_state.voted_for,
+            acknowledged=self._member_acks,
         )
         self._watermark_store.write(watermark)
         self._watermark = watermark
-        self._must_sync = False
+        self._is_disk_check_requested = False
         self.counters.add("watermark_writes")
 
     def _declare_data_lost(self, msg: DeclareDataLost) -> None:
-        """End the node for good: it acknowledged an entry that this disk no longer has. The
-        watermark records this with a checksum that no log can have, so that every restart fails."""
+        """Stop the node permanently, because it has lost an entry that it had acknowledged.
+
+        The watermark gets a checksum that no log matches, so that every restart fails too.
+        """
         self._log_store.commit()
-        hard = self._hard
-        claim = Watermark(msg.index, hard.term, b"\xff" * 8, hard.term, hard.voted_for)
-        self._watermark_store.write(claim)
-        self._watermark_store.write(claim)  # into both slots, so that no older claim remains
+        watermark = Watermark(
+            index=msg.index,
+            term=self._hard_state.term,
+            checksum=_IMPOSSIBLE_CHECKSUM,
+            current_term=self._hard_state.term,
+            voted_for=self._hard_state.voted_for,
+        )
+        # The file alternates between two slots. Overwrite both, so no valid watermark remains.
+        self._watermark_store.write(watermark)
+        self._watermark_store.write(watermark)
         raise FatalError(ExitCode.STORAGE_FAULT, msg.message)
 
-    # -- reading and cutting ---------------------------------------------------------------------
+    # -- Reading and compaction ------------------------------------------------------------------
+    def _fetch(self, msg: Fetch) -> Fetched:
+        is_compacted = msg.first <= self._hard_state.base.index
+        return Fetched(msg.first, () if is_compacted else self._read(msg.first, msg.last))
+
     def _read(self, first: int, last: int) -> tuple[Entry, ...]:
-        """Read and verify entries: as many as fit into MAX_FETCH_BYTES, but at least two, because
-        a leader may need the first only for its checksum. The entry before the first one is read
-        too: the checksum chain continues from it."""
-        base = self._hard.base
-        before: Any = base.checksum if first == base.index + 1 else None
-        entry: Any  # the columns of a damaged row may have any type
-        found: list[Entry] = []
+        """Read the entries from `first` through `last`, and verify their checksums.
+
+        The result is limited to MAX_FETCH_BYTES. The first two entries are exempt from the limit,
+        because a leader may need the first entry only for its checksum.
+        """
+        base = self._hard_state.base
+        # Each checksum covers the previous checksum, so the preceding entry must be read too,
+        # unless it is the last compacted entry.
+        prev_checksum = base.checksum if first == base.index + 1 else None
+        start = first - 1 if prev_checksum is None else first
+        entries: list[Entry] = []
         size = 0
-        for entry in self._log_store.entries(first if before is not None else first - 1, last):
-            if before is None:
-                before = entry.checksum
+        for entry in self._log_store.entries(start, last):
+            if prev_checksum is None:
+                prev_checksum = entry.checksum
                 continue
-            if entry.index != first + len(found) or not is_intact(entry, before):
-                raise _damaged(first + len(found))
+            expected_index = first + len(entries)
+            if entry.index != expected_index or not is_intact(entry, prev_checksum):
+                raise _make_corruption_error(expected_index)
             size += entry_bytes(entry)
-            if len(found) >= 2 and size > MAX_FETCH_BYTES:
+            if len(entries) >= 2 and size > MAX_FETCH_BYTES:
                 break
-            found.append(entry)
-            before = entry.checksum
-        if not found:
-            raise _damaged(first)
-        return tuple(found)
+            entries.append(entry)
+            prev_checksum = entry.checksum
+        if not entries:
+            raise _make_corruption_error(first)
+        return tuple(entries)
 
-    def _advance_base(self, through: int) -> LogPosition:
-        """Delete the entries up to `through`. The configuration that they define moves into the
-        hard state, which has its own checksum; so its entries are verified here for the last time.
-        They are found by the indexes in memory, because a damaged row may not look like one."""
-        (entry,) = self._read(through, through)
-        hard = self._hard
-        while self._configuring and self._configuring[0] <= through:
-            index = self._configuring.popleft()
-            (past,) = self._read(index, index)
-            hard = hard.with_configuration(configuration.apply_entry(past, hard.configuration()))
-        if not hard.formed_index:  # only entries that every member has are deleted
-            raise _damaged(through, "and with it the first configuration")
-        self._hard = hard._replace(
-            base=entry_position(entry), base_cluster_time_ms=entry.cluster_time_ms
+    def _trim(self, index: int) -> None:
+        """Delete the entries through `index`, and keep their configuration in the hard state.
+
+        The hard state has a checksum of its own, so this is the last chance to detect a corrupt
+        configuration entry. Those entries are located by the indexes in memory, because a corrupt
+        row may no longer look like a configuration change.
+        """
+        (base_entry,) = self._read(index, index)
+        hard_state = self._hard_state
+        while self._config_indexes and self._config_indexes[0] <= index:
+            config_index = self._config_indexes.popleft()
+            (entry,) = self._read(config_index, config_index)
+            config = configuration.apply_entry(entry, hard_state.configuration())
+            hard_state = hard_state.with_configuration(config)
+        # Raft trims only beyond the bootstrap entries, so there must be a configuration by now.
+        if not hard_state.formed_index:
+            raise _make_corruption_error(index, ", and with it the first configuration")
+        self._hard_state = hard_state._replace(
+            base=entry_position(base_entry), base_cluster_time_ms=base_entry.cluster_time_ms
         )
-        self._log_store.trim(through)
-        self._log_store.set_hard_state(self._hard)
-        return self._hard.base
+        self._log_store.trim(index)
+        self._log_store.set_hard_state(self._hard_state)
 
-    def _rebase(self, msg: Installed) -> None:
-        """Empty the log and let it begin after an installed snapshot."""
-        base = LogPosition(msg.index, msg.term, msg.checksum)
-        assert base.index > self._reached[0], (base, self._reached)
-        self._hard = rebase_hard_state(self._hard, base, msg.cluster_time_ms, msg.configuration)
+    def _reset_to_snapshot(self, snapshot: Installed) -> None:
+        """Delete all entries, and let the log continue after an installed snapshot."""
+        base = LogPosition(snapshot.index, snapshot.term, snapshot.checksum)
+        assert base.index > self._commit_position.index, (base, self._commit_position)
+        self._hard_state = rebase_hard_state(
+            self._hard_state, base, snapshot.cluster_time_ms, snapshot.configuration
+        )
         self._log_store.replace(1, ())
-        self._log_store.set_hard_state(self._hard)
-        self._last = base.index
-        self._reached = base
-        self._recent.clear()
-        self._configuring.clear()
+        self._log_store.set_hard_state(self._hard_state)
+        self._last_index = base.index
+        self._commit_position = base
+        self._uncommitted.clear()
+        self._config_indexes.clear()
 
-    # -- chores ----------------------------------------------------------------------------------
-    def _do_chores(self, now: Instant, out: Outbox) -> None:
-        """They come again until a period has had no write, the disk has enough space, and the file
-        has none to give back. While much is written, new entries use the file's free space."""
-        is_idle = self._number == self._chores_number
-        watermark = self._watermark
-        if self._reached[0] != watermark.index or self._acknowledged != watermark.acknowledged:
+    # -- Maintenance -----------------------------------------------------------------------------
+    def _run_maintenance(self, now: Instant, outbox: Outbox) -> None:
+        is_idle = self._last_sequence == self._sequence_at_maintenance
+        if (
+            self._commit_position.index != self._watermark.index
+            or self._member_acks != self._watermark.acknowledged
+        ):
             self._write_watermark()
         self._log_store.maybe_checkpoint(idle=is_idle)
-        has_shrunk = self._written_bytes < _STEP_BYTES and self._log_store.shrink()
-        self._check_space(out)
-        if self._must_sync and not self._space:  # on a full disk even an overwrite can fail
+        # Under heavy load, new entries reuse the file's free pages, so shrinking would be wasted.
+        has_shrunk = self._bytes_since_maintenance < _LARGE_WRITE_BYTES and self._log_store.shrink()
+        self._check_disk_space(outbox)
+        # A health check tests the disk by rewriting the watermark. Skip that on a full disk, where
+        # even an overwrite can fail.
+        if self._is_disk_check_requested and not self._disk_pressure:
             self._write_watermark()
-        self._chores_us, self._chores_number, self._written_bytes = now.us, self._number, 0
-        if has_shrunk and is_idle:
-            self.deadline = 0
-        else:
-            self.deadline = (
-                NEVER_US if is_idle and not self._space else now.us + MAINTENANCE_INTERVAL_US
-            )
 
-    def _check_space(self, out: Outbox) -> None:
-        self._unchecked_bytes, space = 0, self._disk_space.measure()
-        if space != self._space:
-            self._space = space
-            out.append((CONSENSUS, DiskSpaceChanged(DiskPressure(space))))
+        self._last_maintenance_us = now.us
+        self._sequence_at_maintenance = self._last_sequence
+        self._bytes_since_maintenance = 0
+        if is_idle and has_shrunk:
+            self.deadline = 0  # Continue shrinking at once.
+        elif is_idle and not self._disk_pressure:
+            self.deadline = NEVER_US
+        else:
+            self.deadline = now.us + MAINTENANCE_INTERVAL_US
+
+    def _check_disk_space(self, outbox: Outbox) -> None:
+        self._bytes_since_space_check = 0
+        disk_pressure = self._disk_space.measure()
+        if disk_pressure != self._disk_pressure:
+            self._disk_pressure = disk_pressure
+            outbox.append((CONSENSUS, DiskSpaceChanged(disk_pressure)))
 
     def status(self) -> dict[str, Any]:
-        """`turn_began_us` (monotonic; 0 between turns) shows a turn that hangs on the disk."""
+        """Return this actor's section of the node status. The keys are part of the protocol."""
         return {
             "turn_began_us": self.busy_since_us,
-            "base": self._hard.base.index,
-            "last": self._last,
+            "base": self._hard_state.base.index,
+            "last": self._last_index,
             "watermark": self._watermark.index,
-            "space_level": self._space,
+            "space_level": self._disk_pressure.value,
             **self._log_store.sizes(),
             "counters": self.counters.as_dict(),
         }
 
 
-def _damaged(index: int, why: str = "") -> FatalError:
+def _make_corruption_error(index: int, detail: str = "") -> FatalError:
     return FatalError(
         ExitCode.STORAGE_FAULT,
-        f"entry {index} of the log is damaged or missing{why and ', '}{why}: this disk must "
+        f"entry {index} of the log is damaged or missing{detail}: this disk must "
         "not be trusted any more",
     )

@@ -88,7 +88,7 @@ class HardState(NamedTuple):
             formed_index=config.formed_index,
             formed_checksum=config.formed_checksum,
             members=pack(config.records),
-            opened_index=config.opened_index,
+            opened_index=config.bootstrapped_index,
             config_index=config.index,
             removed=pack(config.removed),
             feature_level=config.feature_level,

@@ -1,6 +1,6 @@
 """The mutants. A new feature that keeps a promise adds the bugs that would break it."""
 
-from dkv.cluster import address_book, peer_filter, sender_status
+from dkv.cluster import address_book, peer_filter
 from dkv.kv import compaction, sessions, state
 from dkv.kv.apply import Applier
 from dkv.kv.reads import list_keys as listing
@@ -11,11 +11,11 @@ from dkv.raft import (
     election,
     follower,
     handlers,
-    leader,
-    membership_rules,
+    membership,
     progress,
     quorum,
     replication,
+    roles,
     snapshots,
     turn,
 )
@@ -39,12 +39,9 @@ from tests.simulation.mutants.space import SPACE
 from tests.simulation.scenarios import test_reads
 
 _NOBODY_REMEMBERS = (
-    Edit(leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
+    Edit(core.Raft, "sync_progress", "self.acknowledged.get(disk_id)", "0"),
     Edit(
-        core.Raft,
-        "hear_of_acknowledged",
-        "self.has_lost(self.acknowledged.of(self.disk_id))",
-        "False",
+        handlers, "receive", "raft.detect_data_loss(raft.acknowledged.get(raft.disk_id))", "False"
     ),
 )
 
@@ -58,38 +55,24 @@ CATALOGUE = (
         (
             Edit(
                 log.Log,
-                "_turn",
-                "    out: Outbox = []\n",
-                "    out: Outbox = []\n    self._log_store.commit()\n",
+                "_handle_batch",
+                "    outbox: Outbox = []\n",
+                "    outbox: Outbox = []\n    self._log_store.commit()\n",
             ),
-            Edit(log.Log, "_turn", "took_us = self._log_store.commit()", "took_us = 0"),
+            Edit(log.Log, "_handle_batch", "sync_us = self._log_store.commit()", "sync_us = 0"),
         ),
     ),
     Mutant(
         "vote_not_persisted",
         "A vote is not written with its term, so the node can vote again after a restart (§5.2).",
         to.DUELS,
-        (
-            Edit(
-                log.Log,
-                "_write",
-                "self._hard._replace(term=write.term, voted_for=write.voted_for)",
-                "self._hard._replace(term=write.term, voted_for=0)",
-            ),
-        ),
+        (Edit(log.Log, "_write", "voted_for=msg.voted_for", "voted_for=0"),),
     ),
     Mutant(
         "vote_before_its_watermark",
         "A vote leaves the node before the watermark has it: a log rolled back votes again.",
         to.DUELS,
-        (
-            Edit(
-                log.Log,
-                "_turn",
-                "hard.term != watermark.current_term\n            or hard.voted_for != watermark.voted_for\n            or ",
-                "",
-            ),
-        ),
+        (Edit(log.Log, "_handle_batch", "self._has_new_term_or_vote() or ", ""),),
     ),
     Mutant(
         "vote_request_unsealed",
@@ -99,9 +82,9 @@ CATALOGUE = (
             Edit(
                 election,
                 "campaign",
-                "    sealed = [(peer, request) for peer in _other_voters(raft)]\n",
-                "    sealed = []\n"
-                "    for peer in _other_voters(raft):\n        raft.send(peer, request)\n",
+                "    requests = [(peer, candidate.request) for peer in _other_voters(raft)]\n",
+                "    requests = []\n"
+                "    for peer in _other_voters(raft):\n        raft.send(peer, candidate.request)\n",
             ),
         ),
     ),
@@ -113,12 +96,12 @@ CATALOGUE = (
         (
             Edit(
                 follower,
-                "answer_append",
-                "    raft.write(",
+                "handle_append_entries",
+                "    raft.persist(",
                 "    if not msg.entries:\n"
-                "        raft.send(peer, AppendAccepted(raft.term, index, checksum))\n"
+                "        raft.send(sender, ack)\n"
                 "        return\n"
-                "    raft.write(",
+                "    raft.persist(",
             ),
         ),
     ),
@@ -127,13 +110,13 @@ CATALOGUE = (
         "A Write's confirmation counts for the entries that have replaced its entries since (the "
         "ABA race of asynchronous storage).",
         to.SYNCS,
-        (Edit(core.Raft, "truncate", "self.writes.forget_after(index - 1)", "pass"),),
+        (Edit(core.Raft, "truncate", "self.log_writer.invalidate_after(index - 1)", "pass"),),
     ),
     Mutant(
         "applied_before_saved",
         "The state machine receives committed entries that this node's own log has not saved.",
         to.SYNCS,
-        (Edit(turn, "end", "min(raft.commit_index, raft.persisted_index)", "raft.commit_index"),),
+        (Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),),
     ),
     Mutant(
         "watermark_ignored",
@@ -224,7 +207,14 @@ CATALOGUE = (
         "two_votes_a_term",
         "A follower votes for every candidate, even if it has voted in this term (§5.2).",
         to.DUELS,
-        (Edit(election, "answer_vote", "raft.voted_for in (0, peer.disk_id)", "True"),),
+        (
+            Edit(
+                election,
+                "handle_request_vote",
+                "raft.voted_for in (NO_VOTE, sender.disk_id)",
+                "True",
+            ),
+        ),
     ),
     Mutant(
         "vote_for_a_shorter_log",
@@ -234,7 +224,7 @@ CATALOGUE = (
         (
             Edit(
                 election,
-                "_is_fit",
+                "_is_log_up_to_date",
                 "(msg.last_term, msg.last_index) >=",
                 "True or (msg.last_term, msg.last_index) >=",
             ),
@@ -248,17 +238,24 @@ CATALOGUE = (
             Edit(
                 configuration.Configuration,
                 "is_voter",
-                "(not self.formed_index or record.disk_id == disk)",
+                "not self.is_formed or record.disk_id == disk_id",
                 "True",
             ),
-            Edit(sender_status.MemberRegister, "of", "if envelope.disk_id in disks", "if True"),
-            Edit(peer_filter.PeerFilter, "_read", "or not config.opened_index", "or True"),
-            Edit(core.Raft, "peer", "disk in (0, heard.disk_id)", "heard.disk_id"),
             Edit(
-                progress.Progress,
-                "record_ack",
-                "    assert self.disk in (UNKNOWN, disk), (self.name, self.disk, disk)\n",
-                "",
+                peer_filter.SenderClassifier,
+                "classify",
+                "if envelope.disk_id in disk_ids",
+                "if True",
+            ),
+            Edit(
+                peer_filter.PeerFilter,
+                "_filter_messages",
+                "or not config.bootstrapped_index",
+                "or True",
+            ),
+            Edit(core.Raft, "peer", "disk_id in (UNKNOWN, last_seen.disk_id)", "last_seen.disk_id"),
+            Edit(
+                progress.Progress, "record_ack", "self.acked_disk_id in (UNKNOWN, disk_id)", "True"
             ),
         ),
     ),
@@ -283,11 +280,11 @@ CATALOGUE = (
         (
             Edit(
                 follower,
-                "_append_new",
-                "    return cut_from\n",
-                "    if not raft.writes.unwritten and msg.entries and index < tail.last.index:\n"
-                "        cut_from = index + 1\n        raft.truncate(cut_from)\n"
-                "    return cut_from\n",
+                "_append_new_entries",
+                "    return truncate_from\n",
+                "    if not raft.log_writer.unwritten and msg.entries and index < tail.last.index:\n"
+                "        truncate_from = index + 1\n        raft.truncate(truncate_from)\n"
+                "    return truncate_from\n",
             ),
         ),
     ),
@@ -295,7 +292,7 @@ CATALOGUE = (
         "commit_of_old_terms",
         "A leader commits entries of older terms by counting replicas (Figure 8, §5.4.2).",
         to.FIGURE_8,
-        (Edit(commit, "_advance_commit", "index < lead.first or ", ""),),
+        (Edit(commit, "_maybe_commit", "index < leader.first_index or ", ""),),
     ),
     Mutant(
         "commit_beyond_the_append",
@@ -303,11 +300,16 @@ CATALOGUE = (
         "verified (§5.3). It shows with a leader that probes further back than dkv's, as it may.",
         to.SMALL,
         (
-            Edit(replication, "go_back", "msg.prev_index - 1) + 1", "msg.prev_index - 1) - 3"),
+            Edit(
+                replication,
+                "handle_append_rejected",
+                "msg.prev_index - 1) + 1",
+                "msg.prev_index - 1) - 3",
+            ),
             Edit(
                 follower,
-                "answer_append",
-                "min(msg.commit_index, role.verified)",
+                "handle_append_entries",
+                "min(msg.commit_index, follower.verified_index)",
                 "msg.commit_index",
             ),
         ),
@@ -318,12 +320,15 @@ CATALOGUE = (
         to.JUNK,
         (
             Edit(
-                follower, "learn_commit", "min(msg.commit_index, role.verified)", "msg.commit_index"
+                follower,
+                "handle_commit",
+                "min(msg.commit_index, follower.verified_index)",
+                "msg.commit_index",
             ),
             Edit(
                 follower,
-                "answer_heartbeat",
-                "min(msg.commit_index, role.verified)",
+                "handle_heartbeat",
+                "min(msg.commit_index, follower.verified_index)",
                 "msg.commit_index",
             ),
         ),
@@ -336,9 +341,9 @@ CATALOGUE = (
         (
             Edit(
                 replication,
-                "replicate",
-                "commit_index=commit",
-                "commit_index=last",
+                "_send_updates",
+                "Commit(raft.term, raft.commit_index)",
+                "Commit(raft.term, raft.tail.last.index)",
             ),
         ),
     ),
@@ -349,14 +354,14 @@ CATALOGUE = (
         (
             Edit(
                 handlers,
-                "_pass_term",
+                "_accept_term",
                 "    if msg.term < raft.term:\n",
                 "    if msg.term < raft.term:\n"
                 "        if isinstance(msg, AppendAccepted):\n            return True\n",
             ),
             Edit(
                 commit,
-                "count_appended",
+                "handle_append_accepted",
                 "checksum is not None and checksum != msg.checksum",
                 "False",
             ),
@@ -376,10 +381,10 @@ CATALOGUE = (
             Edit(
                 replication,
                 "replicate",
-                "    is_due =",
-                "    if lead.own is not None:\n"
-                "        lead.own.record_ack(raft.disk_id, last)\n"
-                "    is_due =",
+                "    is_flush_due =",
+                "    if leader.own_progress is not None:\n"
+                "        leader.own_progress.record_ack(raft.disk_id, raft.tail.last.index)\n"
+                "    is_flush_due =",
             ),
         ),
     ),
@@ -391,8 +396,8 @@ CATALOGUE = (
         (
             Edit(
                 read_index,
-                "execute_read",
-                "max(raft.commit_index, lead.first)",
+                "handle_read_index",
+                "max(raft.commit_index, leader.first_index)",
                 "raft.commit_index",
             ),
         ),
@@ -401,31 +406,38 @@ CATALOGUE = (
         "read_without_a_round",
         "A leader answers reads at once, without checking that it still leads.",
         to.READS,
-        (Edit(read_index, "execute_read", "witnesses >= lead.others_needed", "True"),),
+        (
+            Edit(
+                read_index,
+                "handle_read_index",
+                "follower_acks >= leader.follower_acks_needed",
+                "True",
+            ),
+        ),
     ),
     Mutant(
         "read_joins_the_round_under_way",
         "A read is confirmed by a round of heartbeats that began before the read.",
         to.SLUMBER,
-        (Edit(read_index, "execute_read", "lead.round + 1", "lead.round"),),
+        (Edit(read_index, "handle_read_index", "leader.round + 1", "leader.round"),),
     ),
     Mutant(
         "learner_confirms_its_read",
         "A learner that relays a read makes a majority with the leader.",
         test_reads.read_relayed_by_a_learner,
-        (Edit(read_index, "execute_read", "raft.config.is_voter(", "raft.config.is_member("),),
+        (Edit(read_index, "handle_read_index", "raft.config.is_voter(", "raft.config.is_member("),),
     ),
     Mutant(
         "read_of_another_term_confirms",
         "A relayed read confirms the leader although its sender is in another term.",
         test_reads.read_of_a_later_term,
-        (Edit(read_index, "execute_read", "msg.term == raft.term", "msg.term"),),
+        (Edit(read_index, "handle_read_index", "msg.term == raft.term", "msg.term"),),
     ),
     Mutant(
         "relayed_read_before_own_commit",
         "A new leader answers a relayed read before an entry of its own term is committed.",
         test_reads.read_relayed_to_a_new_leader,
-        (Edit(read_index, "execute_read", " and index <= raft.commit_index", ""),),
+        (Edit(read_index, "handle_read_index", " and index <= raft.commit_index", ""),),
     ),
     Mutant(
         "two_of_five_confirm_a_read",
@@ -433,7 +445,10 @@ CATALOGUE = (
         test_reads.read_relayed_by_one_of_five,
         (
             Edit(
-                read_index, "execute_read", ">= lead.others_needed", ">= min(lead.others_needed, 1)"
+                read_index,
+                "handle_read_index",
+                ">= leader.follower_acks_needed",
+                ">= min(leader.follower_acks_needed, 1)",
             ),
         ),
     ),
@@ -444,9 +459,9 @@ CATALOGUE = (
         (
             Edit(
                 replication,
-                "count_heartbeat",
-                "max(progress.round, min(msg.round, lead.round))",
-                "lead.round",
+                "handle_heartbeat_response",
+                "min(msg.round, leader.round)",
+                "leader.round",
             ),
         ),
     ),
@@ -696,9 +711,9 @@ CATALOGUE = (
         to.TWO_ADDS,
         (
             Edit(
-                membership_rules,
-                "check_time",
-                "if raft.commit_index < lead.first:",
+                membership,
+                "check_ready_for_change",
+                "if raft.commit_index < leader.first_index:",
                 "if False:",
             ),
         ),
@@ -709,7 +724,10 @@ CATALOGUE = (
         to.AT_ONCE,
         (
             Edit(
-                membership_rules, "check_time", "if config.index > raft.commit_index:", "if False:"
+                membership,
+                "check_ready_for_change",
+                "if config.index > raft.commit_index:",
+                "if False:",
             ),
         ),
     ),
@@ -719,10 +737,10 @@ CATALOGUE = (
         to.CHURN,
         (
             Edit(
-                leader,
-                "follow_configuration",
-                "[lead.progress[name] for name in config.voters]",
-                "list(lead.progress.values())",
+                roles.Leader,
+                "track_members",
+                "[progress[name] for name in config.voters]",
+                "list(progress.values())",
             ),
         ),
     ),
@@ -732,20 +750,19 @@ CATALOGUE = (
         to.OUSTED,
         (
             Edit(
-                leader,
-                "follow_configuration",
-                "    lead.voters = [lead.progress[name] for name in config.voters]\n",
-                "    mine = known.get(raft.name)\n"
-                "    if mine is not None:\n"
-                "        lead.progress.setdefault(raft.name, mine)\n"
-                "    names = dict.fromkeys((*config.voters, raft.name))\n"
-                "    lead.voters = [lead.progress[n] for n in names if n in lead.progress]\n",
+                roles.Leader,
+                "track_members",
+                "    self.voters = [progress[name] for name in config.voters]\n",
+                "    if me.name in self.progress:\n"
+                "        progress.setdefault(me.name, self.progress[me.name])\n"
+                "    names = dict.fromkeys((*config.voters, me.name))\n"
+                "    self.voters = [progress[name] for name in names if name in progress]\n",
             ),
             Edit(
-                leader,
-                "follow_configuration",
-                "lead.progress[raft.name] if config.is_member(raft.name, raft.disk_id) else None",
-                "lead.progress.get(raft.name)",
+                roles.Leader,
+                "track_members",
+                "progress[me.name] if config.is_member(me.name, me.disk_id) else None",
+                "progress.get(me.name)",
             ),
         ),
     ),
@@ -757,7 +774,7 @@ CATALOGUE = (
             Edit(
                 core.Raft,
                 "truncate",
-                "self.configure(self.config_history.truncate(index))",
+                "self._switch_to_config(self.config_history.truncate(index))",
                 "pass",
             ),
         ),
@@ -768,7 +785,14 @@ CATALOGUE = (
         "A member is only its name and key: after its disk was replaced, a copy of the old key is "
         "accepted.",
         to.THIEVES,
-        (Edit(sender_status.MemberRegister, "of", "if envelope.disk_id in disks", "if disks"),),
+        (
+            Edit(
+                peer_filter.SenderClassifier,
+                "classify",
+                "if envelope.disk_id in disk_ids",
+                "if disk_ids",
+            ),
+        ),
     ),
     Mutant(
         "strangers_may_be_newer",
@@ -776,13 +800,18 @@ CATALOGUE = (
         to.THIEVES,
         (
             Edit(
-                sender_status.MemberRegister,
-                "of",
-                "    if not disks:\n        return SenderStatus.STRANGER\n",
-                "    if not disks and envelope.bootstrap_checksum == raft.config.formed_checksum:\n"
+                peer_filter.SenderClassifier,
+                "classify",
+                "    if not disk_ids:\n        return SenderStatus.UNKNOWN\n",
+                "    if not disk_ids and envelope.bootstrap_checksum == raft.config.formed_checksum:\n"
                 "        return SenderStatus.MEMBER\n",
             ),
-            Edit(peer_filter.PeerFilter, "read", "if key in register.former:", "if False:"),
+            Edit(
+                peer_filter.PeerFilter,
+                "receive",
+                "if key in self._classifier.retired_keys:",
+                "if False:",
+            ),
         ),
     ),
     Mutant(
@@ -792,8 +821,8 @@ CATALOGUE = (
         (
             Edit(
                 address_book.AddressBook,
-                "is_new",
-                " or config.has_removed(self._disk)",
+                "is_bootstrapping",
+                " or config.has_removed(self._disk_id)",
                 "",
             ),
         ),
@@ -806,8 +835,8 @@ CATALOGUE = (
         (
             Edit(
                 peer_filter.PeerFilter,
-                "_handle",
-                "msg.index < self._settled.index",
+                "_handle_hello",
+                "msg.index < self._committed_config.index",
                 "False",
             ),
         ),
@@ -837,7 +866,7 @@ CATALOGUE = (
         "disk_told_by_its_leader_alone",
         "Candidates and voters do not tell each other what they remember of disks.",
         to.FORGETFUL,
-        (Edit(handlers, "receive", "if kind in _INFORMED and", "if kind is Heartbeat and"),),
+        (Edit(handlers, "receive", "_has_acks(msg)", "isinstance(msg, Heartbeat)"),),
     ),
     # -- snapshots -------------------------------------------------------------------------------
     Mutant(
@@ -867,9 +896,12 @@ CATALOGUE = (
         (
             Edit(
                 snapshots,
-                "install",
-                "        _empty_log(raft, msg)\n",
-                "        return\n",
+                "handle_installed",
+                "    raft.restore_snapshot(msg)\n",
+                "    is_in_range = raft.tail.base.index <= msg.index <= raft.tail.last.index\n"
+                "    if not is_in_range or raft.tail.term_at(msg.index) != msg.term:\n"
+                "        return\n"
+                "    raft.restore_snapshot(msg)\n",
             ),
         ),
     ),

@@ -10,7 +10,7 @@ from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
-from dkv.raft import election, lease_timer
+from dkv.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
@@ -18,10 +18,10 @@ from tests.simulation.scenarios.test_lease_share import grant_near_the_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
 EXPIRY_FORGOTTEN = Edit(
-    lease_timer,
-    "expire",
-    "lead.ticked = raft.tail.last.index",
-    "raft.state_machine.next_expiry = type(expiry)(0, expiry.applied_index, expiry.has_leases)",
+    proposals,
+    "_propose_expiry",
+    "leader.lease_timer.await_entry(raft.tail.last.index)",
+    "raft.state_machine.observe(type(expiry)(0, expiry.applied_index, expiry.has_leases))",
 )
 
 DATA_MODEL = (
@@ -86,14 +86,7 @@ DATA_MODEL = (
         "tick_after_an_election",
         "A new leader lets leases expire before their holders have had time to find it.",
         to.NEW_LEADERS,
-        (
-            Edit(
-                election,
-                "_become_leader",
-                "replication.beat(",
-                "lead.grace_us = 0; replication.beat(",
-            ),
-        ),
+        (Edit(lease_timer.LeaseTimer, "__init__", "now_us + EXPIRY_GRACE_US", "0"),),
     ),
     Mutant(
         "lease_keys_in_set_order",

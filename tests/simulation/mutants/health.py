@@ -9,12 +9,12 @@ HEALTH = (
         "low_disk_counts_for_quorum",
         "A membership change relies on a voter whose disk refuses puts.",
         test_health.no_check_relies_on_an_unhealthy_voter,
-        (Edit(member_health, "health_of", "progress.space", "0"),),
+        (Edit(member_health, "get_health", "progress.status.disk_pressure", "0"),),
     ),
     Mutant(
         "stalled_leader_stays",
         "A leader whose state.db hangs keeps its leadership.",
         test_health.stalled_leader_hands_over,
-        (Edit(transfer, "hand_over_if_stalled", "stall_problem(raft.stalled)", "''"),),
+        (Edit(transfer, "hand_over_if_stalled", "stall_problem(raft.stalled_component)", "''"),),
     ),
 )

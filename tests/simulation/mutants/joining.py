@@ -22,18 +22,18 @@ JOINING = (
         "half_replayed_member_serves",
         "A new member that is cut off during its replay serves what it has.",
         new_member_waits_for_permissions,
-        (Edit(CatchUp, "update", "if self._has_own_entry():", "if True:"),),
+        (Edit(CatchUp, "update", "if self._is_committed_member():", "if True:"),),
     ),
     Mutant(
         "replayed_members_trusted",
         "A new member accepts messages from the members of the configurations that it replays.",
         new_member_ignores_former_members,
-        (Edit(AddressBook, "current", "config.index < joined.index", "False"),),
+        (Edit(AddressBook, "effective_config", "config.index < self._join_config.index", "False"),),
     ),
     Mutant(
         "unsafe_single_node_grows",
         "A node that would bootstrap again after losing its disk accepts other members.",
         growth_needs_safe_options,
-        (Edit(bootstrap_guard, "growth_refusal", "raft.settings.bootstraps_alone", "False"),),
+        (Edit(bootstrap_guard, "growth_problem", "raft.settings.bootstraps_alone", "False"),),
     ),
 )

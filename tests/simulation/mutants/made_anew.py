@@ -38,7 +38,7 @@ MADE_ANEW = (
     _mutant(
         "nonce_not_random",
         "The nonce is the leader's term, which repeats in a new cluster.",
-        Edit(bootstrap, "open_when_all_have_formed", "raft.me.boot_id", "raft.term"),
+        Edit(bootstrap, "maybe_complete", "raft.me.boot_id", "raft.term"),
     ),
     _mutant(
         "lease_ids_repeat",

@@ -1,6 +1,6 @@
 """The mutants of disk space and memory."""
 
-from dkv.raft import leader, log_retention, turn
+from dkv.raft import log_retention, proposals, turn
 from dkv.raft.state_machine_tracker import StateMachineTracker
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.intake import Intake
@@ -16,7 +16,10 @@ SPACE = (
         test_overload.log_obeys_its_limit,
         (
             Edit(
-                log_retention, "trim", "(keep.bytes, applied)", "(keep.bytes, applied - keep.tail)"
+                log_retention,
+                "trim",
+                "(retention.bytes, durable_index)",
+                "(retention.bytes, durable_index - retention.tail)",
             ),
         ),
     ),
@@ -27,8 +30,8 @@ SPACE = (
         (
             Edit(
                 turn,
-                "end",
-                "WINDOW_BYTES, ready",
+                "finish",
+                "WINDOW_BYTES, ready_index",
                 "WINDOW_BYTES, raft.state_machine.dispatched_index",
             ),
         ),
@@ -40,7 +43,7 @@ SPACE = (
         (
             Edit(
                 StateMachineTracker,
-                "hand_over",
+                "dispatch",
                 "self.durable_index, self.dispatched_index",
                 "0, 0",
             ),
@@ -50,7 +53,14 @@ SPACE = (
         "only_the_window_counts_as_unapplied",
         "The leader counts only the entries that its state machine has, so it is never busy.",
         test_overload.slow_leader_refuses_puts,
-        (Edit(leader, "refusal", "raft.tail.last.index", "raft.state_machine.dispatched_index"),),
+        (
+            Edit(
+                proposals,
+                "rejection_reason",
+                "raft.tail.last.index",
+                "raft.state_machine.dispatched_index",
+            ),
+        ),
     ),
     Mutant(
         "renewals_wait_behind_a_flood",
@@ -68,7 +78,7 @@ SPACE = (
         "overload_refuses_renewals",
         "A leader whose state machine lags refuses renewals of leases as soon as puts.",
         test_overload.slow_leader_refuses_puts,
-        (Edit(leader, "refusal", "(1 if grows else 2)", "1"),),
+        (Edit(proposals, "rejection_reason", "(1 if needs_space else 2)", "1"),),
     ),
     Mutant(
         "thinned_chunks_keep_their_pages",

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.raft import leader, quorum
+from dkv.raft import quorum, roles
 from tests.simulation.mutants import Edit, Mutant, with_bug
 from tests.simulation.mutants.catalogue import BY_NAME, CATALOGUE
 from tests.simulation.mutants.found import PATH, as_text, read_found
@@ -120,5 +120,5 @@ def test_an_edit_matches_neither_comments_nor_parts_of_names() -> None:
 def test_a_bug_leaves_with_its_block() -> None:
     bug = Mutant("all", "", WIDE, (Edit(quorum, "majority", "size // 2 + 1", "size"),))
     with with_bug(bug):
-        assert (quorum.majority(3), leader.majority(3)) == (3, 3)
-    assert (quorum.majority(3), leader.majority(3)) == (2, 2)
+        assert (quorum.majority(3), roles.majority(3)) == (3, 3)
+    assert (quorum.majority(3), roles.majority(3)) == (2, 2)

@@ -168,7 +168,7 @@ def test_a_cluster_formed_on_two_of_three_nodes_opens_when_the_third_has_joined(
     world.run(5 * SECOND)
     raft = world.nodes[second].raft
     assert raft.commit_index > raft.config.formed_index > 0
-    assert raft.config.opened_index == 0
+    assert raft.config.bootstrapped_index == 0
     reply = world.put(second, b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")
     assert f"it waits for {third}" in reply.error["words"]

@@ -10,11 +10,10 @@ from dkv.errors import Code, RequestError
 from dkv.health import STATE
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import CheckDisk, StallChanged
+from dkv.messages.messages import CheckDisk, DiskPressure, StallChanged
 from dkv.monitoring.health_checks import check_may_stop
 from dkv.monitoring.member_list import get_voters
 from dkv.monitoring.member_probe import poll_member_list
-from dkv.raft.core import SPACE_CRITICAL
 from tests.support.world import World
 
 
@@ -73,7 +72,7 @@ def inject(world: World, name: str, fault: str) -> None:
     elif fault == "hung log":
         world.nodes[name].stall_us = 1_000 * SECOND
     else:
-        world.nodes[name].disk.space_level = 1 if fault == "low disk" else SPACE_CRITICAL
+        world.nodes[name].disk.space_level = 1 if fault == "low disk" else DiskPressure.CRITICAL
         world.deliver(name, Local.LOG, CheckDisk())
 
 

@@ -159,4 +159,4 @@ def test_a_new_cluster_serves_its_first_client_at_the_level_of_its_members(seed:
     leader = world.serve()
     assert world.outcomes(leader, ("put_new", b"k", b"v"))[0].ok
     config = world.nodes[leader].raft.config
-    assert config.index == config.opened_index
+    assert config.index == config.bootstrapped_index

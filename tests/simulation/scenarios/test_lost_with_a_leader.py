@@ -16,7 +16,7 @@ def test_a_session_expires_although_the_entry_for_it_was_lost_with_its_leader(se
     first = world.serve()
     assert world.call(first, "open_session").ok
     raft = world.nodes[first].raft
-    world.run_until(lambda: raft.role.tick(raft.now.us) > 2_900)
+    world.run_until(lambda: raft.role.clock.advance(raft.now.us) > 2_900)
     world.peer_filter = lambda sender, receiver, _letter: first not in (sender, receiver)
     world.run_until(lambda: world.leader() not in (None, first))
     world.held.clear()

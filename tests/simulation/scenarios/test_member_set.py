@@ -12,7 +12,7 @@ import pytest
 from dkv.admin.membership.reconciler import MembershipReconciler
 from dkv.errors import Code, request_error
 from dkv.limits import MAX_MEMBERS, MS, SECOND
-from dkv.raft.core import SPACE_CRITICAL
+from dkv.messages.messages import DiskPressure
 from dkv.tool_errors import PreconditionError, UnreachableError
 from tests.support.seeds import seeds
 from tests.support.world import World
@@ -139,7 +139,7 @@ def test_a_voter_with_a_full_disk_does_not_count_for_the_quorum() -> None:
     job = Job(1, 3)
     leader = job.world.serve()
     full, other = sorted({*first(3)} - {leader})
-    job.world.nodes[full].disk.space_level = SPACE_CRITICAL
+    job.world.nodes[full].disk.space_level = DiskPressure.CRITICAL
     job.world.run(5 * SECOND)
     with pytest.raises(PreconditionError, match=f"quorum would be lost.*Bring {full} back"):
         job.reconciler([leader, full]).reconcile()

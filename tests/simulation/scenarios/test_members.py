@@ -497,7 +497,7 @@ def test_a_member_with_a_new_address_announces_it_to_all() -> None:
     world.start_node(moved, plan._replace(peer_list=plan.peer_list._replace(members=peer_list)))
 
     def known(name: str) -> str:
-        return world.nodes[name].address_book.of(moved)[1]
+        return world.nodes[name].address_book.lookup(moved)[1]
 
     def listed() -> list[str]:
         found = world.manage(leader, "member_list")["members"]

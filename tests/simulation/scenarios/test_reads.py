@@ -203,7 +203,7 @@ def read_of_a_later_term(seed: int) -> None:
     (relayed,) = [
         x for *_, frame in world.held for x in decode_frame(frame)[1] if type(x) is ReadIndex
     ]
-    envelope = world.nodes[reader].actors.consensus._peer_filter.envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
+    envelope = world.nodes[reader].actors.consensus._peer_filter.make_envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
     world.blocked.discard((old, reader))
     world.receive(reader, old, encode_frame(envelope, [relayed]))
     world.run(5 * MS)

@@ -3,7 +3,7 @@
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import MemberCertificate, PeerList
+from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, is_revoked
 from tests.support.intruder import verify
 from tests.support.operator import certificate_of, key_of
@@ -53,7 +53,7 @@ def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder(
     leader = world.serve()
     name = next(each for each in world.names if each != leader)
     revoke(world, leader, name, serial=2)
-    member = (name, f"{name}:2380", key_of(name, 1), f"{name}:3000")
+    member = MemberAddress(name, f"{name}:2380", key_of(name, 1), f"{name}:3000")
     peer_list = PeerList(
         (member,), certificates=(MemberCertificate(name, certificate_of(name, 1)),)
     )

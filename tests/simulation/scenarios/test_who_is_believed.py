@@ -20,6 +20,7 @@ from dkv.messages.messages import (
     FromPeer,
     Heartbeat,
     Hello,
+    MemberAddress,
     PeerList,
     ReadIndex,
     Removed,
@@ -144,7 +145,7 @@ def renew_key(world: World, leader: str, name: str) -> None:
     """Its files were replaced, and it was told to read them again, as were the others."""
     for node in world.nodes.values():
         members = tuple(
-            (n, p, key_of(n, 1) if n == name else k, c)
+            MemberAddress(n, p, key_of(n, 1) if n == name else k, c)
             for n, p, k, c in node.plan.peer_list.members
         )
         texts = {**dict(node.plan.peer_list.certificates), name: certificate_of(name, 1)}
@@ -197,7 +198,7 @@ def test_a_key_that_was_replaced_is_not_taken_from_an_old_certificate_in_a_folde
     world.run(SECOND)
     world.crash(other)
     world.start_node(other, old)
-    assert world.nodes[other].address_book.key_of(name) == key_of(name, 1)
+    assert world.nodes[other].address_book.lookup_key(name) == key_of(name, 1)
     world.run_until(world.is_serving)
 
 
@@ -237,7 +238,7 @@ def test_a_returning_node_follows_a_leader_that_joined_meanwhile(seed: int) -> N
 def introduction(world: World, by: str, to: str, *members: DiskMember) -> FromPeer:
     """Return a letter of a thief that has the key of `by`, and knows what that node knows now."""
     stolen = world.nodes[by]
-    envelope = stolen.actors.consensus._peer_filter.envelope(Peer(to, 0, 0))  # type: ignore[union-attr]
+    envelope = stolen.actors.consensus._peer_filter.make_envelope(Peer(to, 0, 0))  # type: ignore[union-attr]
     return FromPeer(stolen.key, encode_frame(envelope, [Hello(2**40, members)]))
 
 
@@ -245,7 +246,7 @@ def introduce(world: World, to: str, frame: FromPeer) -> None:
     """Deliver it. Raft cannot defend against a thief with a member's key: the node accepts it."""
     node = world.nodes[to]
     world.deliver(to, Local.CONSENSUS, frame)
-    world.run_until(lambda: bool(node.address_book.newer))
+    world.run_until(lambda: bool(node.address_book.introductions))
 
 
 def test_members_introduced_by_a_thief_are_forgotten_with_it() -> None:
@@ -272,7 +273,7 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     friend = MemberRecord("n0", 7, key=key_of("n0"), peer_address="n0:2380")
     introduce(world, behind, introduction(world, victim, behind, *as_told((friend,))))
     node = world.nodes[behind]
-    envelope = node.actors.consensus._peer_filter.envelope(Peer(behind, 0, 0))  # type: ignore[union-attr]
+    envelope = node.actors.consensus._peer_filter.make_envelope(Peer(behind, 0, 0))  # type: ignore[union-attr]
     said = Hello(2**41, tuple(as_told((friend, friend._replace(name="n00", disk_id=8)))))
     frame = encode_frame(replace(envelope, name="n0", disk_id=7), [said])
     world.deliver(behind, Local.CONSENSUS, FromPeer(friend.key, frame))
@@ -281,7 +282,7 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     world.peer_filter = lambda _a, b, x: b != behind or not isinstance(x, Heartbeat)
     world.heal()
     world.run_until(lambda: node.raft.config.record(victim) is None)
-    assert not node.address_book.newer
+    assert not node.address_book.introductions
 
 
 def forged(world: World, by: str) -> tuple[MemberRecord, ...]:
@@ -304,10 +305,10 @@ def test_a_key_that_only_a_thief_has_named_confirms_no_read() -> None:
     victim, other = (n for n in world.names if n != leader)
     introduce(world, leader, introduction(world, victim, leader, *as_told(forged(world, victim))))
     consensus = world.nodes[other].actors.consensus  # type: ignore[union-attr]
-    envelope = consensus._peer_filter.envelope(Peer(leader, 0, 0))
+    envelope = consensus._peer_filter.make_envelope(Peer(leader, 0, 0))
     frame = encode_frame(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
     peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
-    assert peer_filter.read(key_of(other, 9), frame)[1] == [ReadIndex(1, 0)]
+    assert peer_filter.receive(key_of(other, 9), frame)[1] == [ReadIndex(1, 0)]
 
 
 def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:
@@ -344,7 +345,7 @@ def test_a_newer_configuration_in_the_log_ends_the_trust_in_a_thief(op: str) -> 
     raft = world.nodes[behind].raft
     index = world.nodes[leader].raft.config.index
     world.run_until(lambda: raft.config.index >= index)
-    assert not world.nodes[behind].address_book.newer
+    assert not world.nodes[behind].address_book.introductions
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -471,7 +472,7 @@ def copy_speaks(world: World, original: str) -> None:
     node = world.nodes[original]
     for name in world.names:
         if name != original:
-            envelope = node.actors.consensus._peer_filter.envelope(Peer(name, 0, 0))  # type: ignore[union-attr]
+            envelope = node.actors.consensus._peer_filter.make_envelope(Peer(name, 0, 0))  # type: ignore[union-attr]
             said = encode_frame(
                 replace(envelope, boot_id=4711),
                 [Hello(peer_address="copy:1", client_address="copy:2")],
@@ -490,7 +491,7 @@ def test_a_leader_does_not_hear_a_copy_of_a_node_that_is_active(seed: int) -> No
         copy_speaks(world, original)
         world.run(100 * MS)
         assert world.nodes[leader].knows[original] == f"{original}:2380"
-    assert world.nodes[leader].raft.peers[original].boot == world.nodes[original].raft.me.boot
+    assert world.nodes[leader].raft.peers[original].boot_id == world.nodes[original].raft.me.boot_id
     assert world.is_serving()
 
 
@@ -517,7 +518,7 @@ def test_a_started_copy_of_a_node_leaves_nothing_that_keeps_the_original_out(
     world.run(5 * SECOND)
     world.run_until(lambda: world.is_serving(*world.names), 5 * SECOND)
     assert world.nodes[leader].knows[original] == f"{original}:2380"
-    assert node.raft.me.boot == world.nodes[leader].raft.peers[original].boot
+    assert node.raft.me.boot_id == world.nodes[leader].raft.peers[original].boot_id
 
 
 # -- removed members -----------------------------------------------------------------------------

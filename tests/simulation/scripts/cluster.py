@@ -93,7 +93,7 @@ class WatchedWorld(World):
 
     def _watch(self, name: str, raft: Any) -> None:
         for member, progress in raft.role.progress.items():
-            place = (name, raft.term, member, progress.disk)
+            place = (name, raft.term, member, progress.acked_disk_id)
             before = self._match.get(place, 0)
             assert progress.match_index >= before, f"{name}: match of {member} fell from {before}"
             self._match[place] = progress.match_index

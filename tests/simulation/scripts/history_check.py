@@ -85,7 +85,7 @@ def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
 def _sessions(cluster: ScriptCluster) -> Iterator[str]:
     leader = cluster.world.nodes[cluster.world.leader() or ""]
     due = leader.state.sessions.next_expiry()
-    now = leader.raft.role.tick(leader.raft.now.us)
+    now = leader.raft.role.clock.advance(leader.raft.now.us)
     if 0 < due < now - _LATE_MS:
         yield f"a session should have ended at {due}, and it is {now}"
 

@@ -22,7 +22,7 @@ from dkv.messages.entries import NO_CERTIFICATE, Entry, entry_position
 from dkv.messages.messages import Apply, ClientRead, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.ops import operation
-from dkv.raft import handlers, turn
+from dkv.raft import handlers
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
 from dkv_actors.assembly import assemble
@@ -214,7 +214,7 @@ class Node:
         leader = Peer("n2", 7, 102)
         raft = Raft(start, 101, RaftSettings(), Random(1))
         raft.peers = {"n2": leader}
-        turn.begin(raft)
+        raft.start()
         heartbeat = Heartbeat(promised.term, 1, 0, match_index=promised.index, min_match_index=0)
         handlers.receive(raft, leader, heartbeat)
         letters = [x for to, x in raft.outbox if to == Local.LOG and isinstance(x, DeclareDataLost)]

@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
-from dkv.cluster.peer_filter import ClusterIdentity
+from dkv.cluster.identity import ClusterIdentity
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
 from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing

@@ -44,10 +44,10 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
     replayed = initial_configuration(("n1", "n9"))
     disk = world.nodes["n2"].raft.disk_id
     book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.join_config)
-    assert not book.is_new(replayed)
-    assert book.current(replayed).members == world.nodes["n1"].raft.config.members
+    assert not book.is_bootstrapping(replayed)
+    assert book.effective_config(replayed).members == world.nodes["n1"].raft.config.members
     assert book.names(replayed) == ("n1", "n2")
-    assert book.key_of("n1") == key_of("n1")
+    assert book.lookup_key("n1") == key_of("n1")
 
 
 def test_a_log_tells_whether_it_has_reached_the_entry_that_added_its_node() -> None:

@@ -4,8 +4,9 @@ from dataclasses import replace
 from typing import Any
 
 from dkv.cluster.address_book import AddressBook
+from dkv.cluster.identity import ClusterIdentity
 from dkv.cluster.key_rotation import no_serial
-from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
+from dkv.cluster.peer_filter import PeerFilter
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant, Peer
@@ -43,7 +44,7 @@ def envelope(sender: Peer, formed: bytes = FORMED, to_boot: int = 101) -> Envelo
 
 def admitted(peer_filter: PeerFilter, envelope: Envelope, letters: list[Any]) -> list[Any]:
     """The letters that the filter admits on a connection without security."""
-    return peer_filter.read(b"", encode_frame(envelope, letters))[1]
+    return peer_filter.receive(b"", encode_frame(envelope, letters))[1]
 
 
 def configure(desk: RaftHarness, config: Configuration) -> None:
@@ -64,7 +65,7 @@ def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
     stranger = envelope(Peer("n2", 99, 1), UNFORMED)
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == [LETTER]
-    configure(desk, replace(CONFIGURED, formed_index=2, opened_index=0))
+    configure(desk, replace(CONFIGURED, formed_index=2, bootstrapped_index=0))
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == []
     assert answers(desk) == [DiskReplaced(False)]
@@ -73,13 +74,13 @@ def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
 
 def test_a_candidate_must_know_our_formation_once_the_cluster_is_open() -> None:
     desk = RaftHarness(1)
-    configure(desk, replace(desk.raft.config, opened_index=0))
+    configure(desk, replace(desk.raft.config, bootstrapped_index=0))
     peer_filter = peer_filter_of(desk)
     other = envelope(N2, b"another!")
     vote = RequestVote(2, 2, 1)
     for _ in range(2):
         assert admitted(peer_filter, other, [vote]) == [vote]
-    configure(desk, replace(desk.raft.config, opened_index=2))
+    configure(desk, replace(desk.raft.config, bootstrapped_index=2))
     for _ in range(2):
         assert admitted(peer_filter, other, [vote, LETTER]) == [LETTER]
 
@@ -120,7 +121,7 @@ def test_a_removed_member_is_told_once_and_never_if_its_name_is_a_member_again()
     configure(desk, replace(CONFIGURED, records=without_us, removed=gone, index=7))
     for _ in range(2):
         for key in keys.values():
-            peer_filter.read(key, b"not decoded")
+            peer_filter.receive(key, b"not decoded")
     assert desk.raft.outbox == [(Peer("n4", 0, 0), Removed(7, 90))]
-    peer_filter.read(b"n3" * 16, b"decoded")
+    peer_filter.receive(b"n3" * 16, b"decoded")
     assert [desk.counters.get(x) for x in ("peer_was_removed", "peer_frame_malformed")] == [6, 1]

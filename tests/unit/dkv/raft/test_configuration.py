@@ -93,7 +93,7 @@ def test_a_learner_is_a_member_without_a_vote_and_an_invited_node_is_not_a_membe
 
 def test_a_change_keeps_the_formation_and_lists_removed_members() -> None:
     config = apply_entry(members(4, *RECORDS[:2], removed=RECORDS[2:]), opened())
-    assert (config.formed_checksum, config.opened_index, config.index) == (
+    assert (config.formed_checksum, config.bootstrapped_index, config.index) == (
         FORMED.checksum,
         3,
         4,
@@ -111,7 +111,7 @@ def test_a_configuration_holds_from_its_entry_until_that_is_truncated() -> None:
     assert config_history.latest.names == ("n1", "n2")
     assert config_history.truncate(5).index == 4
     assert config_history.truncate(4) == opened()
-    assert config_history.truncate(3) == replace(opened(), opened_index=0, index=2)
+    assert config_history.truncate(3) == replace(opened(), bootstrapped_index=0, index=2)
     assert config_history.truncate(1) == UNFORMED
 
 

@@ -7,7 +7,7 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import MAX_MEMBERS, MAX_PROMOTION_LAG_ENTRIES
 from dkv.messages.messages import HeartbeatResponse
-from dkv.raft import member_edits, membership_rules
+from dkv.raft import membership
 from dkv.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
 from dkv.raft.roles import HEARTBEAT_HISTORY_LENGTH, Leader
 from tests.support.raft_harness import CONFIGURED, N2, RaftHarness
@@ -23,15 +23,15 @@ def leading() -> tuple[RaftHarness, Leader]:
 
 def test_a_full_cluster_invites_nobody() -> None:
     nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MAX_MEMBERS)))
-    full = Configuration(member_edits.invite(nearly_full, MemberRecord("last")).records)
-    with pytest.raises(member_edits.MembershipError) as refusal:
-        member_edits.invite(full, MemberRecord("more"))
+    full = Configuration(membership.invite(nearly_full, MemberRecord("last")).records)
+    with pytest.raises(membership.MembershipError) as refusal:
+        membership.invite(full, MemberRecord("more"))
     assert refusal.value.code is Code.MEMBERS_FULL
 
 
 def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
     former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(MAX_REMOVED_MEMBERS))
-    change = member_edits.remove(replace(CONFIGURED, removed=former), "n3")
+    change = membership.remove(replace(CONFIGURED, removed=former), "n3")
     assert change.removed == (*former[1:], CONFIGURED.record("n3"))
 
 
@@ -40,15 +40,15 @@ def test_a_member_is_close_up_to_the_gap() -> None:
     progress = lead.progress["n2"]
     progress.match_index = 1
     harness.raft.commit_index = 1 + MAX_PROMOTION_LAG_ENTRIES
-    assert membership_rules.is_close(harness.raft, progress)
+    assert membership.is_learner_ready(harness.raft, progress)
     harness.raft.commit_index += 1
-    assert not membership_rules.is_close(harness.raft, progress)
+    assert not membership.is_learner_ready(harness.raft, progress)
 
 
 def test_a_leader_cuts_a_long_version() -> None:
     harness, lead = leading()
     harness.take(N2, HeartbeatResponse(harness.raft.term, 1, 0, 2, "9" * 65))
-    assert lead.progress["n2"].release == (2, "9" * 64)
+    assert lead.progress["n2"].status.release == (2, "9" * 64)
 
 
 def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_remembers() -> None:
@@ -59,6 +59,6 @@ def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_rem
         harness.take(N2, HeartbeatResponse(harness.raft.term, lead.round, 0))
         harness.save()
     assert (
-        lead.age_us(harness.raft.now.us, last_heard=0)
+        lead.request_age_us(harness.raft.now.us, sender_round=0)
         == (HEARTBEAT_HISTORY_LENGTH - 1) * heartbeat_us
     )

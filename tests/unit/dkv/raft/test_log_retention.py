@@ -84,7 +84,7 @@ def test_entries_that_left_the_memory_are_acknowledged_with_a_true_checksum(coun
     desk = RaftHarness(*[1] * 9, term=1, commit=8)
     checks = {index: desk.raft.tail.checksum_at(index) for index in range(1, 11)}
     repeated = desk.append(*[1] * count, prev=4, term=1)
-    desk.raft.tail.shed(0, 8)
+    desk.raft.tail.evict(0, 8)
     ((_leader, answer),) = sealed(desk.take(N2, repeated))
     assert answer == AppendAccepted(1, answer.index, checks[answer.index])
     assert answer.index >= 4 + count

@@ -78,7 +78,7 @@ def test_a_hint_is_the_last_index_with_no_newer_term(
 ) -> None:
     """§5.3: so a diverged log costs one round trip per term."""
     places = [i for i, t in enumerate([0, *terms]) if i <= index and t <= term]
-    assert tail_of(*terms).find(index, term) == max(places)
+    assert tail_of(*terms).find_conflict_by_term(index, term) == max(places)
 
 
 def test_a_slice_has_at_least_one_entry_and_no_more_than_its_bytes() -> None:
@@ -91,8 +91,8 @@ def test_a_slice_has_at_least_one_entry_and_no_more_than_its_bytes() -> None:
 
 def test_the_term_of_an_entry_is_known_after_it_has_left_memory() -> None:
     tail = tail_of(1, 1, 2, 2, payload=b"x" * 36)
-    tail.shed(200, 4)
-    assert (tail.first, tail.bytes) == (3, 200)
+    tail.evict(200, 4)
+    assert (tail.first_cached_index, tail.bytes) == (3, 200)
     assert tail.get(2) is None
     assert tail.checksum_at(2) is None
     assert tail.term_at(2) == 1
@@ -101,10 +101,12 @@ def test_the_term_of_an_entry_is_known_after_it_has_left_memory() -> None:
 
 def test_entries_that_may_still_be_truncated_stay_in_memory() -> None:
     tail = tail_of(1, 1, 1, 1, payload=b"x" * 36)
-    tail.shed(0, 3)
-    assert tail.first == 3
-    tail.shed(0, 99)
-    assert tail.first == 4  # the last one stays, because the next entry is chained to it
+    tail.evict(0, 3)
+    assert tail.first_cached_index == 3
+    tail.evict(0, 99)
+    assert (
+        tail.first_cached_index == 4
+    )  # the last one stays, because the next entry is chained to it
 
 
 def test_a_trimmed_log_begins_after_its_base() -> None:
@@ -112,7 +114,7 @@ def test_a_trimmed_log_begins_after_its_base() -> None:
     base = entry_position(log_of(1, 1, 2, 3)[2])
     tail.rebase(base)
     assert (tail.term_at(3), tail.checksum_at(3), tail.term_at(4)) == (2, base.checksum, 3)
-    assert tail.find(4, 1) == 3  # not below the base, whatever is asked
+    assert tail.find_conflict_by_term(4, 1) == 3  # not below the base, whatever is asked
     with pytest.raises(AssertionError):
         tail.term_at(2)
     with pytest.raises(AssertionError):

@@ -63,7 +63,7 @@ def test_probing_again_forgets_the_letters_in_flight() -> None:
 
 def test_nothing_is_sent_while_older_entries_are_being_fetched() -> None:
     progress = replicating(10)
-    progress.fetching = 11
+    progress.fetch_index = 11
     assert not progress.can_send
 
 

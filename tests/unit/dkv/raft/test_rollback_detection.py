@@ -17,14 +17,14 @@ MEMBERS = Configuration((MemberRecord("n1", 11), MemberRecord("n2", 12), MemberR
 
 def test_acknowledged_indexes_only_grow_and_only_members_have_one() -> None:
     acknowledged = AcknowledgedIndexes([(11, 5)])
-    acknowledged.learn([(11, 4), (12, 7), (99, 8), (0, 9)], MEMBERS)
-    assert acknowledged.of_members(MEMBERS) == ((11, 5), (12, 7))
-    assert (acknowledged.of(99), acknowledged.of(0)) == (0, 0)
+    acknowledged.merge([(11, 4), (12, 7), (99, 8), (0, 9)], MEMBERS)
+    assert acknowledged.for_members(MEMBERS) == ((11, 5), (12, 7))
+    assert (acknowledged.get(99), acknowledged.get(0)) == (0, 0)
 
 
 def test_a_candidate_whose_disk_has_lost_entries_gets_no_vote_and_is_told() -> None:
     desk = RaftHarness(1)  # its own log is shorter than n2's was
-    desk.raft.acknowledged.learn([(N2.disk_id, 9)], desk.raft.config)
+    desk.raft.acknowledged.merge([(N2.disk_id, 9)], desk.raft.config)
     told = ((N2.disk_id, 9),)
     assert to(N2, desk.take(N2, PreVote(5, 8, 1))) == [PreVoteResponse(1, 5, False, told)]
     assert to(N3, desk.take(N3, PreVote(5, 8, 1))) == [PreVoteResponse(1, 5, True, told)]

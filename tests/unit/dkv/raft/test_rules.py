@@ -30,6 +30,7 @@ from dkv.messages.messages import (
     ReadIndex,
     ReadIndexResponse,
     Refused,
+    ReplicatedEntry,
     RequestVote,
     VoteResponse,
 )
@@ -338,7 +339,7 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
     desk = RaftHarness(1)
     old, *others = desk.raft.config.records
     new = old._replace(disk_id=99, is_voter=False, promote=True)
-    change = (1, EntryKind.CONFIG_CHANGE, 0, 0, pack_change((new, *others), (old,)))
+    change = ReplicatedEntry(1, EntryKind.CONFIG_CHANGE, 0, 0, pack_change((new, *others), (old,)))
     desk.take(N2, replace(desk.append(prev=2, term=1), entries=(change,)))
     desk.wait(2_000 * MS)
     for msg in (PreVoteResponse(1, 2, True), VoteResponse(2, True)):
@@ -467,7 +468,7 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     desk.take(N3, Propose(1, 1_000, lead.round, True, (b"command",)))
     entry = raft.tail.get(raft.tail.last.index)
     lead.progress["n3"].probe_from(entry.index)
-    lead.progress["n3"].fetching = entry.index
+    lead.progress["n3"].fetch_index = entry.index
     handlers.receive(raft, N1, Fetched(entry.index, (entry,)))
     out = acknowledge_last(desk, N1, N2)
     appends = [x for x in to(N3, out) if isinstance(x, AppendEntries)]

@@ -1,0 +1,63 @@
+"""The identity of a cluster, and how to explain why two nodes belong to different clusters."""
+
+from hashlib import blake2b
+from typing import NamedTuple
+
+from dkv.ids import ClusterSeed
+from dkv.limits import ClusterLimits
+from dkv.messages.messages import ClusterMismatched
+
+_FINGERPRINT_BYTES = 8
+
+
+class ClusterIdentity(NamedTuple):
+    """The cluster that a node's data directory belongs to.
+
+    Attributes:
+        seed: The bootstrap settings: initial members, cluster token and certificate authority.
+        limits: The limits that must be the same on all members.
+        cluster_id: The id that is derived from `seed`.
+        genesis_checksum: The checksum of the first log entry, which contains `seed` and `limits`.
+        directory: The path of the data directory, for error messages.
+    """
+
+    seed: ClusterSeed
+    limits: ClusterLimits
+    cluster_id: bytes
+    genesis_checksum: bytes
+    directory: str
+
+    def make_mismatch_message(self) -> ClusterMismatched:
+        """Summarize the settings for a node of another cluster, so that it can log what differs."""
+        # The hash is enough to compare two tokens, but does not reveal the token.
+        token_hash = blake2b(
+            self.seed.token.encode(), digest_size=_FINGERPRINT_BYTES, person=b"dkv token"
+        )
+        return ClusterMismatched(
+            names=tuple(sorted(self.seed.names)),
+            token_check=token_hash.digest(),
+            authority_check=self.seed.authority[:_FINGERPRINT_BYTES],
+            limits=tuple(self.limits),
+        )
+
+    def describe_mismatch(self, remote: ClusterMismatched) -> str:
+        """Return a log message that lists how another node's settings differ from this node's."""
+        local = self.make_mismatch_message()
+        differences = []
+        if remote.names != local.names:
+            differences.append(
+                f"its --initial-cluster names {', '.join(remote.names)}, "
+                f"ours {', '.join(local.names)}"
+            )
+        if remote.token_check != local.token_check:
+            differences.append("its --initial-cluster-token differs")
+        if remote.authority_check != local.authority_check:
+            differences.append("its certificates are of another authority")
+        limits = zip(ClusterLimits._fields, local.limits, remote.limits, strict=False)
+        for name, local_value, remote_value in limits:
+            if local_value != remote_value:
+                option = name.replace("_", "-")
+                differences.append(f"its --{option} is {remote_value}, ours {local_value}")
+        if not differences:
+            return "one of the two was restored from a backup, or each from another one"
+        return "; ".join(differences)

@@ -1,0 +1,153 @@
+"""Self-contained parts of a leader's state. `roles.Leader` has one instance of each class."""
+
+from collections import deque
+from typing import NamedTuple
+
+from dkv.limits import NEVER_US
+from dkv.messages.address import Destination
+
+
+class PendingRead(NamedTuple):
+    """A batch of linearizable reads that waits for the leader to confirm its leadership.
+
+    Attributes:
+        round: The heartbeat round that a majority must acknowledge first.
+        read_index: The index that a state machine must apply before it serves the reads.
+        origin: Where to send the response.
+        batch_id: The origin's id for the batch.
+    """
+
+    round: int
+    read_index: int
+    origin: Destination
+    batch_id: int
+
+
+class ReadIndexQueue:
+    """The pending ReadIndex requests, oldest first. `dkv.raft.reads` describes the protocol.
+
+    Attributes:
+        confirmed_round: The latest heartbeat round that a majority has acknowledged.
+    """
+
+    def __init__(self) -> None:
+        self.confirmed_round = 0
+        self._reads: deque[PendingRead] = deque()
+
+    @property
+    def required_round(self) -> int:
+        """The heartbeat round that would confirm all pending reads, or 0 if there are none."""
+        return self._reads[-1].round if self._reads else 0
+
+    def add(self, read: PendingRead) -> None:
+        """Queue a batch of reads."""
+        self._reads.append(read)
+
+    def advance(self, confirmed_round: int, commit_index: int) -> list[PendingRead]:
+        """Remove and return the reads whose round is confirmed and whose index is committed."""
+        self.confirmed_round = max(self.confirmed_round, confirmed_round)
+        reads = self._reads
+        ready_reads = []
+        while reads and reads[0].round <= confirmed_round and reads[0].read_index <= commit_index:
+            ready_reads.append(reads.popleft())
+        return ready_reads
+
+    def drain(self) -> list[PendingRead]:
+        """Remove and return all pending reads."""
+        reads = list(self._reads)
+        self._reads.clear()
+        return reads
+
+
+class SendSchedule:
+    """Decides when the slower members are sent updates; see `dkv.raft.replication`.
+
+    Attributes:
+        flushed_index: Entries through this index are sent to every member without delay.
+        flush_deadline_us: When delayed updates must be sent, or NEVER_US if there are none.
+        race_index: The entry that all members are sent at once, to find the fastest majority.
+    """
+
+    def __init__(self, first_index: int) -> None:
+        self.flushed_index = first_index
+        self.flush_deadline_us = NEVER_US
+        self.race_index = first_index
+
+    def flush(self, last_index: int) -> None:
+        """Stop delaying the entries through `last_index`."""
+        self.flushed_index = last_index
+
+    def start_race(self, last_index: int) -> None:
+        """Flush the whole log, and let the next entry determine the fastest majority."""
+        self.flush(last_index)
+        self.race_index = last_index + 1
+
+    def schedule_flush(self, deadline_us: int) -> None:
+        """Start the flush timer, unless it is running already."""
+        if self.flush_deadline_us == NEVER_US:
+            self.flush_deadline_us = deadline_us
+
+    def cancel_flush(self) -> None:
+        """Stop the flush timer, because no update is delayed."""
+        self.flush_deadline_us = NEVER_US
+
+
+class LeadershipTransfer:
+    """The state of a leadership transfer; see `dkv.raft.transfer`.
+
+    Attributes:
+        target: The name of the intended next leader, or "" if no transfer is in progress.
+        timeout_now_sent: Whether the target has been told to start an election.
+        deadline_us: When the transfer is aborted.
+        backoff_until_us: A stalled leader does not attempt another transfer before this time.
+    """
+
+    def __init__(self) -> None:
+        self.target = ""
+        self.timeout_now_sent = False
+        self.deadline_us = 0
+        self.backoff_until_us = 0
+
+    def start(self, target: str, deadline_us: int) -> None:
+        """Start a transfer, replacing any transfer in progress."""
+        self.target = target
+        self.timeout_now_sent = False
+        self.deadline_us = deadline_us
+
+    def await_election(self) -> None:
+        """Record that the target has caught up and was sent TimeoutNow."""
+        self.timeout_now_sent = True
+
+    def abort(self) -> None:
+        """Give up the transfer, so that the leader accepts proposals again."""
+        self.target = ""
+
+    def back_off(self, until_us: int) -> None:
+        """Keep a stall from triggering another transfer before the given time."""
+        self.backoff_until_us = until_us
+
+
+class LocalHealthTimers:
+    """Measures how long the leader has had a local problem that could justify a transfer."""
+
+    def __init__(self, durable_index: int, now_us: int) -> None:
+        self._low_disk_since_us = 0
+        self._durable_index = durable_index
+        self._last_apply_progress_us = now_us
+
+    def track_low_disk(self, now_us: int) -> int:
+        """Record that disk space is low, and return for how many microseconds it has been."""
+        if not self._low_disk_since_us:
+            self._low_disk_since_us = now_us
+        return now_us - self._low_disk_since_us
+
+    def reset_low_disk(self) -> None:
+        """Stop the timer that `track_low_disk` has started."""
+        self._low_disk_since_us = 0
+
+    def track_apply(self, durable_index: int, dispatched_index: int, now_us: int) -> int:
+        """Return for how many microseconds the state machine has had work but made no progress."""
+        if durable_index > self._durable_index or durable_index >= dispatched_index:
+            self._durable_index = durable_index
+            self._last_apply_progress_us = now_us
+        return now_us - self._last_apply_progress_us

@@ -1,0 +1,118 @@
+"""How the leader turns proposals into log entries.
+
+Entries are only appended in memory here. After the whole batch of messages has been handled,
+`turn.finish` sends the new entries to the followers and then to the leader's own log, so that the
+disk writes run in parallel (thesis §10.2.1).
+"""
+
+from dkv.errors import Code
+from dkv.limits import MAX_BACKLOG_BYTES, MS
+from dkv.messages.address import GATEWAY, Peer
+from dkv.messages.entries import EntryKind, create_entry, pack_batch
+from dkv.messages.messages import DiskPressure, Propose, Refused
+from dkv.raft.core import Raft
+from dkv.raft.roles import Leader
+
+# While leases exist, the cluster time is written to the log at least this often.
+CLOCK_CHECKPOINT_INTERVAL_MS = 1_000
+
+
+def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> None:
+    """Append a batch of client requests as one entry, or reject the batch.
+
+    Success needs no response: the proposing node responds to its clients when it applies the entry.
+    """
+    is_forwarded = sender != raft.me
+    code = rejection_reason(raft, leader, needs_space=msg.needs_space)
+    if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
+        raft.counters.add("proposals_expired")
+        code = Code.TIMEOUT
+    if code is not None:
+        raft.send(sender if is_forwarded else GATEWAY, Refused(msg.batch, code))
+        # The batch may have contained lease renewals; see `propose_housekeeping`.
+        raft.request_maintenance()
+        return
+    payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests)
+    append_entry(raft, leader, EntryKind.COMMANDS, payload)
+    if is_forwarded:
+        leader.record_forwarded_request(sender, raft.tail.last.index, raft.now.us)
+
+
+def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:
+    """Return the error code with which a proposal would be rejected now, or None.
+
+    Deletes and lease renewals do not grow the database (`needs_space` is False). They are still
+    accepted when disk space is low, and until the apply backlog reaches twice its limit.
+    """
+    if not raft.is_bootstrapped:
+        return Code.FORMING
+    if leader.transfer.target:
+        return Code.NOT_LEADER
+    backlog_bytes = raft.log_size.bytes_between(
+        raft.state_machine.durable_index, raft.tail.last.index
+    )
+    if backlog_bytes > MAX_BACKLOG_BYTES * (1 if needs_space else 2):
+        return Code.BUSY
+    disk_pressure = max(raft.disk_pressure, leader.quorum_disk_pressure)
+    if disk_pressure >= (DiskPressure.LOW if needs_space else DiskPressure.CRITICAL):
+        return Code.DISK_LOW
+    if needs_space and raft.state_machine.quota_reached:
+        return Code.QUOTA
+    return None
+
+
+def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b"") -> None:
+    """Append an entry of the current term to the leader's in-memory log.
+
+    Args:
+        raft: This node.
+        leader: This node's leader state.
+        kind: The kind of entry.
+        payload: The encoded content, in the format that `kind` prescribes.
+    """
+    entry = create_entry(
+        raft.tail.last.checksum,
+        index=raft.tail.last.index + 1,
+        term=raft.term,
+        kind=kind,
+        cluster_time_ms=leader.clock.advance(raft.now.us),
+        wall_ms=raft.now.wall_ms,
+        payload=payload,
+    )
+    old_config = raft.config
+    raft.append(entry)
+    if raft.config is not old_config:
+        raft.sync_progress(leader)
+    leader.record_append(entry.index, raft.now.us)
+
+
+def propose_housekeeping(raft: Raft, leader: Leader) -> None:
+    """Append the entries for lease expiry and automatic compaction, if any are due."""
+    if raft.commit_index < leader.first_index:
+        return
+    if rejection_reason(raft, leader, needs_space=False) is not None:
+        # Clients cannot renew their leases now. Postpone expiry even if no lease is known, because
+        # a slow state machine may not have reported its leases yet. The clock keeps running.
+        leader.lease_timer.restart_grace_period(raft.now.us)
+        leader.clock.advance(raft.now.us)
+        return
+    _propose_expiry(raft, leader)
+    compaction = raft.state_machine.requested_compaction
+    if leader.claim_compaction(compaction):
+        # No client waits for the result, so the batch has no proposing node, boot id or batch id.
+        append_entry(raft, leader, EntryKind.COMMANDS, pack_batch("", 0, 0, compaction))
+
+
+def _propose_expiry(raft: Raft, leader: Leader) -> None:
+    """Append an EXPIRE entry if a lease or session is due; see `dkv.raft.lease_timer`."""
+    expiry = raft.state_machine.next_expiry
+    if not expiry.cluster_time_ms:
+        return
+    time_ms = leader.clock.advance(raft.now.us)
+    if leader.lease_timer.is_due(expiry, time_ms, raft.now.us):
+        append_entry(raft, leader, EntryKind.EXPIRE)
+        leader.lease_timer.await_entry(raft.tail.last.index)
+    elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:
+        # The next leader continues from the time of the last entry. Without this checkpoint, an
+        # election in an idle cluster would restart every TTL.
+        append_entry(raft, leader, EntryKind.NOOP)
