@@ -80,7 +80,7 @@ class Job:
                 world.newcomer(name)
                 world.start(name)
             where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
-            disk = getattr(world.nodes[name].actors, "disk", 0)
+            disk = getattr(world.nodes[name].actors, "disk_id", 0)
             world.ask_leader(str(leader), "join", name=name, disk=disk, **where)
         world.run(int(seconds * SECOND))
 
