@@ -47,7 +47,8 @@ class Compactor:
         )
         if target is None:
             return ()
-        return (pack_request("", 0, 0, 0, (operation("compact", revision=target),)),)
+        op = operation("compact", revision=target)
+        return (pack_request(author="", session=0, first=0, lowest=0, ops=(op,)),)
 
     def pause(self) -> None:
         """Suspend deletions for a while, because a backup or snapshot is being read.

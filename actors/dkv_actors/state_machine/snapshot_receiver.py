@@ -74,6 +74,7 @@ class SnapshotReceiver:
         self._uncommitted_bytes = 0
         self.waits_for_space = False
         self._packed_meta: bytes = b""
+        # The log index at which the sender copied the metadata and records.
         self._copy_index = 0
         self.records: list[tuple[int, bytes]] = []
 
@@ -83,7 +84,7 @@ class SnapshotReceiver:
         return self.keys.last_loaded_id
 
     def _load_staged(self, _state: State) -> Job:
-        """Verify and index a staging store from before a restart, or discard it if it is corrupt."""
+        """Verify and index a staging store from before a restart, or discard it if corrupt."""
         if self.store is None:
             return
         try:

@@ -236,8 +236,10 @@ class Watches:
         """Mark a range's synced polls as unsynced. They have missed nothing up to `synced_id`."""
         for principal, group in self._groups[key_range].items():
             if group.synced:
+                # One write can wake thousands of polls in a single turn, so avoid a call for each.
                 for poll in group.synced.values():
-                    poll.advance(synced_id)
+                    if poll.position < synced_id:
+                        poll.position = synced_id
                 group.unsynced.update(group.synced)
                 group.synced = {}
                 self._schedule(principal, key_range, group)

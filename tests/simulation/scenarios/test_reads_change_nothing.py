@@ -149,7 +149,8 @@ def test_reads_change_nothing(seed: int) -> None:
 def can_be_changed(hint: Any) -> bool:
     if get_origin(hint) in (tuple, Iterator, Generator, UnionType):
         return any(map(can_be_changed, get_args(hint)))
-    if hasattr(hint, "_fields"):
+    is_frozen_struct = hasattr(hint, "__struct_config__") and hint.__struct_config__.frozen
+    if is_frozen_struct or hasattr(hint, "_fields"):
         return any(map(can_be_changed, get_type_hints(hint).values()))
     return hint not in (int, bool, bytes, str, None, NoneType, ...)
 

@@ -48,7 +48,7 @@ def test_attack_12_watches_that_come_from_another_node_share_the_reading() -> No
         told = [keys_of(world.reply(number)) for number in asked]
     assert told == [[b"%d/0" % (n % 5)] for n in range(500)]
     calls = {getattr(x.code, "co_name", ""): x.callcount for x in profile.getstats()}
-    assert 0 < calls["_read_history"] < 40
+    assert 0 < calls["_read_segment"] < 40
 
 
 def test_a_watch_of_few_keys_reads_no_other_history() -> None:

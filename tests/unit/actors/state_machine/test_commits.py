@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
@@ -173,7 +174,7 @@ def installing() -> Running:
         Applier(source).apply(entry)
     running.turn(Apply(entries[:1]))
     (ask,) = [x for x in running.turn(InstallSnapshot(1, 3)) if isinstance(x, ChunkRequest)]
-    read = SnapshotSender(MIB).read_chunk(source, ReadChunk("n1", b"", *ask), 0)
+    read = SnapshotSender(MIB).read_chunk(source, ReadChunk("n1", b"", *astuple(ask)), 0)
     assert read is not None
     running.turn(read.chunk)
     running.turn(Apply(entries[1:]), after_us=STATE_COMMIT_US)

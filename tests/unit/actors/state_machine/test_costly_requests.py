@@ -77,7 +77,7 @@ def one_turn(replica: Replica, read: RawOp) -> list[Any]:
         for batch in (1, 2)
     ]
     out = machine.handle(batches, Instant(1, 1))
-    return [answer for _to, msg in out for answer in getattr(msg, "answers", ())]
+    return [answer for _to, msg in out for answer in getattr(msg, "responses", ())]
 
 
 @pytest.mark.parametrize("ranges", [1, 2], ids=["answered", "refused"])

@@ -54,7 +54,7 @@ def machine_of(replica: Replica) -> StateMachine:
 def turn(machine: StateMachine, letters: list[Any], now_us: int = 1) -> list[Code]:
     """Return the codes of the reads that one turn answers."""
     out = machine.handle(letters, Instant(now_us, 1))
-    return [answers_of(x)[0].code for _to, msg in out for x in getattr(msg, "answers", ())]
+    return [answers_of(x)[0].code for _to, msg in out for x in getattr(msg, "responses", ())]
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "a put", "time"])

@@ -15,6 +15,7 @@ from threading import Event
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from dkv.counters import Counters
 from dkv.kv.state import State
@@ -120,7 +121,7 @@ class Timed:
     def receive(self, sender: "Timed") -> None:
         out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied_index))
         while asks := [msg for msg in out if isinstance(msg, ChunkRequest)]:
-            sent = sender.run(ReadChunk("n2", b"", *asks[0]))
+            sent = sender.run(ReadChunk("n2", b"", *astuple(asks[0])))
             out = self.run(*[x.chunk for x in sent if isinstance(x, ChunkRead)])
 
 
