@@ -176,8 +176,6 @@ def _assemble(
             "log": log.status(),
             "machine": machine.status(),
         },
-        machine.applied_entries,
-        machine.unsent,
         counters,
         recovered.seed,
         plan.read_key,
@@ -251,8 +249,8 @@ def open_log(
     if hard_state.name != settings.name:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{settings.data_dir} is the data directory of {hard_state.name}, not of {settings.name}: "
-            "check --name and --data-dir",
+            f"{settings.data_dir} is the data directory of {hard_state.name}, not of "
+            f"{settings.name}: check --name and --data-dir",
         )
     return hard_state
 

@@ -87,9 +87,15 @@ class ClientLimiter:
         if usage := self._by_principal.pop(principal, 0) + cost:
             self._by_principal[principal] = usage
 
-    def active_principals(self) -> list[str]:
-        """Return the principals that currently use the resource."""
-        return list(self._by_principal)
+    def rejected_connections(self) -> frozenset[bytes]:
+        """Return the connections that have reached their own limit."""
+        limit = self._connection_limit
+        return frozenset(client for client, usage in self._by_connection.items() if usage >= limit)
+
+    def rejected_principals(self) -> frozenset[str]:
+        """Return those among the current users and "" that are rejected on any connection."""
+        principals = ("", *self._by_principal)
+        return frozenset(name for name in principals if self.rejection_reason(b"", name))
 
     def principal_usage(self, principal: str) -> int:
         """Return the usage of all of a principal's connections."""

@@ -92,5 +92,6 @@ def check_settings(settings: Settings) -> None:
     # A joining node does not have to list the other members.
     if unknown_names and not settings.joining:
         raise Misconfigured(
-            f"--advertise-nodes names {', '.join(unknown_names)}, which --initial-cluster does not name"
+            f"--advertise-nodes names {', '.join(unknown_names)}, which --initial-cluster "
+            "does not name"
         )

@@ -10,6 +10,7 @@ from collections import deque
 from typing import NamedTuple, Protocol
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION
+from dkv.messages.messages import Backpressure
 from dkv_actors.client_limiter import ClientLimiter
 
 TRACKING_INTERVAL_BYTES = 64 * KIB  # A tracked message costs several times as much as a plain one.
@@ -40,11 +41,14 @@ class UnsentResponses:
         principals: The principal to charge for each connection. The gateway fills this in, and
             connections without an entry are not counted.
         is_congested: Whether any connection may be full. While it is set, call `refresh` often.
+        has_changed: Whether the counts have changed since the last `update_backpressure`.
     """
 
     def __init__(self) -> None:
         self.principals: dict[bytes, str] = {}
         self.is_congested = False
+        self.has_changed = False
+        self._backpressure = Backpressure()
         self._untracked_bytes: dict[bytes, int] = {}
         self._segments: dict[bytes, deque[_Segment]] = {}
         self._limiter = ClientLimiter(
@@ -65,10 +69,11 @@ class UnsentResponses:
 
     def track(self, client: bytes, tracker: Tracker) -> None:
         """Register the tracker of the message for which `add` has just returned True."""
+        self._release(client)
         principal = self.principals[client]
         size = self._untracked_bytes.pop(client)
         self._segments.setdefault(client, deque()).append(_Segment(tracker, principal, size))
-        self._limiter.add(client, principal, size)
+        self._charge(client, principal, size)
         self.is_congested = self._limiter.total >= MAX_UNSENT_BYTES_PER_CONNECTION
 
     def drop(self, client: bytes) -> None:
@@ -76,7 +81,7 @@ class UnsentResponses:
         self.principals.pop(client, "")
         self._untracked_bytes.pop(client, 0)
         for segment in self._segments.pop(client, ()):
-            self._limiter.add(client, segment.principal, -segment.size)
+            self._charge(client, segment.principal, -segment.size)
 
     def is_full(self, client: bytes) -> bool:
         """Return whether the connection, its principal or the node has reached its limit.
@@ -127,10 +132,25 @@ class UnsentResponses:
             self._release(client)
         self.is_congested = self._limiter.total >= MAX_UNSENT_BYTES_PER_CONNECTION
 
+    def update_backpressure(self) -> Backpressure | None:
+        """Return a message that lists the full connections, or None if the list is unchanged."""
+        self.has_changed = False
+        previous = self._backpressure
+        self._backpressure = Backpressure(
+            clients=self._limiter.rejected_connections(),
+            principals=self._limiter.rejected_principals(),
+            everyone=self._limiter.is_exhausted,
+        )
+        return self._backpressure if self._backpressure != previous else None
+
+    def _charge(self, client: bytes, principal: str, size: int) -> None:
+        self._limiter.add(client, principal, size)
+        self.has_changed = True
+
     def _release(self, client: bytes) -> None:
         segments = self._segments.get(client)
         while segments and segments[0].tracker.done:
             segment = segments.popleft()
-            self._limiter.add(client, segment.principal, -segment.size)
+            self._charge(client, segment.principal, -segment.size)
         if not segments:
             self._segments.pop(client, None)

@@ -557,20 +557,31 @@ def _earlier_clock_s(revocation: Revocation) -> int:
     return min(revocation.serial, revocation.wall) // 1_000
 
 
-def access_from_dict(data: Mapping[str, Any]) -> Access:
-    """Rebuild the rules from the output of `Access.to_dict`."""
+def access_from_dict(data: Mapping[str, Any], previous: Access = UNRESTRICTED) -> Access:
+    """Rebuild the rules from the output of `Access.to_dict`, reusing parts of `previous`."""
+    principals = {}
+    for name, grants in data["names"]:
+        permissions = previous.principals.get(name)
+        if permissions is None or permissions.grants != grants:
+            permissions = Permissions(map(Grant._make, grants))
+        principals[name] = permissions
     return Access(
         required=data["required"],
-        principals={name: Permissions(map(Grant._make, grants)) for name, grants in data["names"]},
+        principals=principals,
         revoked=tuple(map(Revocation._make, data["revoked"])),
         users=map(User._make, data["users"]),
         token_keys=dict(data.get("token_keys", ())),
     )
 
 
-def unpack_access(packed: bytes) -> Access:
-    """Deserialize the output of `Access.pack`. Empty bytes stand for `UNRESTRICTED`."""
-    return access_from_dict(unpack(packed)) if packed else UNRESTRICTED
+def unpack_access(packed: bytes, previous: Access = UNRESTRICTED) -> Access:
+    """Deserialize the output of `Access.pack`.
+
+    Args:
+        packed: The serialized rules. Empty bytes stand for `UNRESTRICTED`.
+        previous: Earlier rules. Unchanged permissions are reused, as they are costly to index.
+    """
+    return access_from_dict(unpack(packed, use_list=False), previous) if packed else UNRESTRICTED
 
 
 def _check_operation(

@@ -20,7 +20,7 @@ Terms used throughout:
 """
 
 from enum import IntEnum
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple, TypeVar
 from zlib import crc32
 
 from msgspec import Meta, Struct
@@ -136,12 +136,14 @@ class ClientRead(NamedTuple):
         deadline_us: When the client stops waiting, on the monotonic clock.
         ops: The packed operations: any number of gets, or one other read.
         caller: The identity whose permissions apply.
+        principal: Whom to charge for fair scheduling and backpressure. Empty in insecure mode.
     """
 
     client: bytes
     deadline_us: int
     ops: bytes
     caller: Caller
+    principal: str = ""
 
 
 class SessionRecord(NamedTuple):
@@ -477,7 +479,7 @@ class AccessChanged(LocalMessage, frozen=True):
         is_current: False until the state machine has applied the index in `CatchUpTo`.
     """
 
-    access: Any
+    access: bytes
     is_current: bool = True
 
 
@@ -551,7 +553,73 @@ class Applied(LocalMessage, frozen=True):
     received_us: int = 0
 
 
+class AwaitApplied(LocalMessage, frozen=True):
+    """Reply with `AppliedUpTo` once `index` is applied. Supersedes any earlier such request."""
+
+    index: int
+
+
+class AppliedUpTo(LocalMessage, frozen=True):
+    """The response to `AwaitApplied`, with the index of the last applied entry."""
+
+    index: int
+
+
+class TailQuery(LocalMessage, frozen=True):
+    """Describe recently applied entries, for the `tail` operation.
+
+    Attributes:
+        after: The index after which to start, or None for the last applied entry.
+        limit: The maximum number of entries to examine.
+        prefix: If not empty, select only commands on keys with this prefix.
+        author: If not empty, select only commands of this principal.
+        brief: Whether to omit the commands from the descriptions.
+    """
+
+    after: int | None
+    limit: int
+    prefix: bytes
+    author: str
+    brief: bool
+
+
+class TailResponse(LocalMessage, frozen=True):
+    """The response to a `TailQuery`.
+
+    Attributes:
+        items: The packed descriptions, as specified in docs/protocol.md.
+        after: The last entry examined, after which the next query should start.
+        first_index: The oldest entry that can still be described.
+        applied_index: The last applied entry.
+    """
+
+    items: bytes
+    after: int
+    first_index: int
+    applied_index: int
+
+
 # == Node process ↔ actors ========================================================================
+class Backpressure(LocalMessage, frozen=True):
+    """Makes the state machine pause the reads of clients with too many unsent responses.
+
+    Each message supersedes the previous one.
+
+    Attributes:
+        clients: The routing ids of the affected connections.
+        principals: The principals whose connections are all affected.
+        everyone: Whether all connections are affected.
+    """
+
+    clients: frozenset[bytes] = frozenset()
+    principals: frozenset[str] = frozenset()
+    everyone: bool = False
+
+    def applies_to(self, client: bytes, principal: str) -> bool:
+        """Return whether this client's reads must wait."""
+        return self.everyone or client in self.clients or principal in self.principals
+
+
 class StateCommitted(LocalMessage, frozen=True):
     """Notifies the state machine that a background commit of state.db has finished or failed."""
 
@@ -580,7 +648,7 @@ class Probe(LocalMessage, frozen=True):
 
 
 class CheckDisk(LocalMessage, frozen=True):
-    """Make the log actor test its disk, because an idle node would not notice a hung or full one."""
+    """Make the log actor test its disk. An idle node would not notice a hung or full disk."""
 
 
 class StallChanged(LocalMessage, frozen=True):

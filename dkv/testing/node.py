@@ -91,8 +91,6 @@ class MemoryNode:
             _LIMITS,
             admission,
             self._status,
-            machine.applied_entries,
-            machine.unsent,
             counters,
             seed,
             no_certificates,

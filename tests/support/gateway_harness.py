@@ -6,7 +6,6 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.access import UNRESTRICTED
-from dkv.kv.reads.tail import AppliedEntries
 from dkv.kv.response import pack_rejection, pack_response
 from dkv.limits import MS, ClusterLimits
 from dkv.messages.address import ClientConnection, Instant, Local
@@ -27,7 +26,6 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.principal import ETCD_PORT, Principal
-from dkv_actors.unsent import UnsentResponses
 from tests.support.outcome import Outcome, outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
@@ -71,19 +69,15 @@ class GatewayHarness:
         *,
         secure: bool = False,
         limits: ClusterLimits | None = None,
-        unsent: UnsentResponses | None = None,
     ) -> None:
         self.limits = limits or ClusterLimits()
         self.counters = Counters()
         self.admission = Admission(self.limits, verify if secure else None, self.counters)
-        self.applied = AppliedEntries(self.limits, 0)
         self.gateway = Gateway(
             "n1",
             self.limits,
             self.admission,
             other_facts,
-            self.applied,
-            unsent or UnsentResponses(),
             self.counters,
             FOUNDING,
             no_key,
@@ -95,7 +89,7 @@ class GatewayHarness:
         self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
         self._sent = 0
         self.lead("n1")
-        self.handle(AccessChanged(UNRESTRICTED))
+        self.handle(AccessChanged(UNRESTRICTED.pack()))
 
     def handle(self, *letters: Any) -> None:
         for to, msg in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):

@@ -37,7 +37,6 @@ from dkv.messages.address import ClientConnection, Instant, Local, PeerConnectio
 from dkv.messages.codec import TAGS, decode_batch, decode_frame, encode_batch, encode_frame
 from dkv.messages.messages import (
     MAX_APPEND_BYTES,
-    AccessChanged,
     AdminResponse,
     Apply,
     FromClient,
@@ -474,9 +473,6 @@ class World(Members, Network):
     def _post(self, node: Node, outbox: Any) -> None:
         for to, msg in outbox:
             if to in ACTORS:
-                if type(msg) is AccessChanged:
-                    self.deliver(node.name, to, msg)
-                    continue
                 frame = encode_batch([msg])
                 self._note(node, to._value_, frame)
                 self.deliver(node.name, to, *decode_batch(frame))

@@ -18,6 +18,7 @@ from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.cluster.leader_notifier import LeaderNotifier
 from dkv.cluster.peer_filter import PeerFilter
 from dkv.cluster.state_hashes import StateHashChecker
+from dkv.kv.access import unpack_access
 from dkv.messages.address import Instant, Local, Outbox, Peer, PeerConnection
 from dkv.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
 from dkv.messages.messages import (
@@ -163,7 +164,7 @@ class Consensus:
             case AdminResponse():
                 self._admin.handle_response(msg)
             case AccessChanged():
-                self._address_book.update_revocations(msg.access)
+                self._address_book.update_revocations(unpack_access(msg.access))
             case StateHashed():
                 self._hash_checker.handle_report(sender, msg)
             case PeerList():

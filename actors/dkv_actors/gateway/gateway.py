@@ -22,13 +22,14 @@ from typing import Any, NamedTuple
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
-from dkv.kv.reads.tail import AppliedEntries
+from dkv.kv.access import unpack_access
 from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, ClusterLimits
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
     AdminResponse,
     Applied,
+    AppliedUpTo,
     CloseConnections,
     FromClient,
     Identified,
@@ -42,6 +43,7 @@ from dkv.messages.messages import (
     Refused,
     Stop,
     Stopped,
+    TailResponse,
 )
 from dkv.protocol import ops
 from dkv.protocol.schema import Role
@@ -74,6 +76,7 @@ _SERVED_WHILE_CATCHING_UP = frozenset(("present", "members", "status", "withdraw
 _CATCHING_UP = Rejection(
     Code.NOT_READY, "this node is catching up, and does not know the current permissions yet"
 )
+_UNSENT_REFRESH_INTERVAL_US = 20 * MS
 _STOP_GRACE_US = 2 * SECOND
 # How long a revoked key stays connected, so that it can receive its last replies.
 REVOKED_GRACE_US = 500 * MS
@@ -92,8 +95,6 @@ class Gateway:
         limits: The cluster's limits, which clients can query.
         admission: Authenticates and validates requests.
         get_node_status: Returns the status of the node and of its other actors, by name.
-        applied_entries: The recently applied log entries, for `tail`.
-        unsent: Tracks the replies that clients have not read yet.
         counters: The gateway's event counters.
         seed: The cluster's bootstrap settings, for joining nodes.
         read_key: Verifies a member's certificate and returns its key.
@@ -101,6 +102,7 @@ class Gateway:
 
     Attributes:
         deadline: When `handle` must be called even if no message arrives, in microseconds.
+        unsent: The replies that clients have not read yet. The client port updates the counts.
         stats: The request statistics.
         readiness: The probe behind `/readyz`.
     """
@@ -113,8 +115,6 @@ class Gateway:
         limits: ClusterLimits,
         admission: Admission,
         get_node_status: Callable[[], dict[str, Any]],
-        applied_entries: AppliedEntries,
-        unsent: UnsentResponses,
         counters: Counters,
         seed: ClusterSeed,
         read_key: KeyReader,
@@ -123,6 +123,7 @@ class Gateway:
         self.deadline = NEVER_US
         self.counters = counters
         self.stats = RequestStats(slow_us)
+        unsent = UnsentResponses()
         self.unsent = unsent
         self.readiness = ReadinessProbe()
         self._node = node
@@ -151,7 +152,6 @@ class Gateway:
             replies,
             admission,
             unsent,
-            applied_entries,
             limits,
             seed,
             self._collect_status,
@@ -160,6 +160,7 @@ class Gateway:
         self._closed_clients: deque[bytes] = deque()
         self._disconnects: deque[_ScheduledDisconnect] = deque()
         self._next_connection_check_us = 0
+        self._next_unsent_refresh_us = 0
         self._shutdown_rejection: Rejection | None = None  # Set once `Stop` has arrived.
         self._stop_deadline_us = NEVER_US  # Finite only between `Stop` and `Stopped`.
         self._handlers: dict[type, Callable[[Any], None]] = {
@@ -169,6 +170,8 @@ class Gateway:
             ReadIndexResponse: self._reads.handle_read_index,
             AdminResponse: self._leader_requests.handle_admin_response,
             Identified: self._local_requests.handle_identified,
+            AppliedUpTo: self._local_requests.handle_applied_up_to,
+            TailResponse: self._local_requests.handle_tail_response,
             PeerList: self._local_requests.handle_peer_list,
             Refused: self._handle_refused,
             LeaderChanged: self._handle_leader_changed,
@@ -199,8 +202,10 @@ class Gateway:
 
         due_us = NEVER_US
         # This comes after the messages, which may be from a connection that has just closed.
-        if self._closed_clients or self.unsent.is_congested:
+        if self._closed_clients:
             due_us = self._check_connections()
+        if self.unsent.is_congested:
+            due_us = min(due_us, self._refresh_unsent())
         if self._disconnects:
             due_us = min(due_us, self._disconnect_revoked_keys())
         has_backlog = self._intake.finish_turn()
@@ -314,7 +319,7 @@ class Gateway:
 
     # -- Timers. A method that returns an int returns when it must be called again. ----------------
     def _check_connections(self) -> int:
-        """Release the capacity that closed connections and delivered replies still occupy.
+        """Release the capacity that closed connections still occupy.
 
         This scans all requests in flight. It is rate-limited, so that a client cannot slow down
         the node by reconnecting constantly.
@@ -332,8 +337,15 @@ class Gateway:
             self._tracker.drop_clients(clients)
             for client in clients:
                 self.unsent.drop(client)
-        self.unsent.refresh()
-        return self._next_connection_check_us if self.unsent.is_congested else NEVER_US
+        return NEVER_US
+
+    def _refresh_unsent(self) -> int:
+        """Deduct the replies that clients have read, so that their paused reads can resume."""
+        now_us = self._turn.now.us
+        if now_us >= self._next_unsent_refresh_us:
+            self._next_unsent_refresh_us = now_us + _UNSENT_REFRESH_INTERVAL_US
+            self.unsent.refresh()
+        return self._next_unsent_refresh_us if self.unsent.is_congested else NEVER_US
 
     def _disconnect_revoked_keys(self) -> int:
         while self._disconnects and self._disconnects[0].due_us <= self._turn.now.us:
@@ -399,9 +411,10 @@ class Gateway:
 
     def _handle_access_changed(self, msg: AccessChanged) -> None:
         self._admission.set_access_current(msg.is_current)
-        if msg.access.revoked != self._admission.access.revoked:
+        access = unpack_access(msg.access, self._admission.access)
+        if access.revoked != self._admission.access.revoked:
             self._turn.outbox.append((Local.CONSENSUS, msg))
-        if user_ids := self._admission.update_access(msg.access):
+        if user_ids := self._admission.update_access(access):
             due_us = self._turn.now.us + REVOKED_GRACE_US
             self._disconnects.append(_ScheduledDisconnect(due_us, user_ids))
 

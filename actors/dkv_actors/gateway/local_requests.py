@@ -1,18 +1,29 @@
 """Serve the operations that need no leader: `members`, `introduce`, `present`, `status` and `tail`.
 
-`tail` is a long poll for newly applied log entries. The gateway checks for new entries after each
-batch of messages, and it receives a message at least once per heartbeat.
+`tail` is a long poll for newly applied log entries. Polls wait here until the state machine
+reports a new entry. They then query it one at a time, because describing entries is expensive.
 """
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
-from dkv.kv.reads.tail import AppliedEntries, TailQuery
 from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
-from dkv.messages.messages import Identified, MemberAddress, PeerList
+from dkv.messages.address import MACHINE
+from dkv.messages.messages import (
+    AppliedUpTo,
+    AwaitApplied,
+    Identified,
+    MemberAddress,
+    PeerList,
+    TailQuery,
+    TailResponse,
+)
+from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
@@ -48,7 +59,6 @@ class LocalRequests:
         replies: ReplySender,
         admission: Admission,
         unsent: UnsentResponses,
-        applied_entries: AppliedEntries,
         limits: ClusterLimits,
         seed: ClusterSeed,
         get_status: Callable[[], dict[str, Any]],
@@ -61,7 +71,6 @@ class LocalRequests:
         self._replies = replies
         self._admission = admission
         self._unsent = unsent
-        self._applied_entries = applied_entries
         self._limits = limits
         self._seed = seed
         self._get_status = get_status
@@ -69,6 +78,9 @@ class LocalRequests:
         # Responses that are the same for every client, by operation name. `flush` clears them.
         self._response_cache: dict[str, bytes] = {}
         self._tail_polls: dict[PendingRequest, _TailPoll] = {}
+        self._queried_tail: PendingRequest | None = None  # The poll whose query is in flight.
+        self._applied_index = 0  # As last reported by the state machine.
+        self._awaited_index: int | None = None  # The index of the outstanding `AwaitApplied`.
         self._status_requests: list[PendingRequest] = []
 
     def add(self, request: PendingRequest) -> None:
@@ -99,7 +111,7 @@ class LocalRequests:
                 self._reply_from_cache(request, self._build_members_result)
 
     def flush(self) -> None:
-        """Reply to all `status` requests, and to the oldest `tail` that is ready."""
+        """Reply to all `status` requests, and start the query of the oldest ready `tail`."""
         self._response_cache.clear()
         if self._status_requests:
             self._complete_status_requests()
@@ -129,7 +141,7 @@ class LocalRequests:
     # -- Tailing the log ---------------------------------------------------------------------------
     def _add_tail(self, request: PendingRequest, op: ops.Tail) -> None:
         query = TailQuery(
-            after=op.after or self._applied_entries.last,
+            after=op.after or None,
             limit=op.limit,
             prefix=op.prefix or b"",
             author=op.author or "",
@@ -142,35 +154,57 @@ class LocalRequests:
         self._tail_polls[request] = _TailPoll(query, wait_until_us)
 
     def _check_tails(self) -> None:
-        """Complete at most one poll, because describing log entries is expensive."""
         self.due_us = NEVER_US
-        has_completed = False
+        awaited_indexes = []
         for request in self._replies.fail_expired(list(self._tail_polls)):
             poll = self._tail_polls[request]
-            has_new_entries = poll.query.after < self._applied_entries.last
-            due_us = 0 if has_new_entries else poll.wait_until_us
+            after = poll.query.after
+            has_new_entries = after is not None and after < self._applied_index
             if reason := self._admission.revocation_reason(request.principal):
                 self._replies.fail(request, Code.DENIED, reason)
-            elif has_completed or due_us > self._turn.now.us:
-                self.due_us = min(self.due_us, due_us)
+            elif not has_new_entries and poll.wait_until_us > self._turn.now.us:
+                self.due_us = min(self.due_us, poll.wait_until_us)
+                # A poll without a start index first needs to learn the current applied index.
+                awaited_indexes.append(0 if after is None else after + 1)
+            elif self._unsent.is_full(request.client):
+                self._replies.fail(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
             else:
-                self._complete_tail(request, poll.query)
-                has_completed = True
+                self.due_us = min(self.due_us, request.deadline_us)
+                if self._queried_tail is None:
+                    self._queried_tail = request
+                    self._turn.outbox.append((MACHINE, poll.query))
+        if awaited_indexes and min(awaited_indexes) != self._awaited_index:
+            self._awaited_index = min(awaited_indexes)
+            self._turn.outbox.append((MACHINE, AwaitApplied(self._awaited_index)))
         self._tail_polls = {
             request: poll for request, poll in self._tail_polls.items() if not request.done
         }
 
-    def _complete_tail(self, request: PendingRequest, query: TailQuery) -> None:
-        if self._unsent.is_full(request.client):
-            self._replies.fail(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
+    def handle_applied_up_to(self, msg: AppliedUpTo) -> None:
+        """Store the applied index, which is also where polls without a start index begin."""
+        self._applied_index = msg.index
+        self._awaited_index = None
+        for request, poll in self._tail_polls.items():
+            if poll.query.after is None:
+                query = replace(poll.query, after=msg.index)
+                self._tail_polls[request] = _TailPoll(query, poll.wait_until_us)
+
+    def handle_tail_response(self, msg: TailResponse) -> None:
+        """Complete the poll whose query was in flight, unless it has failed in the meantime."""
+        request = self._queried_tail
+        self._queried_tail = None
+        self._applied_index = msg.applied_index
+        if request is None or self._tail_polls.pop(request, None) is None:
             return
-        items, last_index = self._applied_entries.describe(query, self._turn.now)
+        if reason := self._admission.revocation_reason(request.principal):
+            self._replies.fail(request, Code.DENIED, reason)
+            return
         status = self._get_status()
         page: dict[str, Any] = {
-            "items": items,
-            "after": last_index,
-            "first": self._applied_entries.first,
-            "applied": self._applied_entries.last,
+            "items": unpack(msg.items),
+            "after": msg.after,
+            "first": msg.first_index,
+            "applied": msg.applied_index,
             "cluster": self._cluster_id,
             # These two fields are unused, but they are part of the response format.
             "after_term": 0,

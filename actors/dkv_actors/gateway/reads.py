@@ -214,7 +214,11 @@ class ClientReads:
         self._executions[number] = _Execution(dict(enumerate(requests)), read_index)
         reads = [
             ClientRead(
-                request.client, request.deadline_us, request.payload, request.principal.caller
+                request.client,
+                request.deadline_us,
+                request.payload,
+                request.principal.caller,
+                request.account,
             )
             for request in requests
         ]

@@ -353,7 +353,7 @@ class ZapHandler(threading.Thread):
 
 
 def _connect_monitor(context: Context, address: str) -> "zmq.Socket[bytes]":
-    """Subscribe to a socket monitor, with an unbounded queue so that the I/O thread never blocks."""
+    """Subscribe to a socket monitor. The queue is unbounded, so the I/O thread never blocks."""
     monitor = context.socket(zmq.PAIR)
     monitor.set(zmq.LINGER, 0)
     monitor.set(zmq.RCVHWM, 0)

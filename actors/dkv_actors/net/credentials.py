@@ -238,7 +238,7 @@ class NodeCredentials:
     ) -> Certificate:
         assert self.keys.clients is not None
         try:
-            return self.keys.clients.read(text, description, wall_s, roles)
+            return self.keys.clients.verify_certificate(text, description, wall_s, roles)
         except CertificateError as error:
             raise InvalidRequestError(error.code, str(error)) from error
 

@@ -1,72 +1,91 @@
-"""Passes letters inside a node: a DEALER and a ROUTER over inproc for each receiver.
+"""Delivers messages within a node, through one inproc DEALER/ROUTER pair per receiver.
 
-Letters hold only immutable values, so they pass by reference. They wait in a list, and the sockets
-carry one empty token for each batch. No letter is dropped and no sender blocks; the gateway's
-limits and consensus' windows keep the batches short.
+Each batch is encoded into one frame, so sender and receiver share no objects. The sockets have no
+high-water mark: nothing is dropped and no sender blocks. The gateway's admission limits and Raft's
+flow control keep the queues short.
 
-This module and `sockets` call pyzmq's backend directly, because the convenience methods cost more
-than the work itself: `send_multipart` takes several times as long for two frames as the backend's
-`send` with plain int flags.
+This module and `sockets` call pyzmq's backend directly with plain integer flags, because wrappers
+such as `send_multipart` cost several times as much as the transfer itself.
 """
 
+from collections.abc import Sequence
 from threading import Lock
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import zmq
 from zmq.backend import Socket as Backend
 from zmq.backend import zmq_poll
 
+from dkv.messages.codec import decode_batch, encode_batch
+from dkv.messages.messages import Message
+
+Context = zmq.Context[zmq.Socket[bytes]]
+
 NOBLOCK = int(zmq.NOBLOCK)
+POLLIN = int(zmq.POLLIN)
 SNDMORE = int(zmq.SNDMORE)
 
 receive = Backend.recv
 send = Backend.send
-POLLIN = int(zmq.POLLIN)
 
 
-def has_more(socket: Any) -> bool:
-    """Whether a message is waiting. (To receive and catch `zmq.Again` costs twice as much.)"""
+def has_more(socket: zmq.Socket[bytes]) -> bool:
+    """Return whether a message is waiting. This costs half as much as catching `zmq.Again`."""
     return bool(zmq_poll([(socket, POLLIN)], 0))
 
 
-Context = zmq.Context[zmq.Socket[bytes]]
-
-
 class Budget(NamedTuple):
-    """How much is read from a source per turn: at most so many messages, and no further one after
-    so many bytes."""
+    """How much to read from a socket at once. The last message may exceed the byte limit."""
 
     messages: int
     bytes: int
 
 
 class Mailbox:
-    """The letters that wait for one receiver. `socket` is readable while `letters` has any."""
+    """The queue of messages for one receiver.
+
+    Args:
+        context: The ZeroMQ context.
+        name: The receiver's name, which must be unique within the context.
+
+    Attributes:
+        socket: The receiving socket, for polling.
+        pending: The number of queued batches. Unlike polling, reading it needs no system call.
+    """
 
     def __init__(self, context: Context, name: str) -> None:
-        self.letters: list[Any] = []
+        self.pending = 0
         self.socket = context.socket(zmq.ROUTER)
-        self._sender = context.socket(zmq.DEALER)
+        self.socket.set(zmq.RCVHWM, 0)
         self.socket.bind(f"inproc://dkv/{name}")
+        self._sender = context.socket(zmq.DEALER)
+        self._sender.set(zmq.SNDHWM, 0)
         self._sender.connect(f"inproc://dkv/{name}")
-        self._lock = Lock()
+        self._lock = Lock()  # Guards `pending` and `_sender`.
 
-    def post(self, *letters: Any) -> None:
-        """Add one or more letters. Any thread may call this."""
+    def send(self, batch: Sequence[Message]) -> None:
+        """Queue a batch of messages. Any thread may call this."""
+        frame = encode_batch(batch)
         with self._lock:
-            if not self.letters:
-                send(self._sender, b"")
-            self.letters += letters
+            send(self._sender, frame)
+            self.pending += 1
 
-    def take(self) -> list[Any]:
-        """Remove and return all letters, in order. Waits if there is none."""
-        receive(self.socket)  # the sender's routing id
-        receive(self.socket)
+    def receive(self) -> list[Message]:
+        """Remove and return all queued messages, in order. Only one thread may call this.
+
+        Raises:
+            zmq.Again: A batch was lost. Actors rely on local delivery, so the node must exit.
+        """
         with self._lock:
-            batch = self.letters
-            self.letters = []
-        return batch
+            batch_count = self.pending
+            self.pending = 0
+        messages: list[Message] = []
+        for _ in range(batch_count):
+            receive(self.socket, NOBLOCK)  # The sender's routing id.
+            messages += decode_batch(receive(self.socket, NOBLOCK))
+        return messages
 
     def close(self) -> None:
+        """Close the sockets, discarding any queued messages."""
         self._sender.close(0)
         self.socket.close(0)

@@ -1,24 +1,23 @@
-"""The event loop: runs the four actors in one thread. It reads what has arrived, calls `handle`,
-and sends the letters that were returned.
+"""Runs the four actors on one thread, and routes their messages.
 
-A round reads each port once, within a budget, so that clients never delay Raft. Then each actor
-that has letters, or whose deadline has come, gets a turn: consensus, log, state machine, gateway,
-and the same once more. So the round that reads a request also proposes and saves it, and the round
-that commits an entry also applies and answers it. Frames leave after each turn: a leader's Append
-is on its way before its own log syncs.
+Each iteration reads both ports once, within a budget so that clients cannot delay Raft. Then every
+actor that has messages or has reached its deadline gets a turn (one call of `handle`), in the order
+consensus, log, state machine, gateway, and in that order a second time. A request is therefore
+proposed and persisted in the iteration that reads it, and an entry is applied and responded to in
+the iteration that commits it. Messages are sent after each turn, so a leader's AppendEntries is in
+flight before its own fsync starts.
 
-A turn of the log that may be slow runs on a second thread, while the other actors go on. The log's
-next letters wait until that turn has ended. If a sync stalls unexpectedly on the loop's own thread,
-the node stands still like a paused process. The clock is read again after each turn.
+Turns of the log actor that may be slow run on a background thread, one at a time, while the other
+actors continue. If an fsync stalls unexpectedly on the loop's own thread, the whole node pauses.
 
-An actor that raises gets no further turn: the node writes its batch to a file and ends.
+An actor that raises an exception gets no further turns, and the node exits.
 """
 
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, NamedTuple
 
 from zmq.backend import zmq_poll
 
@@ -27,14 +26,21 @@ from dkv.limits import MIB, MS, NEVER_US, SECOND
 from dkv.messages.address import (
     CONSENSUS,
     GATEWAY,
-    LOG,
     ClientConnection,
+    Destination,
     Instant,
     Local,
     Outbox,
     PeerConnection,
 )
-from dkv.messages.messages import CloseConnections, FromPeer, PeerList, StallChanged, Stopped
+from dkv.messages.messages import (
+    CloseConnections,
+    FromPeer,
+    Message,
+    PeerList,
+    StallChanged,
+    Stopped,
+)
 from dkv_actors.actor import Actor
 from dkv_actors.assembly import Actors
 from dkv_actors.net.mailbox import POLLIN, Budget, Context, Mailbox
@@ -43,37 +49,46 @@ from dkv_actors.net.sockets import ClientPort, PeerPort
 from dkv_actors.process.crash_dump import ActorFailed
 from dkv_actors.process.watchdog import Watchdog
 
-_PEER_BUDGET = Budget(256, 4 * MIB)
-# More than the gateway reads in a round: a backlog must wait in its fair queue, not in the port.
-_CLIENT_BUDGET = Budget(1_024, 16 * MIB)
-# After a longer turn the peer port is read again, or consensus might take its peers for silent.
-_UNHEARD_US = 10 * MS
-_WATCHDOG_US = 250 * MS  # the shortest time between two checks; the loop does not wake up for one
+_PEER_BUDGET = Budget(messages=256, bytes=4 * MIB)
+# This is more than the gateway processes per turn, so that a backlog builds up in the gateway's
+# fair queue and not in the socket.
+_CLIENT_BUDGET = Budget(messages=1_024, bytes=16 * MIB)
+# After a longer turn the peer port is read again. Otherwise consensus might time out on peers whose
+# messages are waiting in the socket.
+_LONG_TURN_US = 10 * MS
+_WATCHDOG_INTERVAL_US = 250 * MS  # A minimum: the loop does not wake up just for the watchdog.
 
 
-class _TurnEnded(NamedTuple):
-    """The second thread has finished a turn of the log."""
-
-
-class _Hosted:
-    """An actor and what waits for it."""
+class _ActorSlot:
+    """An actor together with its mailbox and scheduling state."""
 
     def __init__(self, actor: Actor, context: Context) -> None:
         self.actor = actor
-        self.counters = actor.counters
         self.mailbox = Mailbox(context, actor.name.value)
-        self.received: list[Any] = []  # from its port
-        self.due_us = 0
-        # of its latest turn
-        self.now = Instant(0, 0)
-        self.took_us = 0
-        self.is_away = False  # its turn runs on the second thread
-        self.has_ended = False
+        self.from_port: list[Message] = []  # Messages read from the actor's TCP socket.
+        self.deadline_us = 0
+        self.turn_start = Instant(0, 0)
+        self.turn_duration_us = 0
+        self.is_in_background = False
+        self.has_stopped = False
 
 
 class EventLoop:
-    """`run` serves the actors until log and state machine have ended. `report` gets the letters for
-    the node, on the loop's thread; after a `Failed` it must end the node."""
+    """Schedules a node's actors.
+
+    Args:
+        node: This node's name.
+        context: The ZeroMQ context for the mailboxes.
+        actors: The actors to run.
+        peers: The port from which consensus receives.
+        clients: The port that the gateway serves.
+        links: The outgoing connections to other members.
+        report: Receives the messages for the node's main thread. It is called on the loop's thread
+            and on the background thread. After an `ActorFailed` it must make the node exit.
+
+    Attributes:
+        watchdog: Detects stalls of the loop, and of any other parts that are registered with it.
+    """
 
     def __init__(
         self,
@@ -83,155 +98,184 @@ class EventLoop:
         peers: PeerPort,
         clients: ClientPort,
         links: PeerLinks,
-        report: Callable[[Any], None],
+        report: Callable[[Message | ActorFailed], None],
     ) -> None:
         self._node = node
-        self._log = actors.log
-        self._report = report
         self._peers = peers
         self._clients = clients
         self._links = links
-        in_order: list[Actor] = [actors.consensus, actors.log, actors.machine, actors.gateway]
-        self._hosted = {actor.name: _Hosted(actor, context) for actor in in_order}
-        self._mailbox = Mailbox(context, "event_loop")  # (destination, letter) of other threads
-        self._slow_turns: SimpleQueue[list[Any] | None] = SimpleQueue()
-        self._stalled = ""  # as consensus was last told
+        self._report = report
+        self._consensus = _ActorSlot(actors.consensus, context)
+        self._log = _ActorSlot(actors.log, context)
+        self._machine = _ActorSlot(actors.machine, context)
+        self._gateway = _ActorSlot(actors.gateway, context)
+        slots = [self._consensus, self._log, self._machine, self._gateway]
+        self._slots: dict[Destination, _ActorSlot] = {slot.actor.name: slot for slot in slots}
+        self._turn_order = slots * 2
+        # Other threads send an empty batch here to interrupt the loop's poll.
+        self._wakeup = Mailbox(context, "event_loop")
+        self._log_may_be_slow = actors.log.may_be_slow
+        self._background_batches: SimpleQueue[list[Message] | None] = SimpleQueue()
+        self._background_results: deque[Outbox] = deque()
+        self._reported_stall = ""
         self._watchdog_due_us = 0
         self.watchdog = Watchdog()
-        # The loop runs at least once a second, so a check that is long overdue means that it hangs.
+        # The loop runs at least once a second, so a long overdue check means that the loop hangs.
         self.watchdog.watch(EVENT_LOOP, lambda: self._watchdog_due_us)
 
-    def send(self, to: Local, msg: Any) -> None:
-        """Send a letter to an actor. Any thread may call this."""
-        self._mailbox.post((to, msg))
+    def send(self, to: Local, msg: Message) -> None:
+        """Send a message to an actor. Any thread may call this."""
+        self._slots[to].mailbox.send([msg])
+        self._wakeup.send([])
 
     def run(self) -> None:
-        second = threading.Thread(target=self._serve_slow_turns, name="log", daemon=True)
-        second.start()
+        """Run until both the log actor and the state machine have stopped or failed."""
+        background = threading.Thread(target=self._run_background_turns, name="log", daemon=True)
+        background.start()
         try:
-            self._serve()
+            self._run_until_stopped()
         except BaseException as error:
             self._report(ActorFailed("transport", [], error))
-        self._slow_turns.put(None)
-        second.join()
-
-    def _serve(self) -> None:
-        peers = self._peers
-        clients = self._clients
-        links = self._links
-        hosted = list(self._hosted.values())
-        consensus, log, machine, gateway = hosted
-        turns = hosted * 2
-        polled = [(each.socket, POLLIN) for each in (peers, self._mailbox, clients)]
-        wait_ms = 0
-        while not (log.has_ended and machine.has_ended):
-            for socket, _event in zmq_poll(polled, wait_ms):
-                if socket is peers.socket:
-                    consensus.received += peers.drain(_PEER_BUDGET)
-                elif socket is clients.socket:
-                    gateway.received += clients.drain(_CLIENT_BUDGET)
-                else:
-                    self._send(self._mailbox.take())
-
-            now_us = time.monotonic_ns() // 1_000
-            wall_ms = time.time_ns() // 1_000_000
-            if now_us >= self._watchdog_due_us:
-                self._report_stall(now_us)
-            for host in turns:
-                batch = host.received
-                mailbox = host.mailbox
-                if not (batch or mailbox.letters or host.due_us <= now_us) or host.is_away:
-                    continue
-                host.received = []
-                if mailbox.letters:
-                    batch = mailbox.take() + batch
-                if host.has_ended:
-                    host.due_us = NEVER_US
-                    continue
-                host.now.us = now_us
-                host.now.wall_ms = wall_ms
-                if host is log and self._log.may_be_slow(batch, now_us):
-                    host.is_away = True
-                    self._slow_turns.put(batch)
-                    continue
-                if outbox := self._turn(host, batch):
-                    self._send(outbox)
-                if host.took_us > _UNHEARD_US:
-                    consensus.received += peers.drain(_PEER_BUDGET)
-                now_us = time.monotonic_ns() // 1_000
-                wall_ms = time.time_ns() // 1_000_000
-
-            if links.due_us <= now_us:
-                links.poll()
-            due_us = min(links.due_us, now_us + SECOND)
-            for host in hosted:
-                if host.is_away:
-                    continue
-                if host.received or host.mailbox.letters:
-                    due_us = 0
-                elif host.due_us < due_us:
-                    due_us = host.due_us
-            wait_ms = (due_us - now_us + 999) // 1_000 if due_us > now_us else 0
-
-    def _report_stall(self, now_us: int) -> None:
-        """Tell consensus when a vital part stalls or recovers, so that the leader learns of it."""
-        self._watchdog_due_us = now_us + _WATCHDOG_US
-        vital = [part for part in self.watchdog.stalled() if part in VITAL_PARTS]
-        stalled = vital[0] if vital else ""
-        if stalled != self._stalled:
-            self._stalled = stalled
-            self._hosted[CONSENSUS].mailbox.post(StallChanged(stalled))
-
-    def _serve_slow_turns(self) -> None:
-        log = self._hosted[LOG]
-        while (batch := self._slow_turns.get()) is not None:
-            self._mailbox.post(*self._turn(log, batch), (Local.EVENT_LOOP, _TurnEnded()))
-
-    def _turn(self, host: _Hosted, batch: list[Any]) -> Outbox:
-        actor = host.actor
-        try:
-            outbox = actor.handle(batch, host.now)
-        except BaseException as error:
-            host.has_ended = True
-            self._report(ActorFailed(actor.name.value, batch, error))
-            return []
-        host.due_us = actor.deadline
-        host.took_us = took_us = time.monotonic_ns() // 1_000 - host.now.us
-        counters = host.counters
-        counters.turns += 1
-        counters.messages += len(batch)
-        counters.busy_us += took_us
-        if took_us > counters.turn_us_max:
-            counters.turn_us_max = took_us
-        return outbox
-
-    def _send(self, outbox: Outbox) -> None:
-        hosted = self._hosted
-        msg: Any  # its destination says whether it is a frame
-        for to, msg in outbox:
-            if type(to) is PeerConnection:
-                if to.name != self._node:
-                    self._links.send(to.name, msg)
-                else:
-                    hosted[CONSENSUS].mailbox.post(FromPeer(b"", msg))
-            elif type(to) is ClientConnection:
-                self._clients.send(to.routing_id, msg)
-            elif type(to) is Local and to in hosted:
-                hosted[to].mailbox.post(msg)
-            elif type(msg) is _TurnEnded:
-                hosted[LOG].is_away = False
-            elif type(msg) is CloseConnections:
-                self._clients.close_connections(msg.user_ids)
-            else:
-                if type(msg) is PeerList:  # the node's own keys may have changed too
-                    self._links.update_members(msg)
-                    self._peers.reload_keys()
-                    self._clients.reload_keys()
-                elif type(msg) is Stopped:  # but the gateway goes on, to refuse requests
-                    hosted[Local(msg.actor)].has_ended = msg.actor != GATEWAY.value
-                self._report(msg)
+        self._background_batches.put(None)
+        background.join()
 
     def close(self) -> None:
-        """Close the mailboxes, after `run` has returned."""
-        for mailbox in (self._mailbox, *[host.mailbox for host in self._hosted.values()]):
-            mailbox.close()
+        """Close the mailboxes. Call this after `run` has returned."""
+        self._wakeup.close()
+        for slot in self._slots.values():
+            slot.mailbox.close()
+
+    def _run_until_stopped(self) -> None:
+        sources = (self._peers, self._wakeup, self._clients)
+        poll_items = [(source.socket, POLLIN) for source in sources]
+        timeout_ms = 0
+        while not (self._log.has_stopped and self._machine.has_stopped):
+            for socket, _event in zmq_poll(poll_items, timeout_ms):
+                if socket is self._peers.socket:
+                    self._consensus.from_port += self._peers.drain(_PEER_BUDGET)
+                elif socket is self._clients.socket:
+                    self._gateway.from_port += self._clients.drain(_CLIENT_BUDGET)
+                else:
+                    self._handle_wakeup()
+            now_us = self._run_due_actors()
+            if self._links.due_us <= now_us:
+                self._links.poll()
+            timeout_ms = self._compute_timeout_ms(now_us)
+
+    def _handle_wakeup(self) -> None:
+        self._wakeup.receive()
+        if self._background_results:
+            self._dispatch(self._background_results.popleft())
+            self._log.is_in_background = False
+
+    def _run_due_actors(self) -> int:
+        """Give each actor up to two turns, and return the monotonic time afterwards."""
+        now_us = time.monotonic_ns() // 1_000
+        if now_us >= self._watchdog_due_us:
+            self._check_watchdog(now_us)
+        unsent = self._clients.unsent
+        for slot in self._turn_order:
+            batch = slot.from_port
+            has_work = batch or slot.mailbox.pending or slot.deadline_us <= now_us
+            if not has_work or slot.is_in_background:
+                continue
+            slot.from_port = []
+            if slot.mailbox.pending:
+                batch = slot.mailbox.receive() + batch
+            if slot.has_stopped:
+                slot.deadline_us = NEVER_US
+                continue
+            slot.turn_start.us = now_us
+            slot.turn_start.wall_ms = time.time_ns() // 1_000_000
+            if slot is self._log and self._log_may_be_slow(batch, now_us):
+                slot.is_in_background = True
+                self._background_batches.put(batch)
+                continue
+            if outbox := self._run_turn(slot, batch):
+                self._dispatch(outbox)
+            if unsent.has_changed and (backpressure := unsent.update_backpressure()):
+                self._machine.mailbox.send([backpressure])
+            if slot.turn_duration_us > _LONG_TURN_US:
+                self._consensus.from_port += self._peers.drain(_PEER_BUDGET)
+            now_us = time.monotonic_ns() // 1_000
+        return now_us
+
+    def _compute_timeout_ms(self, now_us: int) -> int:
+        """Return how long the loop may wait for input."""
+        due_us = min(self._links.due_us, now_us + SECOND)
+        for slot in self._slots.values():
+            if slot.is_in_background:
+                continue
+            if slot.from_port or slot.mailbox.pending:
+                return 0
+            if slot.deadline_us < due_us:
+                due_us = slot.deadline_us
+        return (due_us - now_us + MS - 1) // MS if due_us > now_us else 0
+
+    def _check_watchdog(self, now_us: int) -> None:
+        """Notify consensus, and through it the leader, when a vital part stalls or recovers."""
+        self._watchdog_due_us = now_us + _WATCHDOG_INTERVAL_US
+        stalled_part = next((part for part in self.watchdog.stalled() if part in VITAL_PARTS), "")
+        if stalled_part != self._reported_stall:
+            self._reported_stall = stalled_part
+            self._consensus.mailbox.send([StallChanged(stalled_part)])
+
+    def _run_background_turns(self) -> None:
+        while (batch := self._background_batches.get()) is not None:
+            # The loop's thread dispatches the outbox, because it owns the TCP sockets.
+            self._background_results.append(self._run_turn(self._log, batch))
+            self._wakeup.send([])
+
+    def _run_turn(self, slot: _ActorSlot, batch: list[Message]) -> Outbox:
+        actor = slot.actor
+        try:
+            outbox = actor.handle(batch, slot.turn_start)
+        except BaseException as error:
+            slot.has_stopped = True
+            self._report(ActorFailed(actor.name.value, batch, error))
+            return []
+        slot.deadline_us = actor.deadline
+        duration_us = time.monotonic_ns() // 1_000 - slot.turn_start.us
+        slot.turn_duration_us = duration_us
+        counters = actor.counters
+        counters.turns += 1
+        counters.messages += len(batch)
+        counters.busy_us += duration_us
+        if duration_us > counters.turn_us_max:
+            counters.turn_us_max = duration_us
+        return outbox
+
+    def _dispatch(self, outbox: Outbox) -> None:
+        """Send an outbox: frames immediately, and then one batch to each local actor."""
+        batches: dict[Destination, list[Message]] = {}
+        for to, item in outbox:
+            if isinstance(item, Message):
+                if to in self._slots:
+                    batches.setdefault(to, []).append(item)
+                else:
+                    self._handle_control_message(item)
+            elif type(to) is ClientConnection:
+                self._clients.send(to.routing_id, item)
+            else:
+                assert type(to) is PeerConnection
+                if to.name == self._node:
+                    batches.setdefault(CONSENSUS, []).append(FromPeer(key=b"", frame=item))
+                else:
+                    self._links.send(to.name, item)
+        for to, batch in batches.items():
+            self._slots[to].mailbox.send(batch)
+
+    def _handle_control_message(self, msg: Message) -> None:
+        """Handle a message for the event loop or the main thread."""
+        if isinstance(msg, CloseConnections):
+            self._clients.close_connections(msg.user_ids)
+            return
+        if isinstance(msg, PeerList):
+            self._links.update_members(msg)
+            # A peer list is also sent after a reload, which may have changed this node's keys.
+            self._peers.reload_keys()
+            self._clients.reload_keys()
+        elif isinstance(msg, Stopped) and msg.actor != GATEWAY.value:
+            # The gateway keeps running after it has stopped, in order to reject new requests.
+            self._slots[Local(msg.actor)].has_stopped = True
+        self._report(msg)

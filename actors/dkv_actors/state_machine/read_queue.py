@@ -29,11 +29,10 @@ from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.limits import MS, NEVER_US
 from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
-from dkv.messages.messages import Read, ReadResponse
+from dkv.messages.messages import Backpressure, Read, ReadResponse
 from dkv.protocol.ops import Get, Snapshot
 from dkv.protocol.schema import Operation
 from dkv_actors.state_machine.job_runner import Job, JobRunner
-from dkv_actors.unsent import UnsentResponses
 
 # How often all queues are swept for expired reads and for connections that have drained.
 _SWEEP_INTERVAL_US = 20 * MS
@@ -48,11 +47,13 @@ class _QueueId(Struct, frozen=True, gc=False):
 
     Attributes:
         client: The id of the connection.
+        principal: The user who is charged for the reads.
         op_type: The type of the operations, or None for gets at the current revision.
         has_read_index: Keeps serializable reads from queuing behind reads that await an entry.
     """
 
     client: bytes
+    principal: str
     op_type: type | None
     has_read_index: bool
 
@@ -82,18 +83,15 @@ class ReadQueue:
 
     Args:
         runner: Provides the state and runs the jobs.
-        unsent: Tracks the unsent response data of each connection.
         pause_compaction: Called for every part of a backup that is read.
 
     Attributes:
         queues: The non-empty queues.
     """
 
-    def __init__(
-        self, runner: JobRunner, unsent: UnsentResponses, pause_compaction: Callable[[], None]
-    ) -> None:
+    def __init__(self, runner: JobRunner, pause_compaction: Callable[[], None]) -> None:
         self._runner = runner
-        self._unsent = unsent
+        self._backpressure = Backpressure()
         self._pause_compaction = pause_compaction
         self.queues: defaultdict[_QueueId, deque[_PendingRead]] = defaultdict(deque)
         # The queues that `serve` examines, in round-robin order. The queues of congested
@@ -114,7 +112,9 @@ class ReadQueue:
             ops = decode_reads(read.ops)
             op = ops[0]
             is_current_get = type(op) is Get and not op.revision
-            queue_id = _QueueId(read.client, None if is_current_get else type(op), msg.index > 0)
+            queue_id = _QueueId(
+                read.client, read.principal, None if is_current_get else type(op), msg.index > 0
+            )
             queue = self.queues[queue_id]
             queue.append(
                 _PendingRead(msg.index, read.deadline_us, msg.batch, batch_index, ops, read.caller)
@@ -145,12 +145,12 @@ class ReadQueue:
             if queue and queue[0].read_index > applied_index:
                 continue
             has_job = queue_id.op_type is not None and queue_id in runner
-            if not queue or has_job or self._unsent.is_full(queue_id.client):
+            if not queue or has_job or self._is_paused(queue_id):
                 del self._active[queue_id]
             elif queue_id.op_type is None:
                 ready.append(queue_id)
             else:
-                runner.start(queue_id, partial(self._read_in_steps, queue_id), self._user(queue_id))
+                runner.start(queue_id, partial(self._read_in_steps, queue_id), queue_id.principal)
         if ready:
             if self._last_served:
                 ready = self._interleave_users(ready)
@@ -160,8 +160,19 @@ class ReadQueue:
         self._last_served.clear()
         return self._next_sweep_us if self.queues else NEVER_US
 
-    def _user(self, queue_id: _QueueId) -> str:
-        return self._unsent.principals.get(queue_id.client, "")
+    def set_backpressure(self, msg: Backpressure) -> None:
+        """Replace the set of paused clients, and resume those that are no longer in it."""
+        previous = self._backpressure
+        self._backpressure = msg
+        if (
+            previous.everyone
+            or previous.clients - msg.clients
+            or previous.principals - msg.principals
+        ):
+            self._active.update(self.queues)
+
+    def _is_paused(self, queue_id: _QueueId) -> bool:
+        return self._backpressure.applies_to(queue_id.client, queue_id.principal)
 
     def _interleave_users(self, ready: deque[_QueueId]) -> deque[_QueueId]:
         """Order the queues round-robin by user.
@@ -170,7 +181,7 @@ class ReadQueue:
         """
         by_user: defaultdict[str, list[_QueueId]] = defaultdict(list)
         for queue_id in ready:
-            by_user[self._user(queue_id)].append(queue_id)
+            by_user[queue_id.principal].append(queue_id)
         users = sorted(by_user, key=lambda user: self._last_served.get(user, 0))
         rounds = zip_longest(*[by_user[user] for user in users])
         return deque(filter(None, chain.from_iterable(rounds)))
@@ -190,7 +201,7 @@ class ReadQueue:
             queue = self._active.pop(queue_id)
             read = queue[0]
             budget.charge(_REQUEST_US)
-            self._last_served[self._user(queue_id)] = budget.spent_us
+            self._last_served[queue_id.principal] = budget.spent_us
             gets = cast("tuple[Get, ...]", read.ops)
             response, remaining_gets = get(state, gets, read.caller, limit_us)
             responses_by_batch.setdefault(read.batch, {})[read.batch_index] = response
@@ -223,7 +234,7 @@ class ReadQueue:
         while True:
             read = queue[0]
             applied_index = state.applied_index
-            if read.read_index > applied_index or self._unsent.is_full(queue_id.client):
+            if read.read_index > applied_index or self._is_paused(queue_id):
                 self._active[queue_id] = queue
                 return
             if queue_id.op_type is Snapshot:
@@ -258,7 +269,7 @@ class ReadQueue:
         self._long_reads = {
             holder: user for holder, user in self._long_reads.items() if holder in self._runner
         }
-        user = self._user(queue_id)
+        user = queue_id.principal
         users = list(self._long_reads.values())
         is_below_user_limit = not user or users.count(user) < _MAX_LONG_READS_PER_USER
         if len(users) < _MAX_LONG_READS and is_below_user_limit:

@@ -12,6 +12,8 @@ A transfer has two phases:
 
 from collections.abc import Generator, Iterator
 
+from msgspec import convert
+
 from dkv.counters import Counters
 from dkv.errors import FatalError
 from dkv.kv.keys import Keys, VersionChainError
@@ -27,7 +29,7 @@ from dkv.kv.version import unpack_versions
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv.messages.address import Local
 from dkv.messages.entries import NO_CHECKSUM
-from dkv.messages.messages import Chunk, ChunkRequest, LogLine
+from dkv.messages.messages import Chunk, ChunkRequest, LogLine, Uint
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.state_check import load_keys
 
@@ -169,9 +171,13 @@ class SnapshotReceiver:
         self._checksum = chunk.checksum
         self._packed_meta = chunk.meta
         self.records.extend(chunk.sessions)
+        # Values that this node copies into its own messages must have the types that those declare.
+        convert(self.last_id, Uint)
         if not chunk.meta:
             return None
         meta = unpack_meta(chunk.meta, self._disk_id)
+        convert([meta.applied_index, meta.term, meta.cluster_time_ms], list[Uint])
+        convert([meta.checksum, meta.configuration], list[bytes], builtin_types=[bytes])
         self._copy_index = meta.applied_index
         return None if chunk.has_more else self._verify_complete(meta)
 

@@ -24,8 +24,11 @@ from dkv.limits import INT_MAX, NEVER_US
 from dkv.messages.address import GATEWAY, Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
+    AppliedUpTo,
     Apply,
+    AwaitApplied,
     AwaitChanges,
+    Backpressure,
     CancelReads,
     CatchUpTo,
     Chunk,
@@ -38,7 +41,10 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
     Stopped,
+    TailQuery,
+    TailResponse,
 )
+from dkv.packing import pack
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.entry_queue import EntryQueue
@@ -49,7 +55,6 @@ from dkv_actors.state_machine.snapshot_receiver import RECEIVE_JOB, SnapshotRece
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.state_machine.watches import Watches
-from dkv_actors.unsent import UnsentResponses
 
 
 class StateMachine:
@@ -80,18 +85,15 @@ class StateMachine:
         policy = policy or RetentionPolicy(keep_revisions=0, keep_age_ms=0)
         self.counters = counters
         self.deadline = 0
-        # The client port keeps this up to date.
-        self.unsent = UnsentResponses()
         runner = JobRunner(state)
         runner.start("load state", self._load_state)
         commits = CommitScheduler()
         self._runner = runner
         self._commits = commits
         self._entries = EntryQueue(state, commits, counters, node, boot_id)
-        self.applied_entries = self._entries.applied
         self._quota = Quota(policy.quota)
         self._compactor = Compactor(runner, commits, counters, policy, sizes.compaction_drops)
-        self._reads = ReadQueue(runner, self.unsent, self._compactor.pause)
+        self._reads = ReadQueue(runner, self._compactor.pause)
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
         self._receiver = SnapshotReceiver(runner, stores, counters, sizes.staged_bytes)
@@ -101,6 +103,7 @@ class StateMachine:
         self._published_is_current = False
         # The access rules count as stale until this index is applied (see `CatchUpTo`).
         self._catch_up_index = INT_MAX
+        self._awaited_index: int | None = None  # From an `AwaitApplied` that needs a response.
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         """Process a batch of messages, do one turn's work, and return the messages to send.
@@ -126,6 +129,8 @@ class StateMachine:
                     self._watches.add(msg)
                 elif kind is CancelReads and msg.poll:
                     self._watches.remove(msg.poll)
+                elif kind is TailQuery:
+                    out.append((GATEWAY, self._describe_entries(msg, now)))
                 elif kind is Stop:
                     return self._stop(state, out)
                 else:
@@ -146,6 +151,9 @@ class StateMachine:
                 or is_current != self._published_is_current
             ):
                 self._publish_access(state)
+            if self._awaited_index is not None and entries.applied.last >= self._awaited_index:
+                self._awaited_index = None
+                out.append((GATEWAY, AppliedUpTo(entries.applied.last)))
             if entries.applying is not None:
                 return out
             if self._reads.queues:
@@ -162,6 +170,13 @@ class StateMachine:
             raise runner.state.store.to_fatal_error(error) from error
         return out
 
+    def _describe_entries(self, query: TailQuery, now: Instant) -> TailResponse:
+        applied = self._entries.applied
+        items, after = applied.describe(query, now)
+        return TailResponse(
+            items=pack(items), after=after, first_index=applied.first, applied_index=applied.last
+        )
+
     def _publish_access(self, state: State) -> None:
         """Notify the gateway and the watches of the access rules, and of whether they are stale."""
         if self._published_access is not None and state.access is not self._published_access:
@@ -174,7 +189,10 @@ class StateMachine:
         # first. An older `AccessChanged` in the outbox would then override it, and is removed.
         out = self._runner.out
         others = [(recipient, msg) for recipient, msg in out if type(msg) is not AccessChanged]
-        out[:] = [(GATEWAY, AccessChanged(state.access, self._published_is_current)), *others]
+        out[:] = [
+            (GATEWAY, AccessChanged(state.access.pack(), self._published_is_current)),
+            *others,
+        ]
         self._watches.check_access()
 
     def _run_maintenance(self, state: State, now_us: int, out: Outbox) -> None:
@@ -234,6 +252,10 @@ class StateMachine:
                     self._runner.start(RECEIVE_JOB, partial(self._install_snapshot, meta))
             case CatchUpTo():
                 self._catch_up_index = msg.index
+            case AwaitApplied():
+                self._awaited_index = msg.index
+            case Backpressure():
+                self._reads.set_backpressure(msg)
             case CancelReads():
                 self._reads.cancel(msg.clients)
             case StateCommitted():

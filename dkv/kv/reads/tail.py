@@ -16,7 +16,7 @@ from dkv.kv.response import unpack_response
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import KIND_LABELS, Entry, Request, read_batch
-from dkv.messages.messages import EntryTimes
+from dkv.messages.messages import EntryTimes, TailQuery
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import UNKNOWN, operation_name
@@ -29,24 +29,6 @@ _ENTRY_OVERHEAD_BYTES = 768
 _COMMAND_OVERHEAD_BYTES = 128
 # One query decodes only a small part of the buffer, to avoid blocking the event loop.
 _MAX_BYTES_PER_QUERY = TAIL_HISTORY_BYTES // 64
-
-
-class TailQuery(NamedTuple):
-    """The parameters of a `tail` request.
-
-    Attributes:
-        after: The log index after which to start.
-        limit: The maximum number of entries to examine.
-        prefix: If not empty, only operations on keys with this prefix match.
-        author: If not empty, only operations by this principal match.
-        brief: Whether to omit the list of operations.
-    """
-
-    after: int
-    limit: int
-    prefix: bytes
-    author: str
-    brief: bool
 
 
 class CommandSummary(NamedTuple):
@@ -151,7 +133,7 @@ class AppliedEntries:
         Returns:
             The summaries, and the index of the last entry examined, whether or not it matched.
         """
-        index = max(query.after, self.first - 1)
+        index = self.last if query.after is None else max(query.after, self.first - 1)
         last_index = min(index + query.limit, self.last)
         is_filtered = bool(query.prefix or query.author)
         size = 0

@@ -64,7 +64,7 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
         removed.set(zmq.CURVE_SECRETKEY, OTHER.secret)
         removed.set(zmq.LINGER, 0)
         port = removed.bind_to_random_port("tcp://127.0.0.1")
-        n2 = ("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), "")
+        n2 = MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), "")
         with closing(
             PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), {}, Resolver(), print)
         ) as links:
@@ -128,7 +128,7 @@ class Moving:
         self.links = PeerLinks(
             context, "n1", lambda: OWN, 1_000, Counters(), self.came, resolver, print
         )
-        n2 = ("n2", f"n2.test:{self.port}", z85.decode(OTHER.public), "")
+        n2 = MemberAddress("n2", f"n2.test:{self.port}", z85.decode(OTHER.public), "")
         self.links.update_members(PeerList((n2,)))
         self.link = self.links._links["n2"]
 

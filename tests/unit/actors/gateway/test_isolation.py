@@ -31,7 +31,7 @@ def front() -> GatewayHarness:
     for name in ("anna", "bert", "cleo"):
         harness.present(name, "writer", name)
         access = access.set_user(name, "writer", None, "admin", 1)
-    harness.handle(AccessChanged(access))
+    harness.handle(AccessChanged(access.pack()))
     return harness
 
 

@@ -11,7 +11,6 @@ from dkv.protocol.ops import operation
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.process.logger import log_event
-from dkv_actors.unsent import UnsentResponses
 from tests.support.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
 from tests.support.node_logging import configure_logging_with_clock
 
@@ -32,8 +31,6 @@ class SlowFront(GatewayHarness):
             self.limits,
             Admission(self.limits, None, counters),
             other_facts,
-            self.applied,
-            UnsentResponses(),
             counters,
             FOUNDING,
             no_key,

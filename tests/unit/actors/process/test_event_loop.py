@@ -1,4 +1,7 @@
-"""The event loop: the order of turns, what it reads between them, and its second thread."""
+"""The event loop: the order of turns, the background thread, and delivery over sockets.
+
+The actors here are stubs. Their messages are log lines, which the tests identify by their text.
+"""
 
 import threading
 import time
@@ -11,7 +14,7 @@ import pytest
 import zmq
 
 from dkv.counters import Counters
-from dkv.limits import NEVER_US
+from dkv.limits import MAX_UNSENT_BYTES_PER_CONNECTION, NEVER_US
 from dkv.messages.address import (
     CONSENSUS,
     GATEWAY,
@@ -22,145 +25,231 @@ from dkv.messages.address import (
     Outbox,
     PeerConnection,
 )
-from dkv.messages.messages import Stop, Stopped
+from dkv.messages.codec import decode_batch
+from dkv.messages.messages import Backpressure, LogLine, Message, Stop, Stopped
 from dkv_actors.net.mailbox import Budget, Context, Mailbox
 from dkv_actors.process.event_loop import ActorFailed, EventLoop
+from dkv_actors.unsent import UnsentResponses
+from tests.support.pipes import Pipe
 
 WAIT_TIMEOUT_S = 10
 
 
-class Port(Mailbox):
-    """Stands for a port. What is posted to it has arrived from outside."""
-
-    def drain(self, _budget: Budget) -> list[Any]:
-        return self.take() if self.letters else []
+def message(text: str) -> LogLine:
+    return LogLine("info", "open", text)
 
 
-class Scripted:
-    """An actor that answers each letter as `answers` says, and records it in `events`."""
+class StubPort(Mailbox):
+    """A port that returns whatever the test sends to it."""
+
+    def __init__(self, context: Context, name: str) -> None:
+        super().__init__(context, name)
+        self.unsent = UnsentResponses()
+
+    def drain(self, _budget: Budget) -> list[Message]:
+        return self.receive()
+
+
+class StubActor:
+    """Records the text of each message in `events`, and calls the handler for that text."""
 
     deadline = NEVER_US
 
     def __init__(self, name: Local, events: SimpleQueue[Any]) -> None:
         self.name = name
         self.counters = Counters()
+        self.handlers: dict[str, Callable[[], Outbox]] = {}
+        self.last_turn_us = 0
         self._events = events
-        self.answers: dict[str, Callable[[], Outbox]] = {}
-        self.now_us = 0
 
-    def may_be_slow(self, batch: list[Any], _now_us: int) -> bool:
-        return "slow" in batch
+    def may_be_slow(self, batch: list[Message], _now_us: int) -> bool:
+        return message("slow") in batch
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
-        out: Outbox = []
-        self.now_us = now.us
+        outbox: Outbox = []
+        self.last_turn_us = now.us
         for msg in batch:
-            if msg == Stop():
+            if isinstance(msg, Stop):
                 return [(Local.NODE, Stopped(self.name.value))]
-            self._events.put(msg)
-            out += self.answers.get(msg, list)()
-        return out
+            if isinstance(msg, Backpressure):
+                self._events.put(msg)
+                continue
+            self._events.put(msg.message)
+            outbox += self.handlers.get(msg.message, list)()
+        return outbox
 
 
-class Running:
-    """A loop on its own thread. Its events are handled letters, sent frames and reports."""
+class Harness:
+    """A loop on its own thread. Handled messages, sent frames and reports become `events`."""
 
     def __init__(self, context: Context) -> None:
-        self._events: SimpleQueue[Any] = SimpleQueue()
-        self.actors = {to: Scripted(to, self._events) for to in (CONSENSUS, LOG, MACHINE, GATEWAY)}
-        self.peers = Port(context, "peers")
-        self.clients = Port(context, "clients")
-        links = SimpleNamespace(due_us=NEVER_US, post=lambda _name, frame: self._events.put(frame))
-        actors = SimpleNamespace(**{to.value: actor for to, actor in self.actors.items()})
-        parts: list[Any] = [actors, self.peers, self.clients, links, self._events.put]
-        self.loop = EventLoop("n1", context, *parts)
+        self.events: SimpleQueue[Any] = SimpleQueue()
+        self.actors = {
+            name: StubActor(name, self.events) for name in (CONSENSUS, LOG, MACHINE, GATEWAY)
+        }
+        self.peers = StubPort(context, "peers")
+        self.clients = StubPort(context, "clients")
+        links = SimpleNamespace(due_us=NEVER_US, send=lambda _name, frame: self.events.put(frame))
+        actors = SimpleNamespace(**{name.value: actor for name, actor in self.actors.items()})
+        stubs: list[Any] = [actors, self.peers, self.clients, links]
+        self.loop = EventLoop("n1", context, *stubs, self.events.put)
         self.thread = threading.Thread(target=self.loop.run, daemon=True)
         self.thread.start()
 
-    def on(self, which: Local, msg: str, do: Callable[[], Outbox]) -> None:
-        self.actors[which].answers[msg] = do
+    def on(self, actor: Local, text: str, handler: Callable[[], Outbox]) -> None:
+        self.actors[actor].handlers[text] = handler
 
-    def next(self, count: int) -> list[Any]:
-        return [self._events.get(timeout=WAIT_TIMEOUT_S) for _ in range(count)]
+    def next_events(self, count: int) -> list[Any]:
+        return [self.events.get(timeout=WAIT_TIMEOUT_S) for _ in range(count)]
 
 
 @pytest.fixture
-def running() -> Iterator[Running]:
+def context() -> Iterator[Context]:
     context: Context = zmq.Context()
-    found = Running(context)
-    yield found
-    for which in (MACHINE, LOG):
-        found.loop.send(which, Stop())
-    found.thread.join(WAIT_TIMEOUT_S)
-    assert not found.thread.is_alive()
-    for sockets in (found.loop, found.peers, found.clients):
-        sockets.close()
+    yield context
     context.term()
 
 
-def test_an_append_leaves_before_the_log_writes(running: Running) -> None:
-    running.on(GATEWAY, "put", lambda: [(CONSENSUS, "propose")])
-    running.on(CONSENSUS, "propose", lambda: [(LOG, "write"), (PeerConnection("n2"), "append")])
-    running.clients.post("put")
-    assert running.next(4) == ["put", "propose", "append", "write"]
+@pytest.fixture
+def harness(context: Context) -> Iterator[Harness]:
+    harness = Harness(context)
+    yield harness
+    for actor in (MACHINE, LOG):
+        harness.loop.send(actor, Stop())
+    harness.thread.join(WAIT_TIMEOUT_S)
+    assert not harness.thread.is_alive()
+    harness.loop.close()
+    harness.peers.close()
+    harness.clients.close()
 
 
-def test_a_flood_of_clients_hides_no_letter_of_a_peer(running: Running) -> None:
+@pytest.mark.parametrize("receiver", [CONSENSUS, LOG, MACHINE, GATEWAY])
+def test_dropping_the_frames_on_an_actors_socket_stops_its_messages(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, receiver: Local
+) -> None:
+    sender = CONSENSUS if receiver is GATEWAY else GATEWAY
+    harness.on(sender, "start", lambda: [(receiver, message("ping"))])
+    harness.loop.send(sender, message("start"))
+    assert harness.next_events(2) == ["start", "ping"]
+
+    mailbox = harness.loop._slots[receiver].mailbox
+    dropped_frames: list[bytes] = []
+
+    def send_and_drop(batch: list[Message]) -> None:
+        Mailbox.send(mailbox, batch)
+        _routing_id, frame = mailbox.socket.recv_multipart()
+        dropped_frames.append(frame)
+
+    monkeypatch.setattr(mailbox, "send", send_and_drop)
+    harness.loop.send(sender, message("start"))
+    _start, outcome = harness.next_events(2)
+    assert isinstance(outcome, ActorFailed), "the message arrived without its frame"
+    assert isinstance(outcome.error, zmq.Again)
+    assert [decode_batch(frame) for frame in dropped_frames] == [[message("ping")]]
+
+
+def test_a_mailbox_delivers_copies_in_order_beyond_the_default_high_water_mark(
+    context: Context,
+) -> None:
+    mailbox = Mailbox(context, "test")
+    sent = [message(str(number)) for number in range(10_000)]
+    for msg in sent:
+        mailbox.send([msg])
+    received = mailbox.receive()
+    mailbox.close()
+    assert received == sent
+    assert received[0] is not sent[0]
+
+
+def test_the_state_machine_is_notified_when_a_connection_fills_and_drains(harness: Harness) -> None:
+    unsent = harness.clients.unsent
+
+    def fill() -> Outbox:
+        Pipe(unsent, b"slow").post(MAX_UNSENT_BYTES_PER_CONNECTION)
+        return []
+
+    def disconnect() -> Outbox:
+        unsent.drop(b"slow")
+        return []
+
+    harness.on(GATEWAY, "fill", fill)
+    harness.on(GATEWAY, "disconnect", disconnect)
+    harness.loop.send(GATEWAY, message("fill"))
+    assert harness.next_events(2) == ["fill", Backpressure(clients=frozenset([b"slow"]))]
+    harness.loop.send(GATEWAY, message("disconnect"))
+    assert harness.next_events(2) == ["disconnect", Backpressure()]
+
+
+def test_entries_are_sent_to_peers_before_the_local_write(harness: Harness) -> None:
+    harness.on(GATEWAY, "put", lambda: [(CONSENSUS, message("propose"))])
+    harness.on(
+        CONSENSUS, "propose", lambda: [(LOG, message("write")), (PeerConnection("n2"), b"append")]
+    )
+    harness.clients.send([message("put")])
+    assert harness.next_events(4) == ["put", "propose", b"append", "write"]
+
+
+def test_a_client_flood_does_not_starve_peers(harness: Harness) -> None:
     def flood() -> Outbox:
-        running.clients.post("flood")
-        return [(GATEWAY, "own work")]
+        harness.clients.send([message("flood")])
+        return [(GATEWAY, message("own work"))]
 
-    def first() -> Outbox:
-        running.peers.post("heartbeat")
+    def start_flood() -> Outbox:
+        harness.peers.send([message("heartbeat")])
         return flood()
 
-    running.on(GATEWAY, "first", first)
-    running.on(GATEWAY, "flood", flood)
-    running.clients.post("first")
-    assert running.next(3) == ["first", "own work", "heartbeat"]
+    harness.on(GATEWAY, "first", start_flood)
+    harness.on(GATEWAY, "flood", flood)
+    harness.clients.send([message("first")])
+    assert harness.next_events(3) == ["first", "own work", "heartbeat"]
 
 
-def test_after_a_stalled_sync_the_peers_and_then_the_clock_are_read(running: Running) -> None:
-    ended_us: list[int] = []
+def test_the_peer_port_and_the_clock_are_read_again_after_a_stalled_fsync(harness: Harness) -> None:
+    stall_end_us: list[int] = []
 
     def stall() -> Outbox:
-        running.peers.post("heartbeat")
+        harness.peers.send([message("heartbeat")])
         threading.Event().wait(0.02)
-        ended_us.append(time.monotonic_ns() // 1_000)
-        return [(CONSENSUS, "saved"), (GATEWAY, "second pass")]
+        stall_end_us.append(time.monotonic_ns() // 1_000)
+        return [(CONSENSUS, message("persisted")), (GATEWAY, message("first pass"))]
 
-    running.on(LOG, "write", stall)
-    running.on(GATEWAY, "second pass", lambda: [(GATEWAY, "end of the round")])
-    running.loop.send(LOG, "write")
-    assert running.next(5) == ["write", "second pass", "saved", "heartbeat", "end of the round"]
-    assert running.actors[CONSENSUS].now_us >= ended_us[0]
+    harness.on(CONSENSUS, "append", lambda: [(LOG, message("write"))])
+    harness.on(LOG, "write", stall)
+    harness.on(GATEWAY, "first pass", lambda: [(GATEWAY, message("second pass"))])
+    harness.peers.send([message("append")])
+    expected = ["append", "write", "first pass", "persisted", "heartbeat", "second pass"]
+    assert harness.next_events(6) == expected
+    assert harness.actors[CONSENSUS].last_turn_us >= stall_end_us[0]
 
 
-def test_only_the_log_waits_for_its_slow_turn(running: Running) -> None:
+def test_a_background_turn_only_delays_the_log_actor(harness: Harness) -> None:
     synced = threading.Event()
-    running.on(
-        LOG, "slow", lambda: [(PeerConnection("n2"), "sealed")] * synced.wait(WAIT_TIMEOUT_S)
-    )
-    running.loop.send(LOG, "slow")
-    assert running.next(1) == ["slow"]
-    running.loop.send(LOG, "quick")
-    running.loop.send(GATEWAY, "get")
-    assert running.next(1) == ["get"]
+
+    def sync_slowly() -> Outbox:
+        assert synced.wait(WAIT_TIMEOUT_S)
+        return [(PeerConnection("n2"), b"ack")]
+
+    harness.on(LOG, "slow", sync_slowly)
+    harness.loop.send(LOG, message("slow"))
+    assert harness.next_events(1) == ["slow"]
+    harness.loop.send(LOG, message("quick"))
+    harness.loop.send(GATEWAY, message("get"))
+    assert harness.next_events(1) == ["get"]
     synced.set()
-    assert running.next(2) == ["sealed", "quick"]
+    assert harness.next_events(2) == [b"ack", "quick"]
 
 
-@pytest.mark.parametrize("msg", ["quick", "slow"])
-def test_a_failed_actor_has_no_other_turn(running: Running, msg: str) -> None:
-    """It may have failed half-way through a turn, so its next letters could promise too much."""
+@pytest.mark.parametrize("text", ["quick", "slow"])
+def test_a_failed_actor_gets_no_further_turns(harness: Harness, text: str) -> None:
+    """After half a turn, the log actor might acknowledge entries that it has not written."""
     error = ValueError("diverged")
 
     def fail() -> Outbox:
         raise error
 
-    running.on(LOG, msg, fail)
-    running.loop.send(LOG, msg)
-    assert running.next(2) == [msg, ActorFailed("log", [msg], error)]
-    running.loop.send(LOG, "more")
-    running.loop.send(MACHINE, Stop())  # it can still close its file
-    assert running.next(1) == [Stopped("machine")]
+    harness.on(LOG, text, fail)
+    harness.loop.send(LOG, message(text))
+    assert harness.next_events(2) == [text, ActorFailed("log", [message(text)], error)]
+    harness.loop.send(LOG, message("ignored"))
+    harness.loop.send(MACHINE, Stop())  # The state machine can still close its file.
+    assert harness.next_events(1) == [Stopped("machine")]

@@ -5,6 +5,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.counters import Counters
 from dkv.limits import (
@@ -52,6 +53,7 @@ class House(GatewayHarness):
         self.errors: list[dict[str, Any]] = []
         self.letters_max = self.turns = 0  # most bytes of answers in one turn
         self.results: dict[tuple[bytes, int | None], Any] = {}  # the last, by connection and place
+        self.principal = ""  # The state machine charges all reads to this principal.
         self.index = 1  # that reads need
         replica = Replica()
         replica.put(b"big", bytes(MIB))
@@ -59,7 +61,7 @@ class House(GatewayHarness):
         for number in range(keys):
             replica.put(b"k%06d" % number, value)
         self._machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
-        super().__init__(unsent=self._machine.unsent)
+        super().__init__()
 
     @property
     def is_empty(self) -> bool:
@@ -93,6 +95,12 @@ class House(GatewayHarness):
         inside = self.inside
         self.inside = []
         lookups = [x for x in inside if isinstance(x, Read | CancelReads)]
+        for position, msg in enumerate(lookups):
+            if isinstance(msg, Read):
+                reads = tuple(read._replace(principal=self.principal) for read in msg.reads)
+                lookups[position] = replace(msg, reads=reads)
+        if backpressure := self.gateway.unsent.update_backpressure():
+            lookups.append(backpressure)
         out = self._machine.handle(lookups, Instant(self.now_us, 1))
         found = [msg for _to, msg in out if isinstance(msg, ReadResponse)]
         size = sum(len(answer) for msg in found for answer in msg.responses)
@@ -348,6 +356,7 @@ def test_pages_that_many_connections_ask_for_at_once_do_not_fill_the_memory() ->
     page, short = [pack_message(1, [operation("list", start=b"k", limit=n)]) for n in (100, 1)]
     house.handle(*[FromClient(b"%d" % number, "insecure", page) for number in range(200)])
     house.handle(FromClient(b"other", "insecure", short))
+    house.principal = "anna"
     house.gateway.unsent.principals.update(dict.fromkeys(house.gateway.unsent.principals, "anna"))
     house.run(30)
     assert house.answered[b"other"] == 1

@@ -117,12 +117,12 @@ def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
     write(replica, WEB, ("put", b"web/a", bytes(MIB)))
     machine = machine_of(replica)
     clients = [b"%d" % number for number in range(50)]
-    machine.unsent.principals.update(dict.fromkeys(clients, "web") | {b"other": "other"})
     turn(
-        machine, [Read(1, 0, tuple(ClientRead(each, SECOND, pack([op]), WEB) for each in clients))]
+        machine,
+        [Read(1, 0, tuple(ClientRead(each, SECOND, pack([op]), WEB, "web") for each in clients))],
     )
 
-    other = Read(2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other")),))
+    other = Read(2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other"), "other"),))
     out = [each for batch in ([other], [], []) for each in machine.handle(batch, Instant(1, 1))]
     assert 2 in [getattr(msg, "batch", 0) for _to, msg in out]
 
