@@ -182,7 +182,7 @@ class Pipeline:
         """Wait for all calls to complete.
 
         Returns:
-            One element per call, in the order of the calls: its result, or its `RequestError`,
+            The results, in the order of the calls. A failed call contributes its `RequestError`,
             which is returned instead of raised.
         """
         self.wait()
