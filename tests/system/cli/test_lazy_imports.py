@@ -28,7 +28,6 @@ HEAVY = {
     "ssl",
     "subprocess",
     "tempfile",
-    "textwrap",
     "dkv_actors",
     "dkv.import_export.export_format",
     "dkv_cli.progress",
