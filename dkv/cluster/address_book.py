@@ -272,7 +272,7 @@ class AddressBook:
                 address = self.lookup_trusted(record.name)
                 address = address._replace(key=record.key or address.key)
                 members.append(DiskMember(record.disk_id, address))
-        return Hello(committed_config.index, tuple(members))
+        return Hello(index=committed_config.index, members=tuple(members))
 
     def handle_announcement(self, sender: MemberRecord, msg: Hello, config: Configuration) -> None:
         """Record the sender's own addresses, unless it is known only from an introduction."""

@@ -148,7 +148,9 @@ class Admin:
         applied: Literal["no", "yes", "unknown"] = "no",
     ) -> None:
         """Send a response. `result` is a map if `code` is OK, and an error message otherwise."""
-        response = AdminResponse(origin.batch_id, code, pack(result), applied)
+        response = AdminResponse(
+            batch=origin.batch_id, code=code, result=pack(result), applied=applied
+        )
         if origin.peer == self._raft.me:
             self.handle_response(response)
         else:

@@ -80,7 +80,9 @@ class LeaderNotifier:
                 f"--feature-level-max holds the cluster at feature level {cap}, so that you can "
                 f"go back. For level {settings.release.level}, take it away on every member"
             )
-        self._raft.send(Local.EVENT_LOOP, LogLine(severity, "level_held", message))
+        self._raft.send(
+            Local.EVENT_LOOP, LogLine(severity=severity, reason="level_held", message=message)
+        )
 
     def _unreachable_members(self) -> tuple[str, ...]:
         """Return the names of the members whose absence may be preventing an election."""

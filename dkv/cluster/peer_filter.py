@@ -377,7 +377,9 @@ class PeerFilter:
         if reporter in other_voters and reporter not in self._removal_reporters:
             self._removal_reporters.add(reporter)
             message = f"{reporter} says that {raft.name} was removed from the cluster"
-            raft.send(Local.EVENT_LOOP, LogLine("warning", "removed", message))
+            raft.send(
+                Local.EVENT_LOOP, LogLine(severity="warning", reason="removed", message=message)
+            )
         if len(self._removal_reporters & other_voters) >= majority(len(other_voters)):
             raise make_removal_error(raft.name, msg.index)
 
@@ -420,7 +422,7 @@ class PeerFilter:
         """Send Removed to a former member, unless a new node has taken over its name."""
         is_name_reused = self._latest_config.get_disk_id(member.name) != UNKNOWN
         if not is_name_reused and member.name != self._raft.name:
-            notice = Removed(self._committed_config.index, member.disk_id)
+            notice = Removed(index=self._committed_config.index, disk_id=member.disk_id)
             self._respond(Peer(member.name, UNKNOWN, UNKNOWN), notice)
 
     def _reject_wrong_disk(
@@ -461,7 +463,9 @@ class PeerFilter:
                 message += (
                     ", or, as the cluster never opened and nothing was acknowledged, empty all"
                 )
-        self._raft.send(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
+        self._raft.send(
+            Local.EVENT_LOOP, LogLine(severity=severity, reason="disk_replaced", message=message)
+        )
 
     def _report_cluster_mismatch(self, sender: Peer, messages: list[Message]) -> None:
         """Log how the sender's settings differ, or send it this node's settings so that it can."""
@@ -469,7 +473,9 @@ class PeerFilter:
             if isinstance(msg, ClusterMismatched):
                 differences = self.identity.describe_mismatch(msg)
                 message = f"{sender.name} belongs to another cluster than this node: {differences}"
-                self._raft.send(Local.EVENT_LOOP, LogLine("error", "misfit", message))
+                self._raft.send(
+                    Local.EVENT_LOOP, LogLine(severity="error", reason="misfit", message=message)
+                )
                 return
         self._respond(sender, self.identity.make_mismatch_message())
 

@@ -149,7 +149,12 @@ class StateHashChecker:
                 'so far: clients may get different answers from them. See "Replicas differ" in '
                 "docs/operations/recovery.md"
             )
-            self._raft.send(Local.EVENT_LOOP, LogLine("error", "replicas_differ", message))
+            self._raft.send(
+                Local.EVENT_LOOP,
+                LogLine(severity="error", reason="replicas_differ", message=message),
+            )
         else:
             message = "the replicas no longer differ without a majority; one that is outvoted ends"
-            self._raft.send(Local.EVENT_LOOP, LogLine("info", "replicas_agree", message))
+            self._raft.send(
+                Local.EVENT_LOOP, LogLine(severity="info", reason="replicas_agree", message=message)
+            )

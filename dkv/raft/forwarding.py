@@ -19,7 +19,7 @@ def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None
         _reject(raft, sender, msg.batch)
     elif raft.disk_pressure >= DiskPressure.CRITICAL:
         # This node could not store the entry, so it would never learn the result.
-        raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
+        raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
         # The latest heartbeat round lets the leader estimate how old the request is.
         raft.send(role.leader, replace(msg, round=role.round))
@@ -39,9 +39,9 @@ def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> 
 def _reject(raft: Raft, sender: Peer, batch_id: int) -> None:
     """Reject a batch because no leader is known, or because it was already forwarded once."""
     if sender == raft.me:
-        raft.send(GATEWAY, Refused(batch_id, Code.NO_LEADER))
+        raft.send(GATEWAY, Refused(batch=batch_id, code=Code.NO_LEADER))
     else:
-        raft.send(sender, Refused(batch_id, Code.NOT_LEADER))
+        raft.send(sender, Refused(batch=batch_id, code=Code.NOT_LEADER))
 
 
 def handle_read_index_response(
@@ -49,7 +49,7 @@ def handle_read_index_response(
 ) -> None:
     """Relay the read index to the gateway, unless a full disk keeps this node from reaching it."""
     if raft.disk_pressure >= DiskPressure.CRITICAL and msg.index > raft.tail.last.index:
-        raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
+        raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
         raft.send(GATEWAY, msg)
 

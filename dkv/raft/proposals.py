@@ -28,7 +28,7 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
         raft.counters.add("proposals_expired")
         code = Code.TIMEOUT
     if code is not None:
-        raft.send(sender if is_forwarded else GATEWAY, Refused(msg.batch, code))
+        raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
         # The batch may have contained lease renewals; see `propose_housekeeping`.
         raft.request_maintenance()
         return

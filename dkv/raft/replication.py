@@ -71,7 +71,7 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_flush_due: 
 
     if progress.sent_commit_index < raft.commit_index:
         if is_flush_due or progress.sent_commit_index < priority.awaited_index:
-            raft.send(progress.peer, Commit(raft.term, raft.commit_index))
+            raft.send(progress.peer, Commit(term=raft.term, commit_index=raft.commit_index))
             progress.record_commit_sent(raft.commit_index)
         else:
             is_delayed = True
@@ -94,7 +94,7 @@ def _send_entries(raft: Raft, progress: Progress) -> None:
             # Read from disk what is no longer in memory. `send_fetched_entries` continues.
             first_missing = prev_index if prev_checksum is None else progress.next_index
             progress.pause_for_fetch(first_missing)
-            raft.send(LOG, Fetch(first_missing, tail.last.index))
+            raft.send(LOG, Fetch(first=first_missing, last=tail.last.index))
             return
         _send_append(raft, progress, prev_checksum, entries, size)
 

@@ -58,7 +58,7 @@ class StateMachineTracker:
             self._send_apply(entries, outbox)
         else:
             self._fetch_index = self.dispatched_index + 1
-            outbox.append((LOG, Fetch(self._fetch_index, last_index)))
+            outbox.append((LOG, Fetch(first=self._fetch_index, last=last_index)))
 
     def dispatch_fetched(self, msg: Fetched, last_index: int, outbox: Outbox) -> None:
         """Send entries that were read from disk, through `last_index`, if they are next in line."""
@@ -85,4 +85,4 @@ class StateMachineTracker:
         assert entries[0].index == self.dispatched_index + 1, entries[0].index
         self.dispatched_index = entries[-1].index
         times = [self._entry_times.pop(entry.index, _UNKNOWN_TIMES) for entry in entries]
-        outbox.append((MACHINE, Apply(entries, tuple(times))))
+        outbox.append((MACHINE, Apply(entries=entries, times=tuple(times))))

@@ -131,6 +131,8 @@ def _must_step_down(raft: Raft, leader: Leader) -> bool:
             "this node no longer leads, because its disk has taken seconds for a write: "
             "look for other work on that disk, or for its failure"
         )
-        raft.send(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", message))
+        raft.send(
+            Local.EVENT_LOOP, LogLine(severity="warning", reason="disk_stalled", message=message)
+        )
         return True
     return False

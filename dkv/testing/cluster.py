@@ -319,7 +319,7 @@ class MemoryCluster:
                 if isinstance(message, RequestMessage) and message.session:
                     self._responses_to_lose -= 1
                     self._lost_message_ids.setdefault(connection, set()).add(message.id)
-        return FromClient(connection, self._users[index], frame)
+        return FromClient(client=connection, user_id=self._users[index], frame=frame)
 
     def _send(self, reply: ReplyFrame) -> None:
         index = int.from_bytes(reply.connection[:_PORT_INDEX_BYTES])

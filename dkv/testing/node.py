@@ -109,7 +109,15 @@ class MemoryNode:
             pack_bootstrapped(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)),
         )
         self._messages.append((Local.MACHINE, CatchUpTo(self._last_index)))
-        self.run(LeaderChanged(1, _NAME, True, (), CURRENT_RELEASE.level))
+        self.run(
+            LeaderChanged(
+                term=1,
+                leader=_NAME,
+                is_bootstrapped=True,
+                waiting_for=(),
+                feature_level=CURRENT_RELEASE.level,
+            )
+        )
 
     def idle_us(self) -> int:
         """Return the time until an actor's next timer is due."""
@@ -133,7 +141,7 @@ class MemoryNode:
     def authenticate(self, user: str) -> None:
         """Present a certificate for a user id, because the insecure test clients send none."""
         frame = pack_message(1, (ops.Present(user.encode()).to_wire(),))
-        self.run(FromClient(_INTERNAL_CONNECTION, user, frame))
+        self.run(FromClient(client=_INTERNAL_CONNECTION, user_id=user, frame=frame))
         while not (
             replies := [reply for reply in self.replies if reply.connection == _INTERNAL_CONNECTION]
         ):
@@ -174,7 +182,13 @@ class MemoryNode:
     def _append(self, kind: EntryKind, payload: bytes) -> None:
         self._last_index += 1
         entry = Entry(
-            self._last_index, 1, kind, self.cluster_time_ms, _now().wall_ms, payload, NO_CHECKSUM
+            index=self._last_index,
+            term=1,
+            kind=kind,
+            cluster_time_ms=self.cluster_time_ms,
+            wall_ms=_now().wall_ms,
+            payload=payload,
+            checksum=NO_CHECKSUM,
         )
         self._messages.append((Local.MACHINE, Apply((entry,))))
 
@@ -184,9 +198,9 @@ class MemoryNode:
             case Propose():
                 self._append(EntryKind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
             case ReadIndex():
-                return ReadIndexResponse(msg.batch, self._last_index)
+                return ReadIndexResponse(batch=msg.batch, index=self._last_index)
             case AdminCall():
-                return AdminResponse(msg.batch, Code.UNSUPPORTED, pack(_NO_RAFT))
+                return AdminResponse(batch=msg.batch, code=Code.UNSUPPORTED, result=pack(_NO_RAFT))
         return None
 
 

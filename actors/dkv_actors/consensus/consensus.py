@@ -142,7 +142,9 @@ class Consensus:
         self._leader_notifier.start()
         self._raft.start(self._address_book.lookup_initial_member)
         if warning := bootstrap_guard.own_warning(self._raft):
-            self._raft.send(Local.EVENT_LOOP, LogLine("warning", "bootstrap", warning))
+            self._raft.send(
+                Local.EVENT_LOOP, LogLine(severity="warning", reason="bootstrap", message=warning)
+            )
         self._announcer.broadcast_hello()
         self._publish_peer_list(outbox)
 

@@ -69,7 +69,9 @@ class ReadinessProbe:
                 ops=_PACKED_GET,
                 caller=NO_CERTIFICATE,
             )
-            turn.outbox.append((Local.MACHINE, Read(msg.batch, msg.index, (read,))))
+            turn.outbox.append(
+                (Local.MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))
+            )
         elif isinstance(msg, Refused):
             self.result = self.result._replace(error=RULES[parse_leader_code(msg.code)].message)
         elif msg.responses:  # A read that has timed out has no responses.

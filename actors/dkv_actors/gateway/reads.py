@@ -222,4 +222,6 @@ class ClientReads:
             )
             for request in requests
         ]
-        self._turn.outbox.append((MACHINE, Read(number, read_index or 0, tuple(reads))))
+        self._turn.outbox.append(
+            (MACHINE, Read(batch=number, index=read_index or 0, reads=tuple(reads)))
+        )

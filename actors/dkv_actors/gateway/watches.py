@@ -114,7 +114,13 @@ class ClientWatches:
         self.deadline = min(self.deadline, self._stale_at_us)
         ttl_ms = (request.deadline_us - now_us) // MS
         wait_ms = min(request.op.wait_ms, max(ttl_ms - WATCH_MARGIN_MS, 0))
-        msg = AwaitChanges(batch, wait_ms, request.payload, request.principal.caller, ttl_ms)
+        msg = AwaitChanges(
+            batch=batch,
+            wait_ms=wait_ms,
+            read=request.payload,
+            caller=request.principal.caller,
+            ttl_ms=ttl_ms,
+        )
         self._turn.outbox.append((Local.MACHINE, msg))
 
     def handle_read_response(self, msg: ReadResponse) -> None:

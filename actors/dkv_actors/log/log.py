@@ -333,7 +333,9 @@ class Log:
     # -- Reading and compaction ------------------------------------------------------------------
     def _fetch(self, msg: Fetch) -> Fetched:
         is_compacted = msg.first <= self._hard_state.base.index
-        return Fetched(msg.first, () if is_compacted else self._read(msg.first, msg.last))
+        return Fetched(
+            first=msg.first, entries=() if is_compacted else self._read(msg.first, msg.last)
+        )
 
     def _read(self, first: int, last: int) -> tuple[Entry, ...]:
         """Read the entries from `first` through `last`, and verify their checksums.

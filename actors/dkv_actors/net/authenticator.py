@@ -163,7 +163,7 @@ class ZapHandler(threading.Thread):
         # ZAP requests for keys that are temporarily blocked; see `Connections.is_blocked`.
         self._deferred_requests: list[list[bytes]] = []
         if log is not None and not is_traffic_counted():
-            log(LogLine("warning", "unprotected", _NOT_COUNTED))
+            log(LogLine(severity="warning", reason="unprotected", message=_NOT_COUNTED))
         self.incoming_peers: dict[str, str] = {}
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
@@ -277,7 +277,7 @@ class ZapHandler(threading.Thread):
                 self.counters.add("connections_ended_unread")
                 if self._backlog_closures.add(_now_us()) and self._log is not None:
                     message = f"{address} has sent more than this node could read, and was cut off"
-                    self._log(LogLine("warning", "unread", message))
+                    self._log(LogLine(severity="warning", reason="unread", message=message))
         if to_close:
             trim_heap()
 
@@ -328,9 +328,9 @@ class ZapHandler(threading.Thread):
             message = f"{count} clients are connected, new ones are refused"
             self._log(
                 LogLine(
-                    "warning",
-                    "connections_full",
-                    f"{message}: {capacity_advice(self._max_open_files)}",
+                    severity="warning",
+                    reason="connections_full",
+                    message=f"{message}: {capacity_advice(self._max_open_files)}",
                 )
             )
 

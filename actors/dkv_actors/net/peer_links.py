@@ -123,7 +123,11 @@ class PeerLinks:
         elif link.down_since_us:
             link.down_since_us = 0
             if self._logged.pop(member, ""):
-                self._log(LogLine("info", "reached", f"{member} can be reached again"))
+                self._log(
+                    LogLine(
+                        severity="info", reason="reached", message=f"{member} can be reached again"
+                    )
+                )
 
     def poll(self) -> None:
         """Reconnect links that are down, and distrust removed members after their grace period.
@@ -163,7 +167,7 @@ class PeerLinks:
         unreachable = self.unreachable()
         if not unreachable.items() <= self._logged.items():
             message = "; ".join(f"{name} at {reason}" for name, reason in unreachable.items())
-            self._log(LogLine("warning", "unreachable", message))
+            self._log(LogLine(severity="warning", reason="unreachable", message=message))
             self._logged |= unreachable
 
     def close(self) -> None:

@@ -173,7 +173,7 @@ class ChildSupervisor(threading.Thread):
             self._changed.notify()
 
     def _warn(self, message: str) -> None:
-        self._report(LogLine("warning", "etcd", message))
+        self._report(LogLine(severity="warning", reason="etcd", message=message))
 
 
 class OutputForwarder:
@@ -206,7 +206,7 @@ class OutputForwarder:
             message = (
                 f"{CHILD_NAME} writes too much: its lines are left out for up to {_PERIOD_S:g} s"
             )
-            self._report(LogLine("warning", "etcd", message))
+            self._report(LogLine(severity="warning", reason="etcd", message=message))
 
     def flush(self, now_s: float) -> None:
         """Forward a final unterminated line after the child has exited."""
@@ -217,5 +217,5 @@ def _parse_line(text: str) -> LogLine:
     with suppress(ValueError, RecursionError):
         match json.loads(text):
             case [str(severity), str(message)] if severity in LEVELS:
-                return LogLine(severity, "etcd", message)
-    return LogLine("warning", "etcd", text)
+                return LogLine(severity=severity, reason="etcd", message=message)
+    return LogLine(severity="warning", reason="etcd", message=text)

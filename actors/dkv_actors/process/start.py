@@ -63,7 +63,7 @@ def start(
     """
     # This comes first because it deletes the reserve file if the disk is full.
     disk_space = directory.disk_space(
-        lambda message: report(LogLine("warning", "unprotected", message))
+        lambda message: report(LogLine(severity="warning", reason="unprotected", message=message))
     )
     if archive_path := archive.archive_evicted(directory.path):
         message = (

@@ -8,9 +8,11 @@ from dkv.messages.messages import LogLine
 # Once the quota is reached, puts are allowed again only when 1/20 of it is free.
 _HYSTERESIS_DIVISOR = 20
 _QUOTA_REACHED = LogLine(
-    "warning", "quota", "the data has reached the quota: delete keys, or raise --quota"
+    severity="warning",
+    reason="quota",
+    message="the data has reached the quota: delete keys, or raise --quota",
 )
-_BELOW_QUOTA = LogLine("info", "quota", "the data is below the quota again")
+_BELOW_QUOTA = LogLine(severity="info", reason="quota", message="the data is below the quota again")
 
 
 class Quota:

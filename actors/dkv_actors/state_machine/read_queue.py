@@ -255,7 +255,12 @@ class ReadQueue:
                 response = yield from steps
             self._long_reads.pop(queue_id, None)
             state.budget.charge(len(response) // RESPONSE_BYTES_PER_US)
-            msg = ReadResponse(read.batch, (read.batch_index,), (response,), applied_index)
+            msg = ReadResponse(
+                batch=read.batch,
+                indexes=(read.batch_index,),
+                responses=(response,),
+                applied_index=applied_index,
+            )
             runner.out.append((GATEWAY, msg))
             queue.popleft()
             if not queue:
@@ -305,5 +310,15 @@ class ReadQueue:
             if not queue:
                 del self.queues[queue_id]
         for batch, indexes in expired_by_batch.items():
-            runner.out.append((GATEWAY, ReadResponse(batch, tuple(indexes), (), applied_index)))
+            runner.out.append(
+                (
+                    GATEWAY,
+                    ReadResponse(
+                        batch=batch,
+                        indexes=tuple(indexes),
+                        responses=(),
+                        applied_index=applied_index,
+                    ),
+                )
+            )
         return capacity > 0

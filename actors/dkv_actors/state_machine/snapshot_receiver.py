@@ -128,7 +128,12 @@ class SnapshotReceiver:
             self._counters.add("snapshot_waits_for_space")
             if not self.waits_for_space:
                 out.append(
-                    (Local.EVENT_LOOP, LogLine("warning", "snapshot_waits", _NO_SPACE_MESSAGE))
+                    (
+                        Local.EVENT_LOOP,
+                        LogLine(
+                            severity="warning", reason="snapshot_waits", message=_NO_SPACE_MESSAGE
+                        ),
+                    )
                 )
         self.waits_for_space = not has_space
 
@@ -221,7 +226,7 @@ class SnapshotReceiver:
 
     def _discard_corrupt(self) -> None:
         self._counters.add("snapshots_damaged")
-        line = LogLine("warning", "snapshot_damaged", _CORRUPT_MESSAGE)
+        line = LogLine(severity="warning", reason="snapshot_damaged", message=_CORRUPT_MESSAGE)
         self._runner.out.append((Local.EVENT_LOOP, line))
         self.discard()
 

@@ -106,4 +106,4 @@ def _build_chunk(
         meta=packed_meta,
         has_more=has_more,
     )
-    return ChunkRead(request.member, chunk)
+    return ChunkRead(member=request.member, chunk=chunk)

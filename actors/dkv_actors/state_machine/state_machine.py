@@ -190,7 +190,10 @@ class StateMachine:
         out = self._runner.out
         others = [(recipient, msg) for recipient, msg in out if type(msg) is not AccessChanged]
         out[:] = [
-            (GATEWAY, AccessChanged(state.access.pack(), self._published_is_current)),
+            (
+                GATEWAY,
+                AccessChanged(access=state.access.pack(), is_current=self._published_is_current),
+            ),
             *others,
         ]
         self._watches.check_access()
@@ -217,7 +220,11 @@ class StateMachine:
         if index is not None:
             self._quota.measure(state, out)
             is_full = self._quota.is_reached
-            durable = Durable(index, is_full, self._compactor.compaction_requests(is_full))
+            durable = Durable(
+                index=index,
+                is_full=is_full,
+                compaction=self._compactor.compaction_requests(is_full),
+            )
             out.append((Local.CONSENSUS, durable))
 
     def _stop(self, state: State, out: Outbox) -> Outbox:
@@ -292,7 +299,11 @@ class StateMachine:
         self._publish_access(state)
         runner.start("free old keys", lambda _state: runner.charge_steps(old.keys.free()))
         msg = Installed(
-            meta.applied_index, meta.term, meta.checksum, meta.cluster_time_ms, meta.configuration
+            index=meta.applied_index,
+            term=meta.term,
+            checksum=meta.checksum,
+            cluster_time_ms=meta.cluster_time_ms,
+            configuration=meta.configuration,
         )
         runner.out += [(Local.CONSENSUS, msg), (GATEWAY, msg)]
 

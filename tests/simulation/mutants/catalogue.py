@@ -342,8 +342,8 @@ CATALOGUE = (
             Edit(
                 replication,
                 "_send_updates",
-                "Commit(raft.term, raft.commit_index)",
-                "Commit(raft.term, raft.tail.last.index)",
+                "Commit(term=raft.term, commit_index=raft.commit_index)",
+                "Commit(term=raft.term, commit_index=raft.tail.last.index)",
             ),
         ),
     ),
