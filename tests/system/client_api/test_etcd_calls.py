@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, Code, Compacted, Do, If, LeaseLost, Rejected
-from tests.system.library.conftest import WAIT_TIMEOUT_S, Connect
+from tests.system.client_api.conftest import WAIT_TIMEOUT_S, Connect
 
 
 def test_each_call_on_the_page_has_a_test() -> None:

@@ -10,7 +10,7 @@ import pytest
 from dkv.client import Client, Compacted, Do, Rejected
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.testing import MemoryCluster
-from tests.system.library.conftest import WAIT_TIMEOUT_S, Connect
+from tests.system.client_api.conftest import WAIT_TIMEOUT_S, Connect
 
 
 def test_another_client_continues_at_the_cursor_also_inside_a_revision(connect: Connect) -> None:

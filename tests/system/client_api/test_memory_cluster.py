@@ -9,7 +9,7 @@ import pytest
 from dkv.client import Denied, Invalid, LeaseLost, Uncertain
 from dkv.errors import Misconfigured
 from dkv.testing import MemoryCluster
-from tests.system.library.conftest import WAIT_TIMEOUT_S
+from tests.system.client_api.conftest import WAIT_TIMEOUT_S
 
 
 def test_a_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
