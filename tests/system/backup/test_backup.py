@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 import threading
 import time
 from io import TextIOWrapper
@@ -17,8 +15,9 @@ from dkv.errors import ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
 from dkv.kv.state import MAX_RECENT_HASHES
 from dkv_cli.exit_codes import Exit
+from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
-from tests.system.cli.test_checks import Ctl
+from tests.support.processes.restore import restore, restore_all
 
 
 class Load:
@@ -52,30 +51,6 @@ def fill(kv: Client, count: int, size: int) -> None:
     with kv.pipeline() as many:
         for number in range(count):
             many.put(b"key/%05d" % number, os.urandom(size))
-
-
-def restore(
-    cluster: Cluster, file: Path, name: str, *more: str, directory: Path | None = None
-) -> Any:
-    """Run `dkv restore` with the options of a node of this cluster."""
-    flags = [f for f in cluster.flags(name) if f.startswith(_ALSO_OF_A_RESTORE)]
-    if directory is not None:
-        flags = [f for f in flags if not f.startswith("--data-dir")] + [f"--data-dir={directory}"]
-    command = [sys.executable, "-m", "dkv_cli.node.main", "restore", str(file), *flags, *more]
-    env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
-    return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
-
-
-_ALSO_OF_A_RESTORE = ("--name", "--data-dir", "--initial-cluster=", "--peer-trusted-ca-file")
-
-
-def restore_all(cluster: Cluster, file: Path) -> None:
-    salt: list[str] = []
-    for name in cluster.names:
-        made = restore(cluster, file, name, *salt)
-        assert made.returncode == 0, made.stderr
-        assert "revisions   jump ahead" in made.stdout
-        salt = ["--salt", made.stdout.split("salt ")[1].split()[0]]
 
 
 @pytest.mark.smoke

@@ -13,7 +13,8 @@ from dkv.client import Client
 from dkv.errors import DkvError, ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
 from tests.support.processes.cluster import Cluster
-from tests.system.backup.test_backup import _wait, restore
+from tests.support.processes.restore import restore
+from tests.system.backup.test_backup import _wait
 
 
 def recover(cluster: Cluster, *words: object) -> "subprocess.CompletedProcess[str]":

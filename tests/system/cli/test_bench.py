@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from dkv_cli.exit_codes import Exit
+from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
-from tests.system.cli.test_checks import Ctl
 
 
 def figures(out: str) -> dict[str, Any]:

@@ -1,43 +1,16 @@
 """`dkvctl check` on a running cluster."""
 
 import json
-import os
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
-from typing import Any
 
 from dkv.linearizability import KeyVerdict, check, read_history, write_line
 from dkv.linearizability.recorder import Recorder
 from dkv_cli.exit_codes import Exit
+from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
-
-
-class Ctl:
-    """Runs `dkvctl` in a folder of the test."""
-
-    def __init__(self, cluster: Cluster, directory: Path, who: str = "admin") -> None:
-        files = [f"--{name}={path}" for name, path in cluster.client_options(who).items()]
-        self._options = [f"--endpoint={','.join(cluster.endpoints())}", *files]
-        self._how: dict[str, Any] = {
-            "cwd": directory,
-            "env": {**os.environ, "PYTHONPATH": os.getcwd(), "XDG_CONFIG_HOME": str(directory)},
-            "stdout": subprocess.PIPE,
-            "stderr": subprocess.PIPE,
-            "text": True,
-        }
-
-    def start(self, *words: str) -> subprocess.Popen[str]:
-        command = [sys.executable, "-m", "dkv_cli.ctl.main", *self._options, *words]
-        return subprocess.Popen(command, **self._how)
-
-    def run(self, *words: str) -> tuple[int, str]:
-        with self.start(*words) as process:
-            out, err = process.communicate(timeout=4 * WAIT_TIMEOUT_S)
-        return process.returncode, out + err
 
 
 def test_a_check_leaves_the_cluster_as_it_was(cluster: Cluster, tmp_path: Path) -> None:

@@ -5,85 +5,15 @@ import os
 import re
 import select
 import signal
-import subprocess
-import sys
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
 
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.ports import free_ports
-from tests.support.processes.terminal import Terminal
+from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S
-
-# Variables for a real node that are left in the shell or the folder. `dkv local` ignores them.
-OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOUT_MS": "50"}
-
-
-class Local:
-    """`dkv local` in its own folder, with its own contexts."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-        self.environment |= {
-            "PYTHONPATH": os.getcwd(),
-            "XDG_CONFIG_HOME": str(directory / "config"),
-        }
-        self.environment |= OTHERS
-        (directory / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
-        peer, client = free_ports(6)[::3]  # three nodes count up from each
-        self.peer_port = peer
-        self.ports = [f"--peer-port={peer}", f"--client-port={client}", "--etcd-port=0"]
-        self.process: subprocess.Popen[bytes] | None = None
-
-    @property
-    def said(self) -> str:
-        return (self.directory / "said").read_text()
-
-    def start(self) -> None:
-        with (self.directory / "said").open("wb") as said:
-            self.process = self.launch(said)
-        self.wait_for("The cluster is up")
-
-    def launch(self, said: IO[bytes]) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports]
-        how: dict[str, Any] = {"cwd": self.directory, "env": self.environment}
-        return subprocess.Popen(command, stdout=said, stderr=said, **how)
-
-    def wait_for(self, words: str) -> None:
-        give_up = time.monotonic() + 2 * WAIT_TIMEOUT_S
-        while words not in self.said:
-            assert time.monotonic() < give_up, self.said
-            time.sleep(0.05)
-
-    def stop(self) -> int:
-        assert self.process is not None
-        self.process.send_signal(signal.SIGINT)
-        code = self.process.wait(2 * WAIT_TIMEOUT_S)
-        self.process = None
-        return code
-
-    def ctl(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-m", "dkv_cli.ctl.main", *words],
-            cwd=self.directory,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-
-    def terminal(self, page: str) -> Terminal:
-        return Terminal(page, self.directory, self.environment)
-
-    def pids(self) -> dict[str, int]:
-        found = re.findall(r"^  (n\d)  .*pid (\d+)$", self.said, re.MULTILINE)
-        return {name: int(pid) for name, pid in found}
 
 
 @pytest.fixture
@@ -111,7 +41,7 @@ def test_the_tutorial(local: Local) -> None:
     other = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*other).returncode == 0
     local.start()
-    assert "dkvctl uses production, which is still the current context" in local.said
+    assert "dkvctl uses production, which is still the current context" in local.output
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as said, local.launch(said) as second:

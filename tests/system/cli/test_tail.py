@@ -3,10 +3,8 @@
 import asyncio
 import json
 import signal
-import subprocess
 import threading
 import time
-from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -14,28 +12,10 @@ from typing import Any
 from dkv.client import AsyncClient
 from dkv.monitoring.node_set import NodeSet
 from dkv_cli.exit_codes import Exit
+from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
-from tests.system.cli.test_checks import Ctl
-
-
-def lines_until(tail: subprocess.Popen[str], holds: Callable[[Any], bool]) -> list[Any]:
-    """The printed lines up to the first one for which `holds` is true."""
-    assert tail.stdout is not None
-    found = []
-    give_up = threading.Timer(4 * WAIT_TIMEOUT_S, tail.kill)
-    give_up.start()
-    for line in tail.stdout:
-        found.append(json.loads(line))
-        if holds(found[-1]):
-            give_up.cancel()
-            return found
-    raise AssertionError(f"it ended: {tail.communicate()}, after {found[-3:]}")
-
-
-def is_put(key: str) -> Callable[[Any], bool]:
-    return lambda line: bool(line.get("op") == "put" and line["key"] == key)
 
 
 def _keys(lines: list[Any]) -> list[str]:
@@ -47,23 +27,23 @@ def test_every_command_is_printed_once_and_in_order_although_the_leader_dies(
 ) -> None:
     ctl = Ctl(cluster, tmp_path)
     with ctl.start("tail", "-o", "jsonl", "--prefix=k") as tail:
-        (first,) = lines_until(tail, lambda line: bool(line.get("event") == "leader"))
+        (first,) = read_json_until(tail, lambda line: bool(line.get("event") == "leader"))
         leader = cluster.leader()
         assert first["leader"] == leader
         with cluster.client() as kv:
             for number in range(20):
                 kv.put(b"k%d" % number, b"v")
-            found = lines_until(tail, is_put("k19"))
+            found = read_json_until(tail, is_put("k19"))
             with ctl.start("tail", "-o", "jsonl", "--prefix=k", "--from=1") as again:
-                from_the_first = lines_until(again, is_put("k19"))
+                from_the_first = read_json_until(again, is_put("k19"))
                 again.send_signal(signal.SIGINT)
             assert _keys(from_the_first) == [f"k{n}" for n in range(20)]
             cluster.kill(leader)
             for number in range(20, 40):
                 kv.put(b"k%d" % number, b"v")
-            found += lines_until(tail, is_put("k39"))
+            found += read_json_until(tail, is_put("k39"))
             if not any(line.get("event") == "away" for line in found):
-                found += lines_until(tail, lambda line: bool(line.get("event") == "away"))
+                found += read_json_until(tail, lambda line: bool(line.get("event") == "away"))
         tail.send_signal(signal.SIGINT)
         _out, err = tail.communicate(timeout=20)
     assert (tail.returncode, err) == (Exit.INTERRUPTED, "Error: interrupted\n")
@@ -133,17 +113,17 @@ def test_running_tails_follow_members_that_join_and_leave(cluster: Cluster, tmp_
         return {node["node"] for node in frame["nodes"] if "error" not in node}
 
     with ctl.start("tail", "-o", "jsonl") as tail, ctl.start("top", "-o", "jsonl") as top:
-        lines_until(top, lambda frame: names(frame) == {"n1", "n2", "n3"})
+        read_json_until(top, lambda frame: names(frame) == {"n1", "n2", "n3"})
         assert operator.grow() == "n4"
-        lines_until(top, lambda frame: "n4" in names(frame))
-        lines_until(tail, lambda line: line.get("event") == "joined" and line["node"] == "n4")
+        read_json_until(top, lambda frame: "n4" in names(frame))
+        read_json_until(tail, lambda line: line.get("event") == "joined" and line["node"] == "n4")
         cluster.kill("n4")
-        lines_until(tail, lambda line: line.get("event") == "away" and line["node"] == "n4")
+        read_json_until(tail, lambda line: line.get("event") == "away" and line["node"] == "n4")
         cluster.start("n4")
-        lines_until(tail, lambda line: line.get("event") == "back" and line["node"] == "n4")
+        read_json_until(tail, lambda line: line.get("event") == "back" and line["node"] == "n4")
         operator.remove("n4")
-        lines_until(tail, lambda line: line.get("event") == "left" and line["node"] == "n4")
-        lines_until(top, lambda frame: "n4" not in str(frame))
+        read_json_until(tail, lambda line: line.get("event") == "left" and line["node"] == "n4")
+        read_json_until(top, lambda frame: "n4" not in str(frame))
         for program in (tail, top):
             program.send_signal(signal.SIGINT)
             program.communicate(timeout=20)

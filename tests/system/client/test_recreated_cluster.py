@@ -8,9 +8,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from dkv_cli.node.inspect import inspect
+from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.cluster import Cluster
-from tests.system.cli.test_checks import Ctl
-from tests.system.cli.test_tail import is_put, lines_until
 
 
 def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
@@ -25,7 +24,7 @@ def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
                 assert old.add("n") == 1
                 for number in range(20):
                     old.put("old", str(number))
-                lines_until(tail, lambda line: bool(line.get("revision") == 21))
+                read_json_until(tail, lambda line: bool(line.get("revision") == 21))
                 cluster.kill("n1")
                 shutil.rmtree(cluster.data_dir("n1"))
                 cluster.start()
@@ -34,7 +33,9 @@ def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
                     assert new.put("new", "v").revision == 1
                     assert [new.add("n"), old.add("n")] == [1, 2]
                     told = new.execute("members")["cluster"]
-                assert "reset" in [line.get("event") for line in lines_until(tail, is_put("new"))]
+                assert "reset" in [
+                    line.get("event") for line in read_json_until(tail, is_put("new"))
+                ]
             finally:
                 tail.send_signal(signal.SIGINT)
         cluster.stop()

@@ -9,7 +9,7 @@ import pytest
 
 from tests.storage.golden.life import ctl
 from tests.support.etcd.cluster import EtcdCluster
-from tests.system.backup.test_backup import restore
+from tests.support.processes.restore import restore
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
 from tests.system.kubernetes.namespace import eventually
 

@@ -13,9 +13,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from dkv_actors.local.etcd_ports import LocalEtcd
+from tests.support.processes.local import Local
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.system.cli.test_local import Local
 
 
 def local_with_etcd(directory: Path) -> tuple[Local, int]:
@@ -42,15 +42,15 @@ def test_the_printed_commands_work(tmp_path: Path) -> None:
     try:
         local.start()
         local.wait_for("  curl ")
-        etcdctl, curl = re.findall(r"^  ((?:etcdctl|curl) .*)$", local.said, re.MULTILINE)
+        etcdctl, curl = re.findall(r"^  ((?:etcdctl|curl) .*)$", local.output, re.MULTILINE)
         assert f" https://127.0.0.1:{first} " in etcdctl
         assert run(etcdctl).stdout == "OK\n"
         assert '"aGVsbG8="' in run(curl).stdout
         assert '"aGVsbG8="' not in run(re.sub(r"--(cert|key) \S+", "", curl)).stdout
-        assert f"127.0.0.1:{first}, 127.0.0.1:{first + 4}, 127.0.0.1:{first + 5}:" in local.said
+        assert f"127.0.0.1:{first}, 127.0.0.1:{first + 4}, 127.0.0.1:{first + 5}:" in local.output
     finally:
         assert local.stop() == 0
-    assert "warning etcd" not in local.said
+    assert "warning etcd" not in local.output
 
 
 def test_no_command_is_printed_until_the_port_is_ready(
@@ -92,8 +92,8 @@ def test_a_taken_port_is_only_a_warning(tmp_path: Path) -> None:
             assert local.ctl("put", "greeting", "hello").returncode == 0
         finally:
             assert local.stop() == 0
-    assert "warning: the cluster runs without etcd ports: cannot listen on" in local.said
-    assert "etcdctl" not in local.said
+    assert "warning: the cluster runs without etcd ports: cannot listen on" in local.output
+    assert "etcdctl" not in local.output
 
 
 def test_a_node_gives_up_a_port_that_was_taken_later(tmp_path: Path) -> None:

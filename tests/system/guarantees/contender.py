@@ -11,7 +11,7 @@ from typing import Any
 from dkv.client import AsyncClient, AsyncLock, Outcome
 from dkv.errors import Unavailable
 from dkv.protocol import ops
-from tests.system.guarantees.crowd import given, report
+from tests.system.guarantees.client_pool import given, report
 
 LOCK = "lock"
 TTL_S = 2.0

@@ -10,10 +10,10 @@ import pytest
 from tests.support.processes.cluster import Cluster
 from tests.support.sizes import IS_LONG
 from tests.system.guarantees import contender
+from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, Crowd
+from tests.system.guarantees.clock_skew import OFFSETS_H, SkewedCluster, with_clock
 from tests.system.guarantees.contender import LOCK, TTL_S
-from tests.system.guarantees.crowd import WAIT_TIMEOUT_S, Crowd
-from tests.system.guarantees.ledger import Ledger
-from tests.system.guarantees.wrong_clocks import OFFSETS_H, SkewedCluster, with_clock
+from tests.system.guarantees.lock_history import Ledger
 
 CLIENTS, ROUNDS = (50, 24) if IS_LONG else (4, 2)
 NAMES = [f"c{number}" for number in range(CLIENTS)]

@@ -19,12 +19,12 @@ from dkv.errors import ExitCode
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage import archive
 from dkv_actors.storage.log_db import SqliteLogStore
+from tests.support.dkvctl import Ctl
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.processes.ports import free_ports
+from tests.support.processes.restore import restore_all
 from tests.support.waiting import wait_until
-from tests.system.backup.test_backup import restore_all
-from tests.system.cli.test_checks import Ctl
 
 INITIAL_MEMBERS = ("1", "2", "3")
 

@@ -8,10 +8,10 @@ import pytest
 
 from dkv.client import Do, Invalid
 from dkv.limits import MIB, ClusterLimits
+from tests.support.dkvctl import Ctl
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.system.cli.test_checks import Ctl
 
 LARGEST = bytes(ClusterLimits().value_bytes_max)
 REQUEST_OF_0_3 = str(3 * MIB // 2)

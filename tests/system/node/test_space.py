@@ -7,9 +7,9 @@ import pytest
 
 from dkv.client import Client, Rejected, Unavailable
 from dkv.errors import Code
+from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.system.cli.test_checks import Ctl
 
 
 def swept(kv: Client) -> bool:

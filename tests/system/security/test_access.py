@@ -24,10 +24,10 @@ from dkv.security.issuing.authority import AUTHORITY_DAYS
 from dkv.security.trust_file import load_trust
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.system.cli.test_checks import Ctl
 
 _NUMBERS = count(1)
 

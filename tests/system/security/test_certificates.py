@@ -21,8 +21,8 @@ from dkv.security.issuing.writing import generate_curve_pair, replace_file, writ
 from dkv.security.secrets import derive_curve_pair, read_secret
 from dkv.security.trust_file import load_trust
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.system.cli.test_local import Local
 
 LIFE_S = 5  # of a certificate that expires in a test; it must outlast a first put on a busy machine
 

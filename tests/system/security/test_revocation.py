@@ -10,8 +10,8 @@ import pytest
 from dkv.client import Client, Denied
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.restore import restore_all
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.system.backup.test_backup import restore_all
 from tests.system.security.test_access import Terminal
 
 

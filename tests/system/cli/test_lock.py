@@ -26,7 +26,7 @@ from dkv.client import Client
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.shell import Shell
 from tests.support.waiting import WAIT_TIMEOUT_S
-from tests.system.commands.conftest import Start, counting
+from tests.system.cli.background import Start, signal_printer
 
 LOCK = "lock job --ttl 10m --grace 10ms"  # a slow machine does not lose it
 # Ignores SIGTERM, has an orphan in another session, and prints the process id of the guard.
@@ -40,49 +40,49 @@ def test_a_command_waits_its_turn_and_gets_token_input_and_files(start: Start, k
     os.close(writer)
     script = f"read a; echo $DKV_LOCK_TOKEN $a $(cat /dev/fd/{reader}); exit 42"
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
-        assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").end(Exit.UNMET)
+        assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.UNMET)
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
         queued = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)
     assert queued
-    assert waiter.end(42) == f"{queued.revision} one two\n"
+    assert waiter.finish(42) == f"{queued.revision} one two\n"
     assert [*kv.leases()] == []
 
 
 def test_a_signal_ends_a_waiter_and_a_holder_without_a_command(start: Start, kv: Client) -> None:
     holder = start(f"{LOCK} -o jsonl")
-    assert json.loads(holder.line()) == {"name": "job", "token": 1}
+    assert json.loads(holder.read_line()) == {"name": "job", "token": 1}
     with kv.watch(prefix="job/") as queue:
         waiter = start(LOCK, "echo ran")
         assert queue.next(WAIT_TIMEOUT_S)
-    assert "ran" not in waiter.end(Exit.INTERRUPTED, SIGTERM)
-    holder.end(Exit.INTERRUPTED, SIGINT)
+    assert "ran" not in waiter.finish(Exit.INTERRUPTED, SIGTERM)
+    holder.finish(Exit.INTERRUPTED, SIGINT)
     assert [*kv.leases()] == []
 
 
 def test_signals_reach_the_command_unless_they_are_ignored(start: Start, kv: Client) -> None:
     script = "trap 'echo got' INT USR1; sleep 200 & echo ready; while :; do sleep 0.01; done"
-    holder = start(LOCK, script, first=lambda: signal(SIGHUP, SIG_IGN))
-    assert holder.line() == "ready"
+    holder = start(LOCK, script, preexec=lambda: signal(SIGHUP, SIG_IGN))
+    assert holder.read_line() == "ready"
     holder.process.send_signal(SIGHUP)
     for number in (SIGINT, SIGUSR1):
         holder.process.send_signal(number)
-        assert holder.line() == "got"
+        assert holder.read_line() == "got"
     assert kv.count("job/") == 1
-    assert "left processes behind" in holder.end(128 + SIGTERM, SIGTERM)
+    assert "left processes behind" in holder.finish(128 + SIGTERM, SIGTERM)
 
 
 def test_a_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
     keyboard, terminal = os.openpty()
-    command = counting('print(open("/dev/tty").readline().strip())')
+    command = signal_printer('print(open("/dev/tty").readline().strip())')
     holder = start(
-        f"{LOCK} -- {command}", stdin=terminal, first=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        f"{LOCK} -- {command}", stdin=terminal, preexec=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)
     )
     os.write(keyboard, b"typed\n")
-    assert holder.line() == "typed"
+    assert holder.read_line() == "typed"
     os.write(keyboard, b"\x03")
-    assert holder.line() == "SIGINT"
-    assert holder.end(Exit.DONE, SIGUSR2) == ""
+    assert holder.read_line() == "SIGINT"
+    assert holder.finish(Exit.DONE, SIGUSR2) == ""
     for each in (keyboard, terminal):
         os.close(each)
 
@@ -92,8 +92,8 @@ def test_a_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
 def test_a_command_gets_a_signal_once_whoever_was_sent_it(
     start: Start, first: str, number: Signals
 ) -> None:
-    holder = start(f"{LOCK} -- {counting(first)}")
-    holder.line()
+    holder = start(f"{LOCK} -- {signal_printer(first)}")
+    holder.read_line()
     dkvctl = holder.process.pid
     job = -holder.process.pid
     for targets in ([job], [dkvctl], [dkvctl, job]):  # the last as `timeout` does
@@ -101,63 +101,69 @@ def test_a_command_gets_a_signal_once_whoever_was_sent_it(
         for target in targets:
             os.kill(target, number)
         holder.process.send_signal(SIGCONT)
-        assert holder.line() == number.name
+        assert holder.read_line() == number.name
         holder.process.send_signal(SIGINT)  # it is passed on after all earlier ones
-        assert holder.line() == "SIGINT"
-    assert holder.end(Exit.DONE, SIGUSR2) == ""
+        assert holder.read_line() == "SIGINT"
+    assert holder.finish(Exit.DONE, SIGUSR2) == ""
 
 
-def test_a_command_gets_no_locale_that_python_has_chosen(start: Start, shell: Shell) -> None:
+def test_a_command_gets_no_locale_that_python_has_chosen(
+    start: Start, standalone_shell: Shell
+) -> None:
     for name in ("LANG", "LC_ALL", "LC_CTYPE"):
-        shell.environment.pop(name, None)
-    assert start(LOCK, "echo ${LC_CTYPE-none}").end(Exit.DONE) == "none\n"
+        standalone_shell.environment.pop(name, None)
+    assert start(LOCK, "echo ${LC_CTYPE-none}").finish(Exit.DONE) == "none\n"
 
 
 def test_a_command_can_clean_up_after_a_loss(start: Start, kv: Client) -> None:
     script = "trap 'echo cleaned; exit' TERM; sh -c 'echo; exec sleep 200' & wait"
     holder = start(f"{LOCK} --grace 3m", script)
-    holder.line()
+    holder.read_line()
     kv.delete_prefix("job/")
-    assert holder.line() == "cleaned"
-    assert "the lock `job` was lost" in holder.end(Exit.UNKNOWN)
+    assert holder.read_line() == "cleaned"
+    assert "the lock `job` was lost" in holder.finish(Exit.UNKNOWN)
 
 
 @pytest.mark.parametrize("victim", ["lease", "dkvctl", "group", "guard"])
 def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
     holder = start(LOCK, STUBBORN)
-    pids = {"guard": int(holder.line()), "dkvctl": holder.process.pid, "group": -holder.process.pid}
+    pids = {
+        "guard": int(holder.read_line()),
+        "dkvctl": holder.process.pid,
+        "group": -holder.process.pid,
+    }
     while os.getsid(pids["guard"]) != pids["guard"]:
         os.sched_yield()
     if victim == "lease":
         kv.revoke(next(kv.leases()))
     else:
         os.kill(pids[victim], SIGKILL)
-    holder.end(Exit.UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
+    holder.finish(Exit.UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
 
 
 def test_the_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Start) -> None:
     holder = start(LOCK, "echo $PPID; exec sleep 200")
-    pid = int(holder.line())
+    pid = int(holder.read_line())
     holder.process.send_signal(SIGSTOP)
     os.kill(pid, SIGKILL)
-    holder.end(-SIGKILL, SIGKILL)
+    holder.finish(-SIGKILL, SIGKILL)
 
 
 def test_the_command_ends_while_dkvctl_is_stopped(start: Start, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     command = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)  # readable when its writer has ended
     holder = start("lock job --ttl 4", f"exec 3>{pipe}; echo; exec sleep 200")
-    holder.line()
+    holder.read_line()
     assert not select.select([command], [], [], 0)[0]
     holder.process.send_signal(SIGSTOP)
     assert select.select([command], [], [], WAIT_TIMEOUT_S)[0]
     os.close(command)
-    assert "not renewed in time" in holder.end(Exit.UNKNOWN, SIGCONT)
+    assert "not renewed in time" in holder.finish(Exit.UNKNOWN, SIGCONT)
 
 
 @pytest.mark.long  # it waits for longer than a TTL
 def test_a_command_outlasts_the_ttl(start: Start) -> None:
-    assert start("lock job", "sleep 12; echo done").end(Exit.DONE) == "done\n"
+    assert start("lock job", "sleep 12; echo done").finish(Exit.DONE) == "done\n"
 
 
 def test_a_program_that_cannot_start_frees_the_lock(
@@ -165,38 +171,38 @@ def test_a_program_that_cannot_start_frees_the_lock(
 ) -> None:
     (tmp_path / "script").write_text("#!/no/such/shell\n")
     (tmp_path / "script").chmod(0o700)
-    assert "first line" in start(f"{LOCK} -- ./script").end(Exit.NOT_STARTED)
+    assert "first line" in start(f"{LOCK} -- ./script").finish(Exit.NOT_STARTED)
     assert [*kv.leases()] == []
 
 
 def test_an_observer_sees_each_leader(start: Start, kv: Client) -> None:
     observer = start("elect web --observe -o jsonl --limit 4")
-    assert json.loads(observer.line())["value"] is None
+    assert json.loads(observer.read_line())["value"] is None
     first = start("elect web n1 --ttl 10m")
-    assert first.line() == "web  leadership held, token 1"
+    assert first.read_line() == "web  leadership held, token 1"
     with kv.watch(prefix="web/") as queue:
         second = start("elect web --ttl 10m -- true")
         assert queue.next(WAIT_TIMEOUT_S)
     leader = kv.election("web").leader()
     assert leader
     kv.revoke(leader.lease)
-    assert "was lost" in first.end(Exit.UNKNOWN)
-    second.end(Exit.DONE)
-    seen = [json.loads(line)["value"] for line in observer.end(Exit.DONE).splitlines()]
+    assert "was lost" in first.finish(Exit.UNKNOWN)
+    second.finish(Exit.DONE)
+    seen = [json.loads(line)["value"] for line in observer.finish(Exit.DONE).splitlines()]
     assert seen == ["n1", os.uname().nodename, None]
 
 
 def test_keep_alive_leaves_its_lease_when_it_is_interrupted(start: Start, kv: Client) -> None:
     lease = kv.grant(600)
     keeper = start(f"lease keep-alive {lease:x}")
-    assert keeper.line() == f"{lease:x}  ttl 600 s"
-    keeper.end(Exit.INTERRUPTED, SIGINT)
+    assert keeper.read_line() == f"{lease:x}  ttl 600 s"
+    keeper.finish(Exit.INTERRUPTED, SIGINT)
     assert kv.lease_info(lease)
 
 
 def test_keep_alive_goes_on_until_its_lease_is_lost(start: Start, kv: Client) -> None:
     lease = kv.grant(2)
     keeper = start(f"lease keep-alive {lease:x}")
-    assert keeper.line()
+    assert keeper.read_line()
     kv.revoke(lease)
-    assert "is not held" in keeper.end(Exit.UNKNOWN)
+    assert "is not held" in keeper.finish(Exit.UNKNOWN)

@@ -15,9 +15,9 @@ import pytest
 from dkv.client import Client, Do
 from tests.support.processes.cluster import Cluster
 from tests.support.sizes import IS_LONG
-from tests.system.guarantees import reader
+from tests.system.guarantees import watcher
 from tests.system.guarantees.changes import changes_of, revisions_for
-from tests.system.guarantees.crowd import WAIT_TIMEOUT_S, Crowd
+from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, Crowd
 
 EVENTS, ROUNDS = (1_000_000, 36) if IS_LONG else (30_000, 3)
 BEHIND = "left behind"
@@ -49,7 +49,7 @@ class Progress:
 
     def has_all(self, name: str, last: int) -> bool:
         rest = range(self.through[name] + 1, last + 1)
-        return not any(reader.expected(revision, READERS[name]) for revision in rest)
+        return not any(watcher.expected(revision, READERS[name]) for revision in rest)
 
 
 class Storm:
@@ -128,7 +128,7 @@ def test_each_event_is_told_once_and_in_order_or_is_compacted(tmp_path: Path) ->
     progress = Progress()
     cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])  # so that snapshots are needed
     cluster.wait_timeout_s = WAIT_TIMEOUT_S
-    with cluster, cluster.client() as kv, Crowd(cluster, reader.__name__, progress) as crowd:
+    with cluster, cluster.client() as kv, Crowd(cluster, watcher.__name__, progress) as crowd:
         cluster.start()
         for name, watched in READERS.items():
             crowd.start(name, (last, watched), *["n1"] * (name == PINNED))

@@ -5,7 +5,7 @@ from typing import Any
 from dkv.client import Client, Watch
 from dkv.errors import Compacted, Unavailable
 from tests.system.guarantees.changes import Change, changes_of
-from tests.system.guarantees.crowd import given, report
+from tests.system.guarantees.client_pool import given, report
 
 
 def expected(revision: int, watched: dict[str, Any]) -> list[Change]:

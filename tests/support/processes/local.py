@@ -1,0 +1,94 @@
+"""Running `dkv local`, the three-node development cluster, from a test."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import IO
+
+from tests.support.processes.ports import free_ports
+from tests.support.processes.terminal import Terminal
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+
+# Node settings that a user may have left in the environment. `dkv local` must ignore them.
+_STRAY_VARIABLES = {
+    "DKV_INSECURE": "1",
+    "DKV_JOIN": "10.0.0.1:3000",
+    "DKV_ELECTION_TIMEOUT_MS": "50",
+}
+
+
+class Local:
+    """A `dkv local` process with its own working directory, ports and saved contexts."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
+        self.environment |= {
+            "PYTHONPATH": os.getcwd(),
+            "XDG_CONFIG_HOME": str(directory / "config"),
+        }
+        self.environment |= _STRAY_VARIABLES
+        (directory / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
+        # The three nodes use consecutive ports, starting at each of these two.
+        peer_port, client_port = free_ports(6)[::3]
+        self.peer_port = peer_port
+        self.ports = [f"--peer-port={peer_port}", f"--client-port={client_port}", "--etcd-port=0"]
+        self.process: subprocess.Popen[bytes] | None = None
+        self._output_path = directory / "local.out"
+
+    @property
+    def output(self) -> str:
+        """Everything that the process has printed since the last `start`."""
+        return self._output_path.read_text()
+
+    def start(self) -> None:
+        """Start the cluster, and wait until it is up."""
+        with self._output_path.open("wb") as output:
+            self.process = self.launch(output)
+        self.wait_for("The cluster is up")
+
+    def launch(self, output: IO[bytes]) -> subprocess.Popen[bytes]:
+        """Start a process that writes to `output`. The caller must stop it."""
+        command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports]
+        return subprocess.Popen(
+            command, stdout=output, stderr=output, cwd=self.directory, env=self.environment
+        )
+
+    def wait_for(self, text: str) -> None:
+        """Wait until the output contains `text`."""
+        try:
+            wait_until(lambda: text in self.output, text, timeout_s=2 * WAIT_TIMEOUT_S)
+        except AssertionError as error:
+            error.add_note(self.output)
+            raise
+
+    def stop(self) -> int:
+        """Send SIGINT, and return the exit code."""
+        assert self.process is not None
+        self.process.send_signal(signal.SIGINT)
+        code = self.process.wait(2 * WAIT_TIMEOUT_S)
+        self.process = None
+        return code
+
+    def ctl(self, *args: str) -> subprocess.CompletedProcess[str]:
+        """Run `dkvctl` with the context that `dkv local` saved."""
+        return subprocess.run(
+            [sys.executable, "-m", "dkv_cli.ctl.main", *args],
+            cwd=self.directory,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+    def terminal(self, page: str) -> Terminal:
+        """Return a terminal that runs the commands of a documentation page."""
+        return Terminal(page, self.directory, self.environment)
+
+    def pids(self) -> dict[str, int]:
+        """Return the process id of each node, as printed at startup."""
+        matches = re.findall(r"^  (n\d)  .*pid (\d+)$", self.output, re.MULTILINE)
+        return {name: int(pid) for name, pid in matches}

@@ -1,0 +1,40 @@
+"""Restoring the data directories of a test cluster from a backup."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.processes.cluster import Cluster
+
+# The node options that `dkv restore` also accepts.
+_RESTORE_FLAGS = ("--name", "--data-dir", "--initial-cluster=", "--peer-trusted-ca-file")
+
+
+def run_dkv(*args: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run a `dkv` subcommand, ignoring any `DKV_` variables in the environment."""
+    command = [sys.executable, "-m", "dkv_cli.node.main", *args]
+    env = {name: value for name, value in os.environ.items() if not name.startswith("DKV_")}
+    return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+
+
+def restore(
+    cluster: Cluster, file: Path, name: str, *extra_args: str, directory: Path | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run `dkv restore` for the node `name`, into `directory` or the node's data directory."""
+    flags = [flag for flag in cluster.flags(name) if flag.startswith(_RESTORE_FLAGS)]
+    if directory is not None:
+        flags = [flag for flag in flags if not flag.startswith("--data-dir")]
+        flags.append(f"--data-dir={directory}")
+    return run_dkv("restore", file, *flags, *extra_args)
+
+
+def restore_all(cluster: Cluster, file: Path) -> None:
+    """Restore every node of the cluster from the same backup."""
+    # The first restore prints a random salt. The others need it to derive the same cluster id.
+    salt_args: list[str] = []
+    for name in cluster.names:
+        result = restore(cluster, file, name, *salt_args)
+        assert result.returncode == 0, result.stderr
+        assert "revisions   jump ahead" in result.stdout
+        salt_args = ["--salt", result.stdout.split("salt ")[1].split()[0]]
