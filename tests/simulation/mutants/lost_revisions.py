@@ -23,6 +23,6 @@ LOST_REVISIONS = (
         "restore_forgets_earlier_gaps",
         "A restore keeps only its own gap, so revisions that an earlier one lost are accepted.",
         check_lost_revisions,
-        (Edit(restore, "_genesis", "*contents.gaps, jump", "jump,"),),
+        (Edit(restore, "_genesis", "*summary.gaps, jump", "jump,"),),
     ),
 )

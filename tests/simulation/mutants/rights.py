@@ -9,6 +9,7 @@ from dkv.protocol.txn import TxnBody
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.permissions.play import play
+from tests.simulation.permissions.test_move_leased_key import check_move_of_leased_key
 from tests.simulation.permissions.test_no_leak import nothing_leaks
 from tests.simulation.scenarios.test_revoked_nodes import only_a_new_key_takes_the_invitation
 
@@ -34,7 +35,7 @@ RIGHTS = (
     Mutant(
         "move_takes_a_foreign_lease",
         "A move attaches new keys to a lease of another name.",
-        play,
+        check_move_of_leased_key,
         (Edit(TxnEvaluator, "_copy", "if lease and ", "if False and "),),
     ),
     Mutant(
