@@ -1,11 +1,18 @@
-"""Interactive confirmation of destructive commands."""
+"""Interactive prompts for confirmations and passphrases."""
 
 import sys
+from pathlib import Path
 
 import click
 
 from dkv.formatting.text import join_sentences
 from dkv_cli.exit_codes import CommandError, Exit
+
+
+def prompt_passphrase(key_file: Path) -> str:
+    """Prompt for the passphrase of an encrypted key file."""
+    passphrase: str = click.prompt(f"Passphrase of {key_file}", hide_input=True, err=True)
+    return passphrase
 
 
 def confirm(question: str, declined_message: str) -> None:

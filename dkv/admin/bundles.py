@@ -1,4 +1,4 @@
-"""Write a client's bundle from the files in a folder of certificates, and choose its endpoints."""
+"""Write bundles: single files with a client's certificate, key, trust file and endpoints."""
 
 from pathlib import Path
 
@@ -14,9 +14,21 @@ from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import Trust, load_trust
 
 
-def write_bundle(path: Path, directory: Path, name: str, typed: TargetOptions) -> str:
-    """Write the bundle of a client in the folder, or replace an older one of that client. Returns
-    in words what was done, and what is in it. Raises `Misconfigured`."""
+def write_bundle(path: Path, directory: Path, name: str, target_options: TargetOptions) -> str:
+    """Write a client's bundle, or update that client's existing bundle.
+
+    Args:
+        path: The file to write.
+        directory: The CA's directory, which contains the client's certificate and key.
+        name: The client's name.
+        target_options: The connection options from the command line, which supply the endpoints.
+
+    Returns:
+        A description of what was written, for display.
+
+    Raises:
+        Misconfigured: An input file is missing or invalid, or `path` is some other file.
+    """
     trust = load_trust(directory / "trust")
     key = directory / f"{name}.key"
     if not trust.server_certificates:
@@ -28,45 +40,45 @@ def write_bundle(path: Path, directory: Path, name: str, typed: TargetOptions) -
             f"one with `dkvctl certs renew --new-key {name}`"
         )
     certificate = load_certificate(directory / f"{name}.cert", trust, None, CLIENT_ROLES)
-    old = _older(path, name, trust)
-    endpoints, words = _endpoints(typed, old, trust)
+    old = _load_existing_bundle(path, name, trust)
+    endpoints, description = _choose_endpoints(target_options, old, trust)
     text = format_bundle(certificate, read_file(key, private=True), trust, endpoints)
     if old is not None and old.text == text:
-        news = "unchanged"
+        action = "unchanged"
     else:
         replace_file(path, text, 0o600)
-        news = "made" if old is None else "rewritten"
-    return f"{news}, secret: certificate, key, trust, {words}"
+        action = "made" if old is None else "rewritten"
+    return f"{action}, secret: certificate, key, trust, {description}"
 
 
-def _older(path: Path, name: str, trust: Trust) -> Bundle | None:
-    """Return the bundle that will be replaced. Any other file is refused: it may be a key."""
+def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
+    """Load the bundle to be replaced. Any other file is an error, because it might be a key."""
     if is_stream(path) or not path.is_file():
         return None
-    advice = "give another name, or move it away"
+    hint = "give another name, or move it away"
     if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
-        raise CertificateError(f"{path} exists already, and is not a bundle: {advice}")
+        raise CertificateError(f"{path} exists already, and is not a bundle: {hint}")
     old = load_bundle(path)
     if old.trust.authority != trust.authority:
-        raise CertificateError(f"{path} is a bundle of another cluster: {advice}")
+        raise CertificateError(f"{path} is a bundle of another cluster: {hint}")
     if old.certificate.name != name:
-        raise CertificateError(f"{path} is the bundle of {old.certificate.name}: {advice}")
+        raise CertificateError(f"{path} is the bundle of {old.certificate.name}: {hint}")
     return old
 
 
-def _endpoints(
-    typed: TargetOptions, old: Bundle | None, trust: Trust
+def _choose_endpoints(
+    target_options: TargetOptions, old: Bundle | None, trust: Trust
 ) -> tuple[tuple[str, ...], str]:
-    """Return the endpoints for a bundle, and words that name them and their origin."""
-    if typed.endpoint:
-        endpoints = parse_endpoints(typed.endpoint, "--endpoint")
+    """Return the endpoints for a bundle, and a description that says where they came from."""
+    if target_options.endpoint:
+        endpoints = parse_endpoints(target_options.endpoint, "--endpoint")
         origin = ""
     elif old is not None and old.endpoints:
         endpoints = old.endpoints
         origin = " (as before)"
     else:
         try:
-            target = find_target(typed)
+            target = find_target(target_options)
         except Misconfigured as error:
             return (), f"no endpoints ({error}); --endpoint adds them"
         if not target.endpoints or read_authority(target) != trust.authority:

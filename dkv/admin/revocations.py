@@ -1,79 +1,296 @@
-"""Send the revocations of the CA's folder to the cluster, and find those that the folder lacks.
+"""Revoke certificates, and reconcile the cluster's revocations with the CA's records.
 
-Whoever has stolen an admin's key can write to the cluster, but not to the folder. So the folder
-decides which revocations are genuine.
+An attacker with a stolen admin key can write to the cluster, but not to the CA's directory. The
+directory is therefore the source of truth for which revocations are genuine.
 """
 
 from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
 
-from dkv.client import Client, Revocation
+from dkv.client import Client, Code, RequestError, Revocation, User
+from dkv.client.caller_identity import CallerIdentity, read_signed_certificate
+from dkv.formatting.text import join_sentences
+from dkv.host.clock import now_ms
+from dkv.security.certificate import Certificate
+from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.authority import AUTHORITY_DAYS, DAY_S
-from dkv.security.issuing.revocation_file import RevocationRecord
+from dkv.security.issuing.directory import SERVER, CertificateDirectory
+from dkv.security.issuing.revocation_file import RevocationRecord, read_revocations
+from dkv.security.trust_file import load_trust
+from dkv.tool_errors import AccessDeniedError, NotFoundError, PreconditionError, ToolError
+
+_LIST_FULL_MESSAGE = (
+    "the list of revocations is full, so the certificates still work. From feature level 4, each "
+    "admin has a reserve: make one with `dkvctl certs client NEW --role admin`, and repeat this "
+    "command with its certificate. `dkvctl certs prune` then deletes what a stolen key has added"
+)
 
 
-def send(kv: Client, revoked: RevocationRecord) -> None:
-    """Add one revocation to the cluster.
+class NotRevocableError(ToolError):
+    """The certificate belongs to a current member, to the server, or to a different name."""
+
+
+class RevocationFailedError(ToolError):
+    """A request to the cluster failed.
+
+    Attributes:
+        request_error: The underlying error.
+    """
+
+    def __init__(self, message: str, request_error: RequestError) -> None:
+        super().__init__(message)
+        self.request_error = request_error
+
+
+class PrincipalStatus(NamedTuple):
+    """What the cluster knows about a node or client name.
+
+    Attributes:
+        name: The name.
+        is_node: Whether the name belongs to a current, invited or removed member.
+        is_member: Whether that node has joined and has not been removed.
+        user: The etcd user with this name, if any.
+    """
+
+    name: str
+    is_node: bool
+    is_member: bool
+    user: User | None
+
+
+class RevocationResult(NamedTuple):
+    """The outcome of `revoke_certificates`.
+
+    Attributes:
+        serial: All certificates up to this serial (their time of issue in Unix ms) are revoked.
+        keys: The public keys that are revoked regardless of the serial.
+        certificates: The revoked certificates that were available locally.
+        is_node: Whether the name belongs to a node rather than a client.
+    """
+
+    serial: int
+    keys: list[bytes]
+    certificates: list[Certificate]
+    is_node: bool
+
+
+def contains_authority(directory: Path, authority: bytes) -> bool:
+    """Return whether `directory` is that of the CA whose public key is `authority`."""
+    has_key = (directory / AUTHORITY_KEY_FILE).exists()
+    return has_key and load_trust(directory / "trust").authority == authority
+
+
+def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
+    """Look up a name among the cluster's members and users.
 
     Raises:
-        RequestError: The cluster has refused it, or has not answered.
+        RequestError: The cluster has no leader or does not support revocations.
     """
-    kv.access_revoke(
-        revoked.name, serial=revoked.serial, until=_expiry_s(revoked.serial), key=revoked.key
+    users = {user.name: user for user in kv.access(consistency="linearizable").users}
+    member_list = kv.execute("member_list")
+    roles = {member["name"]: member["role"] for member in member_list["members"]}
+    return PrincipalStatus(
+        name=name,
+        is_node=name in roles or name in member_list["removed"],
+        is_member=name in roles and roles[name] != "invited",
+        user=users.get(name),
     )
 
 
+def revoke_certificates(
+    kv: Client,
+    caller: CallerIdentity,
+    principal: PrincipalStatus,
+    directory: Path,
+    *,
+    has_authority: bool,
+    file: Path | None,
+    force: bool,
+) -> RevocationResult:
+    """Revoke all certificates that have been issued for a name so far.
+
+    The process may be interrupted at any point, so the order of the steps matters:
+
+    1. Validate everything. If this fails, nothing has changed.
+    2. Record the revocation in the CA's directory. From then on, no renewal keeps the key.
+    3. Send the revocation to the cluster. If this came first, a renewal could bypass it.
+
+    The directory stays locked throughout, so no certificate is issued between the steps.
+
+    Args:
+        kv: A client with the admin role.
+        caller: The identity that `kv` authenticates with.
+        principal: The result of `fetch_principal_status` for the name to revoke.
+        directory: The CA's directory.
+        has_authority: Whether the CA is available in `directory`. If not, step 2 is skipped.
+        file: An additional certificate or bundle whose key is to be revoked.
+        force: Whether to allow an unknown name, or the caller's own certificate.
+
+    Raises:
+        NotRevocableError: The certificate cannot be revoked.
+        NotFoundError: The name is unknown.
+        PreconditionError: The caller would be locked out, or the node joined in the meantime.
+        RevocationFailedError: Step 3 failed.
+    """
+    name = principal.name
+    user = principal.user
+    with ExitStack() as stack:
+        ca = None
+        certificates = []
+        if has_authority:
+            ca = stack.enter_context(CertificateDirectory(directory, now_ms(), lambda _path: None))
+            if newest := ca.newest(name):
+                certificates.append(newest)
+        if file is not None:
+            certificates.append(read_signed_certificate(file, caller.authority))
+        _check_revocable(name, certificates)
+        roles = {cert.role for cert in certificates}
+        is_node = "node" in roles if roles else principal.is_node
+        if is_node and principal.is_member:
+            raise NotRevocableError(
+                f"{name} is a member, and its key counts until it is removed. Type `dkvctl member "
+                f"remove {name}`, which checks the quorum, and then repeat this command"
+            )
+        if ca and not (certificates or user or ca.has_x509(name) or force):
+            raise NotFoundError(
+                f"{directory} has no certificate of {name}: check the name, or add --force"
+            )
+        # The CA's clock may have been ahead of the local clock.
+        serial = max([now_ms(), *(cert.serial for cert in certificates)])
+        keys = sorted({cert.curve_key for cert in certificates})
+        records = [RevocationRecord(name, serial, key) for key in keys]
+        if not records:
+            records = [RevocationRecord(name, serial, None)]
+        if not force and any(record.covers(caller.certificate) for record in records):
+            raise PreconditionError(
+                "this would revoke the certificate that you use now: use another admin's, or add "
+                "--force and then make a new one with "
+                f"`dkvctl certs renew {name} --dir {directory}`"
+            )
+
+        if ca:
+            ca.revoke(records)
+
+        if user and user.password and user.serial > serial:
+            # The password is dated in the future, so the revocation would not cover it.
+            kv.access_user(name, user.role, "")
+        _send_all(kv, records, caller.certificate)
+        if is_node and fetch_principal_status(kv, name).is_member:
+            message = f"{name} has joined just before it was revoked, and is still a member"
+            raise PreconditionError(f"{message}: type `dkvctl member remove {name}`")
+    return RevocationResult(serial, keys, certificates, is_node)
+
+
+def _check_revocable(name: str, certificates: list[Certificate]) -> None:
+    for cert in certificates:
+        if cert.name != name:
+            raise NotRevocableError(f"--file has a certificate of {cert.name}, not of {name}")
+    if any(cert.role == SERVER for cert in certificates) or (not certificates and name == SERVER):
+        raise NotRevocableError(
+            "clients trust the server's key, so the cluster cannot revoke it. Replace it with "
+            "`dkvctl certs renew --new-key server`, as docs/security.md says"
+        )
+
+
+def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) -> None:
+    # A revoked caller cannot send any more requests, so only the last record may cover the caller.
+    *others, last = sorted(records, key=lambda record: record.key == caller.curve_key)
+    if caller.name == last.name:
+        others = [record._replace(serial=caller.serial - 1) for record in others]
+    try:
+        for record in others:
+            try:
+                _send(kv, record)
+            except RequestError as error:
+                # Continue if the list is full. The last record may still be accepted, and its
+                # serial covers these certificates too.
+                if error.code is not Code.TOO_LARGE:
+                    raise
+        _send(kv, last)
+    except RequestError as error:
+        if error.code is Code.TOO_LARGE:
+            raise RevocationFailedError(_LIST_FULL_MESSAGE, error) from error
+        hint = "The certificates may still work: repeat this command."
+        raise RevocationFailedError(join_sentences(str(error), hint), error) from error
+
+
+def _send(kv: Client, record: RevocationRecord) -> None:
+    until = _expiry_s(record.serial)
+    kv.access_revoke(record.name, serial=record.serial, until=until, key=record.key)
+
+
 def _expiry_s(serial: int) -> int:
-    # A renewal overwrites the certificate before it, which may have been valid for longer, and a
-    # folder may be a copy. So only the longest possible validity is certain to cover all.
+    """Return the Unix time by which all certificates up to `serial` have expired."""
+    # The directory may be an outdated copy, and a renewal may have overwritten a longer-lived
+    # certificate. Only the maximum lifetime is certain to cover every certificate.
     return serial // 1_000 + (AUTHORITY_DAYS + 1) * DAY_S
 
 
-class Comparison:
-    """How the cluster's revocations differ from those that the folder records.
+class PrunePlan(NamedTuple):
+    """The changes that undo an attacker's modifications of the cluster's revocation list.
 
     Attributes:
-        unrecorded: What `author` has revoked in the cluster, and the folder does not record.
-        missing: What the folder records, and the cluster lacks.
-        is_author_revoked: Whether the cluster has the folder's latest revocation of `author`.
+        unrecorded: The compromised admin's revocations that the CA has no record of.
+        missing: The CA's records that the cluster lacks.
     """
 
-    def __init__(
-        self, in_cluster: Sequence[Revocation], in_folder: Sequence[RevocationRecord], author: str
-    ) -> None:
-        recorded = set(in_folder)
-        present = {
-            _as_recorded(each) for each in in_cluster if each.until >= _expiry_s(each.serial)
-        }
-        self.unrecorded = [
-            each
-            for each in in_cluster
-            if each.author == author and _as_recorded(each) not in recorded
-        ]
-        self.missing = [each for each in in_folder if each not in present]
-        latest = max((each.serial for each in recorded if each.name == author), default=None)
-        self.is_author_revoked = any(
-            each.name == author and each.serial == latest for each in recorded & present
-        )
+    unrecorded: list[Revocation]
+    missing: list[RevocationRecord]
 
-    def repair(self, kv: Client) -> None:
-        """Delete the unrecorded revocations, and add the missing ones. It can be repeated.
+    def apply(self, kv: Client) -> None:
+        """Delete the unrecorded revocations and add the missing ones. This is idempotent.
 
         Raises:
-            RequestError: The cluster has refused a step, or has not answered.
+            RequestError: A request failed.
         """
-        # Deleting makes room, so it comes first. But an unrecorded revocation of a name with a
-        # missing one may be all that keeps a stolen key out, so it stays until that one is back.
-        exposed = {each.name for each in self.missing}
-        _delete(kv, [each for each in self.unrecorded if each.name not in exposed])
-        for revoked in self.missing:
-            send(kv, revoked)
-        _delete(kv, [each for each in self.unrecorded if each.name in exposed])
+        # Delete first, to free space in the list. But if a name's genuine revocation is missing,
+        # the unrecorded one may be all that blocks a stolen key, so it must be deleted last.
+        exposed_names = {record.name for record in self.missing}
+        _delete(kv, [entry for entry in self.unrecorded if entry.name not in exposed_names])
+        for record in self.missing:
+            _send(kv, record)
+        _delete(kv, [entry for entry in self.unrecorded if entry.name in exposed_names])
 
 
-def _as_recorded(revocation: Revocation) -> RevocationRecord:
-    return RevocationRecord(revocation.name, revocation.serial, revocation.key or None)
+def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) -> PrunePlan:
+    """Compare the cluster's revocations with the CA's records.
+
+    Args:
+        kv: A client with the admin role.
+        caller: The certificate that `kv` authenticates with.
+        author: The name of the admin whose key was stolen.
+        directory: The CA's directory.
+
+    Raises:
+        PreconditionError: The cluster lacks the CA's latest revocation of `author`.
+        AccessDeniedError: The caller's certificate predates a revocation to be deleted.
+        RequestError: The revocations could not be fetched.
+    """
+    entries = kv.access(consistency="linearizable").revoked
+    records = read_revocations(directory)
+    in_ca = set(records)
+    in_cluster = {_to_record(entry) for entry in entries if entry.until >= _expiry_s(entry.serial)}
+    author_records = {record for record in records if record.name == author}
+    latest_serial = max((record.serial for record in author_records), default=None)
+    if not any(record.serial == latest_serial for record in author_records & in_cluster):
+        raise PreconditionError(f"first type `dkvctl certs revoke {author} --dir {directory}`")
+    unrecorded = [
+        entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
+    ]
+    if any(entry.wall >= caller.serial for entry in unrecorded):
+        raise AccessDeniedError(
+            "your certificate is older than these revocations: type `dkvctl certs renew "
+            f"--new-key {caller.name} --dir {directory}`, and use the new one"
+        )
+    return PrunePlan(unrecorded, missing=[record for record in records if record not in in_cluster])
 
 
-def _delete(kv: Client, revocations: Sequence[Revocation]) -> None:
-    for each in revocations:
-        kv.execute("access_unrevoke", each.name, each.serial, each.author, each.key or None)
+def _to_record(entry: Revocation) -> RevocationRecord:
+    return RevocationRecord(entry.name, entry.serial, entry.key or None)
+
+
+def _delete(kv: Client, entries: Sequence[Revocation]) -> None:
+    for entry in entries:
+        kv.execute("access_unrevoke", entry.name, entry.serial, entry.author, entry.key or None)

@@ -1,0 +1,1 @@
+"""Backup files: their format, downloading them from a cluster, and rotating them."""

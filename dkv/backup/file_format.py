@@ -1,21 +1,18 @@
 """Write, read and verify backup files.
 
-Files are opened by the caller. The format:
+A file starts with the line `dkv-backup FORMAT`, followed by records. Each record consists of its
+kind (1 byte), length (4 bytes), content, and a CRC-32 of all three. Integers are big-endian.
 
-    dkv-backup 2\\n
-    record…      kind (1 byte), length (4), content, CRC-32 of these (4); big-endian
+    1  header    The first record: a msgpack map with the fields of `BackupHeader`.
+    2  versions  A batch of consecutive key versions (see `dkv.kv.version`).
+    3  trailer   The last record: a msgpack map with the number of versions, and the BLAKE2b hash
+                 of everything before this record.
 
-    1  head      the first record. A msgpack map: the fields of `Origin`
-    2  versions  consecutive versions, packed as columns (`dkv/kv/version.py`)
-    3  end       the last record. A msgpack map: the number of versions, and the BLAKE2b hash
-                 (32 bytes) of everything before this record
+The CRCs locate corruption, and the hash detects changed, reordered or missing records. The sum of
+the version ids detects a backup that does not match the store it was taken from.
 
-The CRC of a record shows where a file is damaged. The hash proves that nothing was changed, moved
-or left out. The sum of the ids (`row_sum`) shows that the file has the versions that the store
-had at that entry.
-
-A backup with leases has format 3 and is otherwise the same. Older versions refuse it; they would
-restore its leased keys for ever. For the same reason, one with grants or revocations has format 4.
+Formats 2 to 4 have the same layout. A backup is marked as format 3 if it has leases, and as 4 if it
+has access rules, so that older releases reject it rather than silently dropping that data.
 """
 
 import struct
@@ -29,40 +26,49 @@ from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import unpack_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.reads.backup import ACCESS_LIMIT
+from dkv.kv.reads.backup import ACCESS_LIMIT, BackupLease
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, pack_versions, unpack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
 from dkv.packing import pack, unpack
 
-FORMAT = 4
-_WITHOUT_ACCESS = 3
-_WITHOUT_LEASES = 2
+_LATEST_FORMAT = 4
+_FORMAT_WITHOUT_ACCESS = 3
+_FORMAT_WITHOUT_LEASES = 2
 _MAGIC = b"dkv-backup "
-_LINE_BYTES_MAX = 32
-_RECORD_BYTES_MAX = 64 * MIB
+_MAX_FIRST_LINE_BYTES = 32
+_MAX_RECORD_BYTES = 64 * MIB
 _FRAME = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
-_HEAD = 1
+_HEADER = 1
 _VERSIONS = 2
-_END = 3
+_TRAILER = 3
 
 
 class BackupError(Misconfigured):
-    """The file is not a backup, is damaged, cut short or of a newer format, or its versions are not
-    those that the store had."""
+    """A file is not a backup, is corrupt or inconsistent, or has an unsupported format."""
 
 
 class BackupHeader(NamedTuple):
-    """The cluster and the moment that a backup is of. The field names are the keys in the file.
+    """Everything in a backup other than key versions. The field names are part of the format.
 
-    `index` and `term` are those of the last entry that the store had applied, `revision` is the
-    store's after it. `row_sum` is as in `Meta`. `sessions` is their number; sessions end with their
-    cluster and are not saved. `wall` is when the backup began (Unix ms). `leases` has id, TTL in ms
-    and owner of each lease with keys. `access` is the packed record of grants and revocations;
-    empty if the cluster has none. `gaps` are the revisions that clients may know from a lost
-    history (`dkv.kv.revision_gaps`); 0.4 neither writes nor reads them."""
+    Attributes:
+        cluster: The id of the source cluster.
+        index: The index of the last applied log entry.
+        term: The term of that entry.
+        revision: The store's revision after that entry.
+        compacted: The compacted revision.
+        row_sum: The sum of all version ids, which serves as a checksum.
+        state_hash: The state machine's hash after that entry.
+        sessions: The number of client sessions. The sessions themselves are not saved.
+        limits: The cluster-wide limits.
+        wall: When the backup started, in Unix milliseconds.
+        leases: The leases that have keys attached.
+        access: The serialized grants and revocations, or empty if there are none.
+        gaps: Revisions that clients may have seen in a history that was later lost (see
+            `dkv.kv.revision_gaps`). dkv 0.4 neither writes nor reads this field.
+    """
 
     cluster: bytes
     index: int
@@ -74,33 +80,44 @@ class BackupHeader(NamedTuple):
     sessions: int
     limits: ClusterLimits
     wall: int
-    leases: tuple[tuple[int, int, str], ...] = ()
+    leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
     gaps: tuple[Gap, ...] = ()
 
     @property
     def format(self) -> int:
-        """The oldest format whose readers restore all of it."""
-        return FORMAT if self.access else _WITHOUT_ACCESS if self.leases else _WITHOUT_LEASES
+        """The oldest format that can represent this backup."""
+        if self.access:
+            return _LATEST_FORMAT
+        return _FORMAT_WITHOUT_ACCESS if self.leases else _FORMAT_WITHOUT_LEASES
 
     def pack(self) -> bytes:
+        """Serialize the header as a msgpack map."""
         fields = self._asdict() | {"limits": self.limits._asdict()}
         return pack(fields)
 
 
 def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
-    """Read an `Origin` from a map: from a node's reply, which lacks `wall`, or from a file's head.
+    """Validate and convert a header that was read from a file or received from a node.
 
-    Unknown fields come from a newer version and are ignored. Unknown limits are an error, because
-    limits decide what a command means. Raises KeyError, TypeError or ValueError."""
-    known: dict[str, Any] = {"wall": wall}
-    known |= {name: fields[name] for name in BackupHeader._fields if name in fields}
+    Unknown fields are ignored, for forward compatibility. Unknown limits are an error, because
+    limits affect the outcome of commands.
+
+    Args:
+        fields: The decoded msgpack map.
+        wall: The start time in Unix milliseconds, which a node's response does not include.
+
+    Raises:
+        KeyError, TypeError, ValueError: The header is malformed.
+    """
+    values: dict[str, Any] = {"wall": wall}
+    values |= {name: fields[name] for name in BackupHeader._fields if name in fields}
     limits = dict(fields["limits"])
     limits.pop(ACCESS_LIMIT, None)
-    known["limits"] = ClusterLimits(**limits)
-    known["leases"] = tuple(_lease_of(*lease) for lease in fields.get("leases", ()))
-    known["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
-    header = BackupHeader(**known)
+    values["limits"] = ClusterLimits(**limits)
+    values["leases"] = tuple(_parse_lease(*lease) for lease in fields.get("leases", ()))
+    values["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
+    header = BackupHeader(**values)
     for value, (name, kind) in zip(header, BackupHeader.__annotations__.items(), strict=True):
         if name not in ("leases", "gaps") and type(value) is not kind:
             raise TypeError(f"{value!r} is not of type {kind.__name__}")
@@ -111,44 +128,52 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     return header
 
 
-def _lease_of(lease: Any, ttl_ms: Any, owner: Any, *_later: Any) -> tuple[int, int, str]:
-    is_typed = type(lease) is type(ttl_ms) is int and type(owner) is str
-    if not (is_typed and 0 < lease <= MAX_LEASE_ID and 0 < ttl_ms <= MAX_LEASE_TTL_MS):
+def _parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
+    has_valid_types = type(lease) is type(ttl_ms) is int and type(owner) is str
+    if not (has_valid_types and 0 < lease <= MAX_LEASE_ID and 0 < ttl_ms <= MAX_LEASE_TTL_MS):
         raise ValueError("a lease is malformed")
-    return lease, ttl_ms, owner
+    return BackupLease(lease, ttl_ms, owner)
 
 
 class BackupSummary(NamedTuple):
-    """Summary of a backup that was read to its end and verified. `tick` is the cluster time (ms) of
-    its last version. `row_sum` is as in `Meta`. `orphans` are the keys whose lease is not in the
-    backup; a restored cluster deletes them.
-    `gaps` are those of `header` and those that the versions show, unless they are compacted."""
+    """The result of verifying a complete backup.
+
+    Attributes:
+        header: The backup's header.
+        row_sum: The sum of all version ids.
+        versions: The number of key versions.
+        keys: The number of live keys.
+        cluster_time_ms: The replicated clock's value at the last version.
+        size: The file size in bytes.
+        digest: The hash in the trailer.
+        orphans: Keys whose lease is not in the backup. A restored cluster deletes them.
+        gaps: The uncompacted revision gaps, from the header and inferred from the versions.
+    """
 
     header: BackupHeader
     row_sum: int
     versions: int
     keys: int
     cluster_time_ms: int
-    size: int  # bytes of the file
+    size: int
     digest: bytes
     orphans: tuple[bytes, ...] = ()
     gaps: tuple[Gap, ...] = ()
 
 
-# -- writing -------------------------------------------------------------------------------------
 def pack_backup(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[bytes]:
-    """Yield the first line of a backup, and then each record. No part may be empty."""
-    start = _MAGIC + b"%d\n" % header.format
-    head = _pack_record(_HEAD, header.pack())
-    digest = blake2b(start + head, digest_size=BACKUP_DIGEST_BYTES)
+    """Yield a backup's first line and then each record. Every part must be non-empty."""
+    first_line = _MAGIC + b"%d\n" % header.format
+    header_record = _pack_record(_HEADER, header.pack())
+    digest = blake2b(first_line + header_record, digest_size=BACKUP_DIGEST_BYTES)
     count = 0
-    yield from (start, head)
+    yield from (first_line, header_record)
     for versions in parts:
         record = _pack_record(_VERSIONS, pack_versions(versions))
         digest.update(record)
         count += len(versions)
         yield record
-    yield _pack_record(_END, pack({"versions": count, "hash": digest.digest()}))
+    yield _pack_record(_TRAILER, pack({"versions": count, "hash": digest.digest()}))
 
 
 def _pack_record(kind: int, content: bytes) -> bytes:
@@ -156,11 +181,19 @@ def _pack_record(kind: int, content: bytes) -> bytes:
     return framed + _CRC.pack(crc32(framed))
 
 
-# -- reading -------------------------------------------------------------------------------------
 class BackupReader:
-    """Reads a backup from the beginning of an open file. `name` stands for the file in errors.
+    """Reads a backup sequentially. The constructor and `versions` may raise `BackupError`.
 
-    `header` is known at once. Hash and sum are verified at the end of `versions`."""
+    Args:
+        file: A binary stream, positioned at the start of the backup.
+        name: How error messages refer to the file.
+
+    Attributes:
+        header: The backup's header.
+        has_leases_field: Whether the header has the field `leases`, which format 2 may omit.
+        offset: The number of bytes read so far.
+        digest: The verified hash, once `versions` is exhausted.
+    """
 
     def __init__(self, file: IO[bytes], name: str) -> None:
         self._file = file
@@ -169,13 +202,13 @@ class BackupReader:
         self.offset = 0
         self.digest = b""
         self._read_first_line()
-        kind, content = self._record()
-        if kind != _HEAD:
+        kind, content = self._read_record()
+        if kind != _HEADER:
             raise self._error("its first record is not a head")
         try:
-            head = unpack(content)
-            self.header = parse_header(head)
-            self.knows_leases = "leases" in head  # optional in format 2
+            fields = unpack(content)
+            self.header = parse_header(fields)
+            self.has_leases_field = "leases" in fields
         except (ValueError, TypeError, KeyError) as error:
             message = (
                 f"its head cannot be read ({error}); a newer version of dkv may have written it"
@@ -183,7 +216,7 @@ class BackupReader:
             raise self._error(message) from error
 
     def _read_first_line(self) -> None:
-        line = self._file.readline(_LINE_BYTES_MAX)
+        line = self._file.readline(_MAX_FIRST_LINE_BYTES)
         number = line.removeprefix(_MAGIC).removesuffix(b"\n")
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
             raise BackupError(f"{self._name} is not a dkv backup, or its beginning is damaged")
@@ -192,28 +225,33 @@ class BackupReader:
                 f"{self._name} has format 1, which this version of dkv no longer reads: restore it "
                 "with dkv 0.4, start that node, and run `dkvctl snapshot save`"
             )
-        if not _WITHOUT_LEASES <= int(number) <= FORMAT:
+        if not _FORMAT_WITHOUT_LEASES <= int(number) <= _LATEST_FORMAT:
             raise BackupError(
                 f"{self._name} has format {int(number)}, and this version of dkv reads up to "
-                f"{FORMAT}: use the version that saved it, or a newer one"
+                f"{_LATEST_FORMAT}: use the version that saved it, or a newer one"
             )
         self._advance(line)
 
     def versions(self) -> Iterator[list[Version]]:
-        """Yield the versions, a few hundred KiB at a time. Raises `BackupError` if the file is
-        damaged."""
-        count = row_sum = 0
+        """Yield the versions in batches, and verify the trailer after the last batch."""
+        count = 0
+        row_sum = 0
         while True:
-            before = self._hash.digest()
-            kind, content = self._record()
-            found = self._unpack(kind, content)
-            if kind == _END:
-                break
-            versions, part = found
+            digest = self._hash.digest()
+            kind, content = self._read_record()
+            if kind not in (_VERSIONS, _TRAILER):
+                raise self._error(f"a record is of an unknown kind ({kind})")
+            try:
+                if kind == _TRAILER:
+                    trailer = dict(unpack(content))
+                    break
+                versions = unpack_versions(content)
+                row_sum += sum(version.id for version in versions)
+            except (ValueError, TypeError, LookupError) as error:
+                raise self._error("a record cannot be read") from error
             count += len(versions)
-            row_sum += part
             yield versions
-        if found.get("versions") != count or found.get("hash") != before:
+        if trailer.get("versions") != count or trailer.get("hash") != digest:
             raise self._error("its hash does not match its content: it was changed")
         if self._file.read(1):
             raise self._error(f"data follows its end, at byte {self.offset}")
@@ -222,31 +260,22 @@ class BackupReader:
                 f"the versions are not those that the store had at entry {self.header.index}: "
                 "their sum differs, so some are missing or changed"
             )
-        self.digest = before
+        self.digest = digest
 
-    def _unpack(self, kind: int, content: bytes) -> Any:
-        """Return (versions, their part of `row_sum`), or the map of the last record."""
-        if kind not in (_VERSIONS, _END):
-            raise self._error(f"a record is of an unknown kind ({kind})")
-        try:
-            return dict(unpack(content)) if kind == _END else _read_columns(content)
-        except (ValueError, TypeError, LookupError) as error:
-            raise self._error("a record cannot be read") from error
-
-    def _record(self) -> tuple[int, bytes]:
-        where = self.offset
+    def _read_record(self) -> tuple[int, bytes]:
+        offset = self.offset
         frame = self._file.read(_FRAME.size)
         if len(frame) < _FRAME.size:
-            raise self._cut_short(where)
+            raise self._truncation_error(offset)
         kind, size = _FRAME.unpack(frame)
-        if size > _RECORD_BYTES_MAX:
-            raise self._damaged(where)
+        if size > _MAX_RECORD_BYTES:
+            raise self._corruption_error(offset)
         rest = self._file.read(size + _CRC.size)
         if len(rest) < size + _CRC.size:
-            raise self._cut_short(where)
+            raise self._truncation_error(offset)
         content = rest[:size]
         if _CRC.unpack(rest[size:])[0] != crc32(content, crc32(frame)):
-            raise self._damaged(where)
+            raise self._corruption_error(offset)
         self._advance(frame + rest)
         return kind, content
 
@@ -254,112 +283,122 @@ class BackupReader:
         self._hash.update(data)
         self.offset += len(data)
 
-    # -- errors ----------------------------------------------------------------------------------
     def _error(self, message: str) -> BackupError:
         return BackupError(f"{self._name}: {message}. Use another backup")
 
-    def _damaged(self, where: int) -> BackupError:
-        return self._error(f"it is damaged in the record at byte {where}")
+    def _corruption_error(self, offset: int) -> BackupError:
+        return self._error(f"it is damaged in the record at byte {offset}")
 
-    def _cut_short(self, where: int) -> BackupError:
+    def _truncation_error(self, offset: int) -> BackupError:
         message = (
-            f"it ends within the record at byte {where}: it was cut short, or is damaged there"
+            f"it ends within the record at byte {offset}: it was cut short, or is damaged there"
         )
         return self._error(message)
 
 
-def _read_columns(content: bytes) -> tuple[list[Version], int]:
-    versions = unpack_versions(content)
-    return versions, sum([version.id for version in versions])
-
-
 class _GapFinder:
-    """Finds the jumps of earlier restores, including those that 0.4 did not record.
+    """Finds the revisions that earlier restores skipped, even if dkv 0.4 did not record them.
 
-    From the compacted revision on, every revision has a version, except in a gap and right after
-    it, where the restored cluster began.
+    Every uncompacted revision has a version, except for those in a gap and the revision directly
+    after a gap, at which the restored cluster started.
     """
 
     def __init__(self, header: BackupHeader) -> None:
-        self._origin = header
+        self._header = header
         # A watcher that resumes at the compacted revision has seen the one before it.
         self._expected = max(header.compacted - 1, 1)
         self._gaps = [gap for gap in header.gaps if gap.last >= self._expected]
 
     def add(self, revision: int) -> None:
-        """Note the revision of the next version."""
+        """Process the revision of the next version."""
         if revision > self._expected + 1:
             self._gaps.append(Gap(self._expected, revision - 2))
         if revision >= self._expected:
             self._expected = revision + 1
 
     def finish(self) -> tuple[Gap, ...]:
-        self.add(self._origin.revision + 1)
+        self.add(self._header.revision + 1)
         return merge_gaps(self._gaps)
 
 
 def verify_backup(reader: BackupReader) -> BackupSummary:
-    """Read the whole backup and verify the hash, the sum and the order of its versions. Raises
-    `BackupError`."""
+    """Read a whole backup, and check its checksums and the consistency of its versions.
+
+    Raises:
+        BackupError: The backup is invalid.
+    """
     header = reader.header
     keys = Keys()
-    versions = tick = 0
+    version_count = 0
+    cluster_time_ms = 0
     gap_finder = _GapFinder(header)
     try:
-        for found in reader.versions():
-            keys.load(found, last_compacted_id(header.compacted))
-            versions = versions + len(found)
-            tick = found[-1].cluster_time_ms
-            for version in found:
+        for batch in reader.versions():
+            keys.load(batch, last_compacted_id(header.compacted))
+            version_count += len(batch)
+            cluster_time_ms = batch[-1].cluster_time_ms
+            for version in batch:
                 gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
     if keys.last_loaded_id // MAX_SUB_REVISIONS > header.revision:
         raise BackupError(f"it has versions beyond its revision, {header.revision}")
-    leases = {lease for lease, _ttl_ms, _owner in header.leases}
+    leases = {record.lease for record in header.leases}
     orphans = tuple(
-        sorted(k for k, lease in keys.leased.lease_by_key.items() if lease not in leases)
+        sorted(key for key, lease in keys.leased.lease_by_key.items() if lease not in leases)
     )
-    if orphans and not reader.knows_leases:
+    if orphans and not reader.has_leases_field:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
-    live = sum(is_live(latest) for _key, latest in keys.index.items())
-    size = reader.offset
-    gaps = gap_finder.finish()
     return BackupSummary(
-        header, keys.id_sum, versions, live, tick, size, reader.digest, orphans, gaps
+        header=header,
+        row_sum=keys.id_sum,
+        versions=version_count,
+        keys=sum(is_live(latest) for _key, latest in keys.index.items()),
+        cluster_time_ms=cluster_time_ms,
+        size=reader.offset,
+        digest=reader.digest,
+        orphans=orphans,
+        gaps=gap_finder.finish(),
     )
 
 
-# -- saving --------------------------------------------------------------------------------------
 def save_backup(
     file: IO[bytes], header: BackupHeader, parts: Iterable[list[Version]]
 ) -> BackupSummary:
-    """Write a backup, and `examine` its bytes meanwhile, also if `file` is a pipe. So this returns
-    only if the file can be restored; else it raises `BackupError`. No part may be empty."""
-    saving = cast(IO[bytes], _Tee(pack_backup(header, parts), file))
+    """Write a backup, verifying the bytes as they are written.
+
+    Args:
+        file: The output stream, which may be a pipe.
+        header: The backup's header.
+        parts: Non-empty batches of versions, in order.
+
+    Raises:
+        BackupError: The backup would not be restorable.
+    """
+    stream = cast(IO[bytes], _Tee(pack_backup(header, parts), file))
     try:
-        return verify_backup(BackupReader(saving, "the backup"))
+        return verify_backup(BackupReader(stream, "the backup"))
     except BackupError as error:
         message = f"no backup was saved, because it could not be restored ({error})"
-        advice = "Run `dkvctl check hash`, and save from one node with --endpoint ADDRESS --pin"
-        raise BackupError(f"{message}. {advice}") from error
+        hint = "Run `dkvctl check hash`, and save from one node with --endpoint ADDRESS --pin"
+        raise BackupError(f"{message}. {hint}") from error
 
 
 class _Tee:
-    """Reads as the pieces of a backup, and writes each into `file` when it is first needed."""
+    """A readable stream over chunks of bytes, which also copies each chunk to `file`."""
 
-    def __init__(self, pieces: Iterator[bytes], file: IO[bytes]) -> None:
-        self._pieces = pieces
+    def __init__(self, chunks: Iterator[bytes], file: IO[bytes]) -> None:
+        self._chunks = chunks
         self._file = file
         self._unread = b""
 
     def read(self, size: int) -> bytes:
-        """No read of a `BackupReader` spans two pieces."""
+        """Read from the current chunk. `BackupReader` never reads across a chunk boundary."""
         if not self._unread:
-            self._unread = next(self._pieces, b"")
+            self._unread = next(self._chunks, b"")
             self._file.write(self._unread)
         data = self._unread[:size]
         self._unread = self._unread[size:]
         return data
 
-    readline = read  # the first line is a piece
+    readline = read  # The only line in a backup is a chunk of its own.

@@ -1,4 +1,17 @@
-"""The error message for a feature whose optional dependencies are not installed."""
+"""Detect and report optional dependencies that are not installed."""
+
+from importlib.util import find_spec
+
+from dkv.errors import Misconfigured
+
+# A package must precede its submodules, because `find_spec` raises if the parent is missing.
+_ETCD_MODULES = ("grpclib", "aiohttp", "google", "google.protobuf")
+
+
+def require_etcd_extra() -> None:
+    """Raise `Misconfigured` unless the libraries of the etcd port are installed."""
+    if not all(map(find_spec, _ETCD_MODULES)):
+        raise Misconfigured(missing_extra("the etcd port", "etcd"))
 
 
 def missing_extra(feature: str, extra: str) -> str:

@@ -1,10 +1,13 @@
-"""Reads and checks certificates and keys. `dkv_cli.certs` makes them.
+"""Load and verify dkv's certificates and keys, which authenticate CurveZMQ connections.
 
-certificate.py   a certificate: its format and its checks
-trust_file.py    the trust file: the authority's public key, and the servers' certificates
-secrets.py       files with secret keys, perhaps locked with a passphrase
-identity.py      load certificate, key and trust file of a node or a client
-armor.py         bytes as lines of text
-files.py         read these files safely
-dates.py         dates for messages; errors.py: the exceptions
+Modules:
+    certificate: The certificate format.
+    trust_file: The file with the CA's public key and the server certificates.
+    secrets: Secret key files, optionally encrypted with a passphrase.
+    identity: Loads a certificate together with its key and trust file.
+    armor: PEM encoding.
+    files: Reads files, checking their size and permissions.
+    dates: Formats dates for messages.
+    errors: Exceptions.
+    issuing: Creates and renews certificates.
 """

@@ -1,15 +1,9 @@
-"""Certificates: the authority's signed statement of the name and role that a Curve key has.
+"""Certificates, which bind a CurveZMQ public key to a name and a role.
 
-A certificate is an Ed25519 signature (64 bytes) and a msgpack array `[1, name, curve key, role, not
-before, not after, serial]`. The signature covers `PREFIX` and these bytes. The prefix is used for
-nothing else, so nothing else that the authority signs can pass for a certificate.
-
-Times are Unix seconds. The serial is the time at which the certificate was made, in Unix
-milliseconds. It is higher for each new certificate of the same name.
-
-A certificate also proves that now is not earlier than the time at which it was made. So an existing
-certificate stays valid on a machine whose clock is slow, for example after a boot without a
-battery.
+A certificate is the CA's Ed25519 signature, followed by the msgpack array
+`[1, name, curve_key, role, not_before, not_after, serial]`. The signature covers
+`SIGNATURE_PREFIX` and the array. The prefix provides domain separation: nothing else that the CA
+signs can be mistaken for a certificate.
 """
 
 from typing import NamedTuple
@@ -31,11 +25,22 @@ CLIENT_ROLES = ("admin", "writer", "reader")
 SIGNATURE_PREFIX = b"dkv certificate 1\0"
 LABEL = "DKV CERTIFICATE"
 SIGNATURE_BYTES = 64
-PUBLIC_KEY_BYTES = 32  # of Ed25519 and of Curve25519
+PUBLIC_KEY_BYTES = 32  # The same for Ed25519 and Curve25519.
 
 
 class Certificate(NamedTuple):
-    """`blob` is the signature and the signed bytes, unchanged. For the other fields see above."""
+    """A certificate whose signature has been verified.
+
+    Attributes:
+        name: The name of the node or client.
+        curve_key: The subject's public Curve25519 key.
+        role: One of `ROLES`. "server" is the certificate that all nodes share on the client port.
+        not_before: The start of the validity period, in Unix seconds.
+        not_after: The end of the validity period, in Unix seconds, inclusive.
+        serial: The time of issue, in Unix milliseconds. It increases with each certificate that
+            is issued for the same name.
+        blob: The signature and the signed bytes.
+    """
 
     name: str
     curve_key: bytes
@@ -47,7 +52,7 @@ class Certificate(NamedTuple):
 
     @property
     def text(self) -> bytes:
-        """The text of a certificate file, which a client also presents to a node."""
+        """The PEM encoding, which is stored in files and presented to nodes."""
         comments = (
             "dkv certificate (public)",
             f"name {self.name}, role {self.role}, serial {self.serial}",
@@ -56,69 +61,81 @@ class Certificate(NamedTuple):
         return encode_pem(LABEL, self.blob, comments)
 
     def adjust_clock(self, now_s: int) -> int:
-        """Return `now_s`, or the time at which the certificate was made if that is later."""
+        """Return `now_s`, or the time of issue if that is later.
+
+        The real time cannot be earlier than the time of issue. This keeps a certificate valid on
+        a machine whose clock is behind, for example after booting without a clock battery.
+        """
         return max(now_s, self.serial // 1_000)
 
     def is_valid(self, now_s: int) -> bool:
+        """Return whether the Unix time `now_s` is within the validity period."""
         return self.not_before <= self.adjust_clock(now_s) <= self.not_after
 
-    def check_time(self, now_s: int, where: str = "") -> None:
-        """Raise `CertificateError` unless it is valid now."""
+    def check_time(self, now_s: int, source: str = "") -> None:
+        """Raise `CertificateError`, mentioning `source`, unless `is_valid(now_s)`."""
         if self.is_valid(now_s):
             return
-        what = where or f"the certificate of {self.name}"
+        subject = source or f"the certificate of {self.name}"
         if self.adjust_clock(now_s) < self.not_before:
-            message = f"{what} is valid only from {format_date(self.not_before)}"
+            message = f"{subject} is valid only from {format_date(self.not_before)}"
         else:
-            message = f"{what} expired on {format_date(self.not_after)}"
+            message = f"{subject} expired on {format_date(self.not_after)}"
         raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
 
-def read_certificate(text: bytes, authority: bytes, where: str = "certificate") -> Certificate:
-    """Read the certificate in the text of a file or message, and verify its signature, but not its
-    dates. Raises `CertificateError`."""
+def read_certificate(text: bytes, authority: bytes, source: str = "certificate") -> Certificate:
+    """Parse a PEM-encoded certificate and verify its signature, but not its validity period.
+
+    Args:
+        text: The content of a certificate file or message.
+        authority: The CA's public key.
+        source: How error messages refer to the text.
+
+    Raises:
+        CertificateError: The certificate is malformed or not signed by this CA.
+    """
     if len(text) > MAX_FILE_BYTES:
-        raise CertificateError(f"{where} is too long to be a certificate")
-    blobs = decode_pem(LABEL, text, where)
+        raise CertificateError(f"{source} is too long to be a certificate")
+    blobs = decode_pem(LABEL, text, source)
     if len(blobs) != 1:
-        raise CorruptFileError(f"{where} holds {len(blobs)} certificates, not one")
-    return decode_certificate(blobs[0], authority, where)
+        raise CorruptFileError(f"{source} holds {len(blobs)} certificates, not one")
+    return decode_certificate(blobs[0], authority, source)
 
 
 def read_serial(text: bytes) -> int:
-    """The serial of a certificate whose signature was checked before; 0 if it is none."""
+    """Return the serial of a PEM certificate without verifying it, or 0 if it is malformed."""
     try:
         (blob,) = decode_pem(LABEL, text, "certificate")
         serial = unpack(blob[SIGNATURE_BYTES:])[-1]
-    except Exception:  # another node may have passed it on unchecked
+    except Exception:  # A peer may have forwarded the text without validating it.
         return 0
     return serial if type(serial) is int else 0
 
 
-def decode_certificate(blob: bytes, authority: bytes, where: str) -> Certificate:
-    """Verify and unpack a certificate. Raises `CertificateError` unless this authority signed it
-    and it is well formed. `where` names it in errors."""
+def decode_certificate(blob: bytes, authority: bytes, source: str) -> Certificate:
+    """Like `read_certificate`, but for the binary content of a PEM block."""
     signature = blob[:SIGNATURE_BYTES]
     body = blob[SIGNATURE_BYTES:]
     try:
         VerifyKey(authority).verify(SIGNATURE_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
         raise CertificateError(
-            f"{where} is not signed by this cluster's authority: it belongs to another cluster, "
+            f"{source} is not signed by this cluster's authority: it belongs to another cluster, "
             "or was changed"
         ) from error
     try:
         version, *fields = unpack(body)
     except Exception as error:
-        raise CertificateError(f"{where} is correctly signed, but cannot be read") from error
+        raise CertificateError(f"{source} is correctly signed, but cannot be read") from error
     if version != 1:
-        raise CertificateError(f"{where} is of version {version}: a newer dkv is needed")
-    if not _are_valid(fields):
-        raise CertificateError(f"{where} is correctly signed, but has invalid fields")
+        raise CertificateError(f"{source} is of version {version}: a newer dkv is needed")
+    if not _are_fields_valid(fields):
+        raise CertificateError(f"{source} is correctly signed, but has invalid fields")
     return Certificate._make((*fields, blob))
 
 
-def _are_valid(fields: list[object]) -> bool:
+def _are_fields_valid(fields: list[object]) -> bool:
     if len(fields) != 6:
         return False
     name, key, role, *numbers = fields

@@ -1,8 +1,8 @@
-"""Dates of certificates, as text for people."""
+"""Format certificate dates for messages."""
 
 from datetime import UTC, datetime
 
-EXPIRY_WARNING_S = 30 * 86_400  # warnings begin this long before a certificate expires
+EXPIRY_WARNING_S = 30 * 86_400  # Warnings start this long before a certificate expires.
 _YEAR_9999_S = 253_402_300_799
 
 
@@ -12,10 +12,10 @@ def format_date(unix_s: int) -> str:
 
 
 def describe_expiry(not_after: int, now_s: int) -> str | None:
-    """Return in words when a certificate expires, or None if that is more than 30 days ahead."""
-    left = not_after - now_s
-    if left > EXPIRY_WARNING_S:
+    """Return an expiry warning, or None if `not_after` is more than 30 days after `now_s`."""
+    remaining_s = not_after - now_s
+    if remaining_s > EXPIRY_WARNING_S:
         return None
-    if left < 0:
+    if remaining_s < 0:
         return f"expired on {format_date(not_after)}"
-    return f"ends on {format_date(not_after)}, in {left // 86_400} days"
+    return f"ends on {format_date(not_after)}, in {remaining_s // 86_400} days"

@@ -1,11 +1,14 @@
-"""The exceptions of this package."""
+"""Exceptions for invalid certificates and keys."""
 
 from dkv.errors import Code, ExitCode, Misconfigured
 
 
 class CertificateError(Misconfigured):
-    """A certificate or key is not accepted. `code` is the error code that a client gets:
-    CERTIFICATE_REFUSED or CERTIFICATE_EXPIRED."""
+    """A certificate or key is missing, invalid or expired.
+
+    Attributes:
+        code: The error code for clients: CERTIFICATE_REFUSED or CERTIFICATE_EXPIRED.
+    """
 
     exit_code = ExitCode.CERTIFICATE
 
@@ -15,4 +18,4 @@ class CertificateError(Misconfigured):
 
 
 class CorruptFileError(CertificateError):
-    """The content of a file is invalid: it is empty, cut short or overwritten."""
+    """A certificate, key or trust file cannot be parsed, for example because it is truncated."""

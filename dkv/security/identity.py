@@ -1,4 +1,4 @@
-"""Load the certificate, key and trust file of a node or a client, and check that they fit."""
+"""Load the certificate, key and trust file of a node or client, and check that they match."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -15,13 +15,21 @@ AUTHORITY_KEY_FILE = "authority.key"
 
 
 class Identity(NamedTuple):
+    """The credentials of a node or client.
+
+    Attributes:
+        certificate: The holder's certificate.
+        pair: The key pair that the certificate was issued for.
+        trust: The cluster's CA and server certificates.
+    """
+
     certificate: Certificate
     pair: CurvePair
     trust: Trust
 
     @property
     def text(self) -> bytes:
-        """The certificate's text, as it is presented to a node."""
+        """The PEM-encoded certificate."""
         return self.certificate.text
 
 
@@ -34,24 +42,37 @@ def load_identity(
     roles: tuple[str, ...] = CLIENT_ROLES,
     passphrase: str | None = None,
 ) -> Identity:
-    """Load an identity from its three files.
+    """Load and verify an identity.
 
-    Raises `CertificateError` if a file is missing or damaged, if the certificate has expired at
-    `now_s` (None: dates are not checked), is of another authority or has none of `roles`, or if the
-    key does not belong to it."""
-    known = load_trust(trust)
-    certificate = load_certificate(cert, known, now_s, roles)
+    Args:
+        cert: The certificate file.
+        key: The secret key file.
+        trust: The trust file, which identifies the CA.
+        now_s: The current Unix time, or None to skip the expiry check.
+        roles: The acceptable roles.
+        passphrase: The passphrase, if the key is encrypted.
+
+    Raises:
+        CertificateError: A file is missing or corrupt, the certificate fails verification, or the
+            key does not match the certificate.
+    """
+    trust_file = load_trust(trust)
+    certificate = load_certificate(cert, trust_file, now_s, roles)
     pair = derive_curve_pair(read_secret(key, CURVE_KEY_KIND, passphrase))
     if pair.public != certificate.curve_key:
         raise CertificateError(f"{key} is not the key of {cert}: they belong to different pairs")
-    return Identity(certificate, pair, known)
+    return Identity(certificate, pair, trust_file)
 
 
 def load_certificate(
     path: Path, trust: Trust, now_s: int | None, roles: tuple[str, ...]
 ) -> Certificate:
-    """Read a certificate file with `Trust.verify_certificate`. If it has expired, the error says how to renew
-    it."""
+    """Load a certificate file and check it with `Trust.verify_certificate`.
+
+    Raises:
+        CertificateError: The certificate is invalid. If it has expired, the message explains how
+            to renew it.
+    """
     text = read_file(path)
     try:
         return trust.verify_certificate(text, str(path), now_s, roles)
@@ -64,13 +85,18 @@ def load_certificate(
 def load_node_certificates(
     directory: Path, trust: Trust
 ) -> tuple[dict[str, Certificate], list[str]]:
-    """Return the newest node certificate of each name in a folder, whatever its dates, and the
-    reasons why other files were ignored.
+    """Load the node certificates in a directory, including expired ones.
 
-    The folder needs no protection, because certificates that this authority did not sign are
-    ignored."""
-    found: dict[str, Certificate] = {}
-    passed_over = []
+    The directory need not be write-protected, because only certificates signed by the CA count.
+
+    Returns:
+        The newest certificate by node name, and an error message for each invalid file.
+
+    Raises:
+        CertificateError: The directory cannot be read.
+    """
+    certificates: dict[str, Certificate] = {}
+    errors = []
     try:
         paths = sorted(directory.glob("*.cert"))
     except OSError as error:
@@ -79,20 +105,21 @@ def load_node_certificates(
         try:
             certificate = trust.verify_certificate(read_file(path), str(path), None, ROLES)
         except CertificateError as error:
-            passed_over.append(str(error))
+            errors.append(str(error))
             continue
-        known = found.get(certificate.name)
-        if certificate.role == "node" and (known is None or certificate.serial > known.serial):
-            found[certificate.name] = certificate
-    return found, passed_over
+        previous = certificates.get(certificate.name)
+        is_newer = previous is None or certificate.serial > previous.serial
+        if certificate.role == "node" and is_newer:
+            certificates[certificate.name] = certificate
+    return certificates, errors
 
 
 def renewal_hint(directory: Path) -> str:
-    """Return the advice, in words, on how to renew a certificate in this folder."""
+    """Return instructions for renewing a certificate that is stored in `directory`."""
     directory = directory.absolute()
     if (directory / AUTHORITY_KEY_FILE).exists():
         return f"type `dkvctl certs renew --dir {directory}`"
     return (
-        f"where {AUTHORITY_KEY_FILE} is, type `dkvctl certs renew --dir` and its folder, then copy the "
-        f"files that it names to {directory}"
+        f"where {AUTHORITY_KEY_FILE} is, type `dkvctl certs renew --dir` and its folder, then copy "
+        f"the files that it names to {directory}"
     )

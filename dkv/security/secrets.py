@@ -1,7 +1,7 @@
-"""Read files with secret keys, which may be locked with a passphrase.
+"""Read secret key files, which may be locked, that is, encrypted with a passphrase.
 
-A passphrase is stretched with argon2id, and the key is encrypted with SecretBox. A file that other
-users may read is refused (`dkv/security/files.py`).
+A key file is a PEM block that contains a `KeyRecord` as a msgpack array. A locked key is encrypted
+with NaCl's SecretBox, under a key that Argon2id derives from the passphrase.
 """
 
 from functools import lru_cache
@@ -20,8 +20,29 @@ from dkv.security.files import read_file
 KEY_BYTES = 32
 LABEL = "DKV SECRET KEY"
 LOCKED_COMMENT = b"(locked)"
-_OPS_MAX = pwhash.argon2id.OPSLIMIT_SENSITIVE  # a crafted file must not ask for terabytes
-_MEMORY_MAX = pwhash.argon2id.MEMLIMIT_SENSITIVE
+# These limits keep a crafted key file from exhausting CPU or memory.
+_MAX_OPS = pwhash.argon2id.OPSLIMIT_SENSITIVE
+_MAX_MEMORY = pwhash.argon2id.MEMLIMIT_SENSITIVE
+
+
+class KeyRecord(NamedTuple):
+    """The content of a key file.
+
+    Attributes:
+        version: The format version, always 1.
+        kind: "curve" for a CurveZMQ key, or "authority" for the CA's signing key.
+        ops: Argon2id's time cost, or 0 if the key is not encrypted.
+        memory: Argon2id's memory cost, in bytes.
+        salt: Argon2id's salt.
+        payload: The key or its ciphertext.
+    """
+
+    version: int
+    kind: str
+    ops: int
+    memory: int
+    salt: bytes
+    payload: bytes
 
 
 class CurvePair(NamedTuple):
@@ -31,68 +52,72 @@ class CurvePair(NamedTuple):
     secret: bytes
 
     def __repr__(self) -> str:
-        return f"CurvePair(public={self.public!r})"  # without the secret key
+        return f"CurvePair(public={self.public!r})"  # Omits the secret key.
 
 
 def derive_curve_pair(secret_key: bytes) -> CurvePair:
-    """Return the pair that a secret key belongs to."""
+    """Compute the key pair from its secret key."""
     return CurvePair(bytes(PrivateKey(secret_key).public_key), secret_key)
 
 
 def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
-    """Return the key (32 bytes) in a file of this kind: "curve" or "authority". Raises
-    `CertificateError`."""
+    """Return the 32-byte key in a key file.
+
+    Args:
+        path: The key file.
+        kind: The expected `KeyRecord.kind`.
+        passphrase: The passphrase, if the key is locked.
+
+    Raises:
+        CertificateError: The file is invalid or accessible to others, or the passphrase is wrong.
+    """
     return decode_secret(read_file(path, private=True), path, kind, passphrase)
 
 
 def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | None) -> bytes:
-    """Return the key in the text of a file, as `read_secret` does."""
-    blob, *more = decode_pem(LABEL, data, str(path)) or [b""]
-    if more or not blob:
+    """Like `read_secret`, but for content in memory. `path` appears only in error messages."""
+    blobs = decode_pem(LABEL, data, str(path))
+    if len(blobs) != 1:
         raise CorruptFileError(f"{path} is not a key file of dkv")
     try:
-        version, found, ops, memory, salt, payload = unpack(blob)
-        is_valid = version == 1 and type(found) is str and type(payload) is bytes
+        record = KeyRecord(*unpack(blobs[0]))
     except Exception as error:
         raise CorruptFileError(f"{path} is damaged: restore it, or make a new key") from error
-    if not is_valid or found != kind:
-        raise CertificateError(f"{path} holds no {kind} key, but one of kind {found!r}")
-    if ops:
-        payload = _unlock(path, passphrase, ops, memory, salt, payload)
-    if len(payload) != KEY_BYTES:
+    if record.version != 1 or record.kind != kind or type(record.payload) is not bytes:
+        raise CertificateError(f"{path} holds no {kind} key, but one of kind {record.kind!r}")
+    key = _decrypt(record, path, passphrase) if record.ops else record.payload
+    if len(key) != KEY_BYTES:
         raise CorruptFileError(f"{path} is damaged: restore it, or make a new key")
-    return bytes(payload)
+    return key
 
 
 def is_locked(path: Path) -> bool:
-    """Whether a key file needs a passphrase. False also if it is missing or not a key file."""
+    """Return whether a key file needs a passphrase. An unreadable file counts as unlocked."""
     try:
         return LOCKED_COMMENT in path.read_bytes()
     except OSError:
         return False
 
 
-def _unlock(
-    path: Path | str, passphrase: str | None, ops: int, memory: int, salt: bytes, box: bytes
-) -> bytes:
+def _decrypt(record: KeyRecord, path: Path | str, passphrase: str | None) -> bytes:
     if not passphrase:
         raise CertificateError(f"{path} is locked with a passphrase, and none was given")
-    if not (type(ops) is int and type(memory) is int and 0 < ops <= _OPS_MAX):
+    if not (type(record.ops) is int and type(record.memory) is int and 0 < record.ops <= _MAX_OPS):
         raise CertificateError(f"{path} is damaged: restore it, or make a new key")
-    if not 0 < memory <= _MEMORY_MAX:
+    if not 0 < record.memory <= _MAX_MEMORY:
         raise CertificateError(
-            f"{path} would need {memory} bytes of memory to unlock: dkv did not write it"
+            f"{path} would need {record.memory} bytes of memory to unlock: dkv did not write it"
         )
     try:
-        return bytes(
-            secret.SecretBox(derive_encryption_key(passphrase, salt, ops, memory)).decrypt(box)
-        )
+        encryption_key = derive_encryption_key(passphrase, record.salt, record.ops, record.memory)
+        return bytes(secret.SecretBox(encryption_key).decrypt(record.payload))
     except (CryptoError, ValueError, TypeError) as error:
         raise CertificateError(f"{path}: the passphrase does not open it") from error
 
 
-@lru_cache(maxsize=1)  # a client reads files that it cannot use again at each refusal
+# Argon2id is slow, and a client retries an unusable key file each time that it is rejected.
+@lru_cache(maxsize=1)
 def derive_encryption_key(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
-    """Return the key that a passphrase stands for. `memory` is in bytes."""
+    """Derive a SecretBox key from a passphrase. See `KeyRecord` for the parameters."""
     size = secret.SecretBox.KEY_SIZE
     return pwhash.argon2id.kdf(size, passphrase.encode(), salt, opslimit=ops, memlimit=memory)

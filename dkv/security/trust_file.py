@@ -1,7 +1,7 @@
-"""The trust file, with which nodes and clients verify certificates and servers.
+"""The trust file, dkv's equivalent of a CA certificate. The file is public.
 
-It has the authority's public key and validity, signed by that key, and the certificates of the
-cluster's servers (two while the server key is being replaced). The file is public.
+It contains the CA's self-signed public key and validity period. It also contains the server
+certificates, because a CurveZMQ client must know the server's public key before it connects.
 """
 
 from pathlib import Path
@@ -28,12 +28,19 @@ from dkv.security.files import read_file
 
 AUTHORITY_PREFIX = b"dkv authority 1\0"
 AUTHORITY_LABEL = "DKV AUTHORITY"
-_BYTES_MAX = 64 * 1024
+_MAX_TRUST_FILE_BYTES = 64 * 1024
 
 
 class Trust(NamedTuple):
-    """The content of a trust file. `authority` is the public key; times are Unix seconds; `blob` is
-    the signed part about the authority."""
+    """The verified content of a trust file.
+
+    Attributes:
+        authority: The CA's public Ed25519 key.
+        not_before: The start of the CA's validity period, in Unix seconds.
+        not_after: The end of that period, inclusive.
+        blob: The self-signed encoding of the fields above.
+        server_certificates: Normally one certificate, and two after a server key rotation.
+    """
 
     authority: bytes
     not_before: int
@@ -43,55 +50,67 @@ class Trust(NamedTuple):
 
     @property
     def text(self) -> bytes:
-        """The text of the file."""
+        """The PEM-encoded file content."""
         comments = (
             "dkv trust file (public): the authority, and the servers it vouches for",
             f"authority valid {format_date(self.not_before)} to {format_date(self.not_after)}",
         )
         authority = encode_pem(AUTHORITY_LABEL, self.blob, comments)
-        return authority + b"".join(b"\n" + c.text for c in self.server_certificates)
+        return authority + b"".join(b"\n" + cert.text for cert in self.server_certificates)
 
     def servers(self, now_s: int) -> tuple[Certificate, ...]:
         """Return the server certificates that are valid now, the newest first."""
-        valid = [c for c in self.server_certificates if c.is_valid(now_s)]
-        return tuple(sorted(valid, key=lambda c: -c.serial))
+        valid = [cert for cert in self.server_certificates if cert.is_valid(now_s)]
+        return tuple(sorted(valid, key=lambda cert: -cert.serial))
 
-    def check_time(self, now_s: int, where: str) -> None:
-        """Raise `CertificateError` unless the authority is valid now."""
+    def check_time(self, now_s: int, source: str) -> None:
+        """Raise `CertificateError`, mentioning `source`, unless the CA is valid at `now_s`."""
         if not self.not_before <= now_s <= self.not_after:
             raise CertificateError(
-                f"{where}: its authority is valid from {format_date(self.not_before)} to "
+                f"{source}: its authority is valid from {format_date(self.not_before)} to "
                 f"{format_date(self.not_after)} only",
                 Code.CERTIFICATE_EXPIRED,
             )
 
     def verify_certificate(
-        self, text: bytes, where: str, now_s: int | None, roles: tuple[str, ...]
+        self, text: bytes, source: str, now_s: int | None, roles: tuple[str, ...]
     ) -> Certificate:
-        """Read a certificate from text. Raises `CertificateError` unless this authority signed it,
-        it has one of `roles`, and it is valid at `now_s` (None: dates are not checked)."""
-        certificate = read_certificate(text, self.authority, where)
+        """Parse a certificate and verify its signature, validity period and role.
+
+        Args:
+            text: The PEM-encoded certificate.
+            source: How error messages refer to the text.
+            now_s: The current Unix time, or None to ignore the validity period.
+            roles: The acceptable roles.
+
+        Raises:
+            CertificateError: One of the checks failed.
+        """
+        certificate = read_certificate(text, self.authority, source)
         if now_s is not None:
-            self.check_time(certificate.adjust_clock(now_s), where)
-            certificate.check_time(now_s, where)
+            self.check_time(certificate.adjust_clock(now_s), source)
+            certificate.check_time(now_s, source)
         if certificate.role not in roles:
             raise CertificateError(
-                f"{where} has the role {certificate.role}; needed here: {' or '.join(roles)}"
+                f"{source} has the role {certificate.role}; needed here: {' or '.join(roles)}"
             )
         return certificate
 
 
 def load_trust(path: Path) -> Trust:
-    """Read and verify the file. Raises `CertificateError`."""
-    return read_trust(read_file(path, max_bytes=_BYTES_MAX), str(path))
+    """Read and verify a trust file.
+
+    Raises:
+        CertificateError: The file is missing or malformed, or a signature is invalid.
+    """
+    return read_trust(read_file(path, max_bytes=_MAX_TRUST_FILE_BYTES), str(path))
 
 
-def read_trust(text: bytes, where: str) -> Trust:
-    """Read and verify the text of a trust file. `where` names it in errors. Raises
-    `CertificateError`."""
-    blobs = decode_pem(AUTHORITY_LABEL, text, where)
+def read_trust(text: bytes, source: str) -> Trust:
+    """Like `load_trust`, but for content in memory. `source` appears in error messages."""
+    blobs = decode_pem(AUTHORITY_LABEL, text, source)
     if len(blobs) != 1:
-        raise CorruptFileError(f"{where} is not a trust file of dkv")
+        raise CorruptFileError(f"{source} is not a trust file of dkv")
     signature = blobs[0][:SIGNATURE_BYTES]
     body = blobs[0][SIGNATURE_BYTES:]
     try:
@@ -100,13 +119,17 @@ def read_trust(text: bytes, where: str) -> Trust:
             type(n) is int and 0 <= n <= INT_MAX for n in (not_before, not_after)
         )
     except Exception as error:
-        raise CorruptFileError(f"{where} is damaged: its authority cannot be read") from error
+        raise CorruptFileError(f"{source} is damaged: its authority cannot be read") from error
     if version != 1 or not is_valid or len(key) != PUBLIC_KEY_BYTES:
-        raise CertificateError(f"{where} is damaged, or made by a newer dkv")
+        raise CertificateError(f"{source} is damaged, or made by a newer dkv")
     try:
         VerifyKey(key).verify(AUTHORITY_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
-        raise CorruptFileError(f"{where} is damaged: its authority's signature is wrong") from error
-    found = (decode_certificate(b, key, where) for b in decode_pem(LABEL, text, where))
-    servers = tuple(c for c in found if c.role == "server")
+        raise CorruptFileError(
+            f"{source} is damaged: its authority's signature is wrong"
+        ) from error
+    certificates = (
+        decode_certificate(blob, key, source) for blob in decode_pem(LABEL, text, source)
+    )
+    servers = tuple(cert for cert in certificates if cert.role == "server")
     return Trust(key, not_before, not_after, blobs[0], servers)

@@ -1,7 +1,6 @@
-"""Joining a running cluster: a node asks at a member's client port to become one.
+"""Join a running cluster through a member's client port, using the node's own certificate.
 
-It uses its own certificate. Between the two requests, `introduce` and `join`, the node makes its
-data directory (`dkv_actors.process.joining`).
+See `dkv_actors.process.joining` for the two steps of joining.
 """
 
 from collections.abc import Mapping
@@ -15,15 +14,15 @@ from dkv_actors.process.joining import ClusterInfo, JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
-_REFUSALS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
+_PERMANENT_ERRORS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
 
 
-def configuration_in(response: dict[str, Any], keys: Mapping[str, bytes]) -> Configuration:
+def parse_join_response(response: dict[str, Any], keys: Mapping[str, bytes]) -> Configuration:
     """Return the cluster's configuration from the response to `join`.
 
     Args:
-        response: The leader's response. That of 0.4 has only the member list, without keys.
-        keys: The members' keys from the introduction, for that case.
+        response: The leader's response. A dkv 0.4 leader sends only the member list, without keys.
+        keys: The members' keys from `discover`, which are used in that case.
     """
     if "configuration" in response:
         return unpack_configuration(response["configuration"])
@@ -41,59 +40,72 @@ def configuration_in(response: dict[str, Any], keys: Mapping[str, bytes]) -> Con
     return Configuration(tuple(records), formed_index=response["index"], index=response["index"])
 
 
-class Joiner:
-    """Asks the nodes in `settings.contacts`. See `Joining` for the methods."""
+class NetworkJoinClient:
+    """A `JoinClient` that sends its requests to the nodes in `settings.contacts`."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
 
     def discover(self) -> ClusterInfo:
-        self._own_addresses()  # report a missing --host before anything is written
-        found = self._ask("introduce")
-        members = [m for m in found["members"] if m["name"] != self._settings.name]
-        if "open" not in found:
+        """Fetch the cluster's identity. See `JoinClient.discover`."""
+        self._own_addresses()  # Report a missing --host before any file is written.
+        response = self._request("introduce")
+        members = [
+            member for member in response["members"] if member["name"] != self._settings.name
+        ]
+        if "open" not in response:
             raise JoinPendingError(
                 "the cluster runs a version of dkv before 0.4: upgrade its members"
             )
-        salt = found["salt"]
-        backup = found["backup"]
+        salt = response["salt"]
+        backup = response["backup"]
         return ClusterInfo(
-            ClusterSeed(found["authority"], found["token"], tuple(found["names"]), salt, backup),
-            ClusterLimits(**found["limits"]),
-            {m["name"]: m["key"] for m in members if m["key"]},
+            ClusterSeed(
+                response["authority"], response["token"], tuple(response["names"]), salt, backup
+            ),
+            ClusterLimits(**response["limits"]),
+            {member["name"]: member["key"] for member in members if member["key"]},
         )
 
     def join(self, disk_id: int, cluster: ClusterInfo) -> Configuration:
-        settings, (peer, client) = self._settings, self._own_addresses()
-        where = {"peer_address": peer, "client_address": client}
-        level = settings.raft.release.level
-        response = self._ask("join", name=settings.name, disk=disk_id, level=level, **where)
-        return configuration_in(response, cluster.keys)
+        """Register this node with the cluster. See `JoinClient.join`."""
+        peer_address, client_address = self._own_addresses()
+        response = self._request(
+            "join",
+            name=self._settings.name,
+            disk=disk_id,
+            level=self._settings.raft.release.level,
+            peer_address=peer_address,
+            client_address=client_address,
+        )
+        return parse_join_response(response, cluster.keys)
 
     def _own_addresses(self) -> tuple[str, str]:
-        """Where other nodes and where clients reach this node."""
+        """Return the peer address and the client address that this node advertises."""
         settings = self._settings
-        peer = self._reachable(settings.members, settings.listen_peer, "")
-        client = self._reachable(settings.advertised, settings.listen_client, peer.host)
+        peer = self._advertised_address(settings.members, settings.listen_peer, "")
+        client = self._advertised_address(settings.advertised, settings.listen_client, peer.host)
         return str(peer), str(client)
 
-    def _reachable(self, given: Mapping[str, Address], listening: Address, host: str) -> Address:
-        if self._settings.name in given:
-            return given[self._settings.name]
-        if listening.host not in WILDCARD_HOSTS:
-            return listening
+    def _advertised_address(
+        self, configured: Mapping[str, Address], listen_address: Address, host: str
+    ) -> Address:
+        if self._settings.name in configured:
+            return configured[self._settings.name]
+        if listen_address.host not in WILDCARD_HOSTS:
+            return listen_address
         if not host:
             raise Misconfigured(
                 "this node listens on every interface, so the others need an address to reach it: "
                 "give --host"
             )
-        return Address(host, listening.port)
+        return Address(host, listen_address.port)
 
-    def _ask(self, op: str, **fields: Any) -> Any:
-        from dkv.client import Client  # here, because most starts ask nobody
+    def _request(self, op: str, **fields: Any) -> Any:
+        from dkv.client import Client  # Imported lazily, because most starts do not join.
 
         files = self._settings.files
-        endpoints = [str(a) for a in self._settings.contacts]
+        endpoints = [str(address) for address in self._settings.contacts]
         security: dict[str, Any] = {"insecure": True}
         if files is not None:
             security = {"cert": files.peer_cert, "key": files.peer_key, "cacert": files.trust}
@@ -101,9 +113,10 @@ class Joiner:
             with Client(endpoints, timeout=_TIMEOUT_S, role="node", **security) as client:
                 return client.execute(op, **fields)
         except RequestError as error:
-            if error.code is Code.NO_SUCH_MEMBER:  # its name is invited, but its disk was removed
+            if error.code is Code.NO_SUCH_MEMBER:
+                # The name may join, but the member that had this data directory was removed.
                 raise EvictedError(ExitCode.REMOVED, str(error)) from error
-            if isinstance(error, Denied) or error.code in _REFUSALS:
+            if isinstance(error, Denied) or error.code in _PERMANENT_ERRORS:
                 message = f"the cluster at {', '.join(endpoints)} does not let this node in"
                 raise FatalError(ExitCode.NOT_JOINED, f"{message}: {error}") from error
             raise JoinPendingError(str(error)) from error

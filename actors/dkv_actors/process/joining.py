@@ -1,7 +1,7 @@
 """The interface that a node uses to join a running cluster.
 
-`dkv_actors.process.join_client` implements it by connecting to a member's client port with the node's
-certificate. Joining takes two steps:
+`join_client` implements it by connecting to a member's client port with the node's certificate.
+Joining takes two steps:
 
 1. `discover` fetches the cluster's identity, which is needed to create the data directory.
 2. `join` registers the directory's disk id with the cluster, once that id is durable.

@@ -1,16 +1,15 @@
-"""Checks `--listen-etcd` and its companions, and turns them into the plan of the node's child.
+"""Convert `--listen-etcd` and related options to the settings of the etcd port's child process.
 
-It loads none of the libraries that serve the port: only the child needs their memory.
+This module does not import the gRPC and HTTP libraries, so only the child pays for their memory.
 """
 
 from hashlib import blake2b
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.errors import Misconfigured
 from dkv.etcd.settings import CurveKeys, PortSettings
-from dkv.host.extras import missing_extra
+from dkv.host.extras import require_etcd_extra
 from dkv.host.files import open_input
 from dkv.ids import WILDCARD_HOSTS, Address, check_name, parse_address, split_addresses
 from dkv.security.errors import CertificateError
@@ -18,33 +17,39 @@ from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
 from dkv_actors.settings import Settings
 
-_EXTRA = ("grpclib", "aiohttp", "google", "google.protobuf")  # a package before its parts
+
+class _TlsFiles(NamedTuple):
+    """Absolute paths of the port's TLS files. A path is empty if the file is not used."""
+
+    cert: str = ""
+    key: str = ""
+    client_ca: str = ""
 
 
-def check_extra() -> None:
-    """Raise `Misconfigured` if the libraries of the etcd port are not installed."""
-    if not all(map(find_spec, _EXTRA)):
-        raise Misconfigured(missing_extra("the etcd port", "etcd"))
+def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
+    """Describe the child process, given click's parameters and the node's settings.
 
-
-def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildSpec:
-    """The plan for the options of `dkv`. Raises `DkvError` if the port could not work."""
-    listen = parse_address(given["listen_etcd"], "--listen-etcd", needs_host=False)
-    _check_apart(listen, settings)
-    check_extra()
-    is_open = settings.files is None or given["etcd_open"]
+    Raises:
+        Misconfigured: An option is invalid, or a file or library is missing.
+    """
+    listen = parse_address(params["listen_etcd"], "--listen-etcd", needs_host=False)
+    _check_port_conflicts(listen, settings)
+    require_etcd_extra()
+    is_open = settings.files is None or params["etcd_open"]
     host, port = settings.listen_client
+    tls_files = _find_tls_files(params, is_open=is_open)
     port_settings = PortSettings(
-        settings.name,
-        str(Address("127.0.0.1" if host in WILDCARD_HOSTS else host, port)),
-        listen,
-        None,
-        *_tls_files(given, is_open=is_open),
+        node=settings.name,
+        endpoint=str(Address("127.0.0.1" if host in WILDCARD_HOSTS else host, port)),
+        listen=listen,
+        cert=tls_files.cert,
+        key=tls_files.key,
+        client_ca=tls_files.client_ca,
         is_open=is_open,
-        advertised=_advertised(given["advertise_etcd"]),
+        advertised=_parse_advertised_urls(params["advertise_etcd"]),
     )
 
-    def first_line(credentials: NodeCredentials) -> bytes:
+    def encode_config(credentials: NodeCredentials) -> bytes:
         server = credentials.keys.server
         child = credentials.etcd_port_keys
         if server is None:
@@ -54,10 +59,10 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildSpec:
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 
     warning = f"the etcd port is open: anybody who reaches {listen} can read and write every key"
-    return ChildSpec("dkv.etcd.main", first_line, listen, warning if is_open else "")
+    return ChildSpec("dkv.etcd.main", encode_config, listen, warning if is_open else "")
 
 
-def _check_apart(listen: Address, settings: Settings) -> None:
+def _check_port_conflicts(listen: Address, settings: Settings) -> None:
     for option, other in (
         ("--listen-peer-address", settings.listen_peer),
         ("--listen-client-address", settings.listen_client),
@@ -69,19 +74,18 @@ def _check_apart(listen: Address, settings: Settings) -> None:
                 raise Misconfigured(f"--listen-etcd has the port of {option}: choose another one")
 
 
-def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
-    """The paths of certificate, key and clients' authority; empty if there is none. An open port
-    has TLS only if the options ask for it."""
-    cert = given["etcd_cert"]
-    key = given["etcd_key"]
-    client_ca = given["etcd_client_ca"]
-    directory: Path | None = given["certs"]
-    name = given["name"]
+def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
+    """Find the TLS files. An open (unauthenticated) port uses TLS only if --etcd-cert is set."""
+    cert = params["etcd_cert"]
+    key = params["etcd_key"]
+    client_ca = params["etcd_client_ca"]
+    directory: Path | None = params["certs"]
+    name = params["name"]
     if (cert is None) != (key is None):
         raise Misconfigured("--etcd-cert and --etcd-key need each other: give both")
     if is_open and client_ca is not None:
         # This looks like etcd's --client-cert-auth, but would not require a certificate.
-        option = "--etcd-open" if given["etcd_open"] else "--insecure"
+        option = "--etcd-open" if params["etcd_open"] else "--insecure"
         raise Misconfigured(
             f"--etcd-client-ca cannot be combined with {option}: clients without a certificate "
             f"could still read and write every key. To require authentication, remove {option} and "
@@ -89,7 +93,7 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
             "To keep the port open, remove --etcd-client-ca"
         )
     if cert is None and is_open:
-        return "", "", ""
+        return _TlsFiles()
     if cert is None:
         if directory is None or not (cert := directory / f"{name}.etcd.crt").exists():
             missing = f", and {cert} does not exist" if cert else ""
@@ -102,27 +106,29 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
         key = directory / f"{name}.etcd.key"
     if client_ca is None and directory is not None and (directory / "etcd-ca.crt").exists():
         client_ca = directory / "etcd-ca.crt"
-    return _readable(cert), _readable(key), _readable(client_ca) if client_ca else ""
+    return _TlsFiles(
+        _resolve_file(cert), _resolve_file(key), _resolve_file(client_ca) if client_ca else ""
+    )
 
 
-def _readable(path: Path) -> str:
+def _resolve_file(path: Path) -> str:
     with open_input(path):
         if not path.is_file():
             raise Misconfigured(f"{path} is no plain file: the etcd port must read it many times")
     return str(path.absolute())
 
 
-def _advertised(text: str) -> dict[str, str]:
-    found = {}
+def _parse_advertised_urls(text: str) -> dict[str, str]:
+    urls = {}
     for entry in split_addresses(text, "--advertise-etcd") if text.strip() else ():
         name, equals, url = entry.strip().partition("=")
-        scheme, _, place = url.partition("://")
-        if not equals or name in found or (url and scheme not in ("http", "https")):
+        scheme, _, address = url.partition("://")
+        if not equals or name in urls or (url and scheme not in ("http", "https")):
             raise Misconfigured(
                 f"--advertise-etcd {entry.strip()!r}: name each member once, with its URL, as in "
                 "n1=https://10.0.0.1:2379"
             )
         if url:
-            url = f"{scheme}://{parse_address(place.removesuffix('/'), '--advertise-etcd')}"
-        found[check_name(name, "--advertise-etcd")] = url
-    return found
+            url = f"{scheme}://{parse_address(address.removesuffix('/'), '--advertise-etcd')}"
+        urls[check_name(name, "--advertise-etcd")] = url
+    return urls

@@ -1,8 +1,7 @@
-"""The program `dkv`: it runs a node, and has commands for trial clusters and data directories.
+"""The entry point of `dkv`, which runs a node and has subcommands for data directories.
 
-Owns: the options, their variables in the environment and in `.env`, which of two values counts, and
-how a run ends: with one line and an exit code of its own (`dkv.errors.ExitCode`). It imports
-nothing that a node can start without, because imports take most of the time of a start.
+Options come from the command line, the environment or a .env file, in that order of precedence.
+Imports dominate the start-up time, so modules that are not always needed are imported lazily.
 """
 
 import os
@@ -18,30 +17,24 @@ from dkv import __version__
 from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import open_input
 from dkv.host.text import printable
-from dkv.ids import (
-    WILDCARD_HOSTS,
-    Address,
-    check_name,
-    parse_address,
-    parse_members,
-    split_addresses,
-)
 from dkv.kv.retention import RetentionPolicy
-from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
-from dkv.raft.settings import RaftSettings
+from dkv.limits import MIB, MS, RETENTION, ClusterLimits, Timing
 from dkv.redaction import redact
-from dkv.security.errors import CertificateError
-from dkv_actors.settings import CertificateFiles, Settings
 from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
-from dkv_cli.node.addresses import nodes_of
+from dkv_cli.node.settings import (
+    CERTIFICATE_OPTIONS,
+    build_etcd_spec,
+    build_limits,
+    build_settings,
+    explicit_options,
+)
 from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE
 
 if TYPE_CHECKING:
-    from dkv_actors.process.child import ChildSpec
     from dkv_actors.process.crash_dump import ActorCrashError
 
-WAYS = """\
+_GETTING_STARTED = """\
 dkv starts a node. Three ways to begin:
 
   one node, to try it out (no security, on this machine only):
@@ -56,17 +49,11 @@ dkv starts a node. Three ways to begin:
 Then:  dkvctl put greeting hello;  dkvctl get greeting
 All options:  dkv --help
 """
-_FILES = {  # in the order of `CertificateFiles`, with their names in --certs
-    "peer_cert_file": "{name}.cert",
-    "peer_key_file": "{name}.key",
-    "peer_trusted_ca_file": "trust",
-    "cert_file": "server.cert",
-    "key_file": "server.key",
-    "trusted_ca_file": "trust",
-}
-_LIMITS = ClusterLimits()
-_TIMING = Timing()
-_POLICY = RetentionPolicy()
+_DEFAULT_LIMITS = ClusterLimits()
+_DEFAULT_TIMING = Timing()
+_DEFAULT_POLICY = RetentionPolicy()
+_DEFAULT = click.core.ParameterSource.DEFAULT
+_FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
 
 
 _LIMIT_HELP = {
@@ -82,22 +69,24 @@ _LIMIT_HELP = {
 }
 
 
-def _options_of_0_3(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that --initial-cluster, --host and --certs have replaced. They last
-    (docs/stability.md), and each overrides its part of what those three say."""
-    kinds: dict[str, dict[str, Any]] = {
+def _legacy_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the hidden options that --initial-cluster, --host and --certs supersede.
+
+    They remain supported (docs/stability.md) and override the newer options.
+    """
+    attributes_by_option: dict[str, dict[str, Any]] = {
         "join": {"default": ""},
         "advertise_nodes": {"default": ""},
-        **{name: {"type": FILE} for name in _FILES},
+        **{name: {"type": FILE} for name in CERTIFICATE_OPTIONS},
     }
-    for name, kind in kinds.items():
-        command = click.option(f"--{name.replace('_', '-')}", hidden=True, **kind)(command)
+    for name, attributes in attributes_by_option.items():
+        command = click.option(f"--{name.replace('_', '-')}", hidden=True, **attributes)(command)
     return command
 
 
-def _limits(command: Callable[..., None]) -> Callable[..., None]:
+def _limit_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add an option for each cluster-wide limit. All members need the same limits."""
-    for name, default in reversed(list(_LIMITS._asdict().items())):
+    for name, default in reversed(list(_DEFAULT_LIMITS._asdict().items())):
         message = f"{_LIMIT_HELP[name]} Cluster-wide, fixed when the cluster is created."
         kind = SIZE if "_bytes_" in name else int
         option = click.option(
@@ -111,25 +100,23 @@ def _limits(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
-# -- a file of variables -------------------------------------------------------------------------
 def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
-    """Use the `DKV_…` variables of the file as defaults, also for `dkv restore` and `dkv recover`.
-
-    An option that was typed, or that is in the environment, counts first."""
+    """Use the file's `DKV_*` variables as defaults for `dkv`, `dkv restore` and `dkv recover`."""
     if path is None:
         path = Path(".env")
-        if not path.exists() or path.is_dir():  # some keep a Python environment there
+        if not path.exists() or path.is_dir():  # .env is also a common name for a virtualenv.
             return
     from dotenv import dotenv_values
 
-    with open_input(path) as file:  # it may belong to another program, and hold text of any kind
+    # Decode leniently, because the file may belong to another program.
+    with open_input(path) as file:
         text = file.read().decode("utf-8-sig", "surrogateescape")
     if "\0" in text:
         raise Misconfigured(f"{path} is not UTF-8 text: save it again as UTF-8")
     values = dotenv_values(stream=StringIO(text))
     options = {param.name: values.get(f"DKV_{param.name}".upper()) for param in ctx.command.params}
-    found = {name: value for name, value in options.items() if value}  # empty counts as not set
-    ctx.default_map = {**found, "restore": found, "recover": found}
+    defaults = {name: value for name, value in options.items() if value}  # Empty means unset.
+    ctx.default_map = {**defaults, "restore": defaults, "recover": defaults}
 
 
 @click.group(
@@ -201,7 +188,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="The folder with NAME.cert, NAME.key, server.cert, server.key, trust, and the other "
     "founders' certificates, as `dkvctl certs` makes them.",
 )
-@_options_of_0_3
+@_legacy_options
 @click.option(
     "--insecure",
     is_flag=True,
@@ -210,14 +197,14 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--heartbeat-interval-ms",
     type=int,
-    default=_TIMING.heartbeat_us // MS,
+    default=_DEFAULT_TIMING.heartbeat_us // MS,
     show_default=True,
     help="How often the leader sends a heartbeat to each member.",
 )
 @click.option(
     "--election-timeout-ms",
     type=int,
-    default=_TIMING.election_us_min // MS,
+    default=_DEFAULT_TIMING.election_us_min // MS,
     show_default=True,
     help="How long a member waits for the leader before it starts an election: a random time "
     "between this and twice this.",
@@ -225,7 +212,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--step-down-timeout-ms",
     type=int,
-    default=_TIMING.step_down_us // MS,
+    default=_DEFAULT_TIMING.step_down_us // MS,
     show_default=True,
     help="A leader that hears no majority for this long gives up leadership.",
 )
@@ -253,7 +240,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--compact-keep-revisions",
     type=click.IntRange(0),
-    default=_POLICY.keep_revisions,
+    default=_DEFAULT_POLICY.keep_revisions,
     show_default=True,
     help="Keep old versions for at least this many revisions, and for at least "
     "--compact-keep-age. Both 0: only `dkvctl compact` deletes history.",
@@ -269,7 +256,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--quota",
     type=SIZE,
-    default=_POLICY.quota,
+    default=_DEFAULT_POLICY.quota,
     metavar="SIZE",
     help="Refuse puts while state.db holds more than this, for example 10GiB.  [default: no quota]",
 )
@@ -331,7 +318,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     help="Log each request that takes longer than this; 0: log none.",
 )
-@_limits
+@_limit_options
 @click.option(
     "--log-format",
     type=click.Choice(["text", "json"]),
@@ -348,7 +335,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 )
 @click.version_option(__version__, prog_name="dkv")
 @click.pass_context
-def dkv(ctx: click.Context, /, **given: Any) -> None:
+def dkv(ctx: click.Context, /, **params: Any) -> None:
     """Run a node of a dkv cluster.
 
     Without any option, dkv shows three ways to begin.
@@ -358,39 +345,46 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     then the file.
     """
     if ctx.invoked_subcommand is not None:
-        _refuse_options_of_a_node(ctx, given)
+        _reject_node_options(ctx, params)
         return
-    if all(ctx.get_parameter_source(name) is _DEFAULT for name in given):
-        click.echo(WAYS, nl=False)
+    if all(ctx.get_parameter_source(name) is _DEFAULT for name in params):
+        click.echo(_GETTING_STARTED, nl=False)
         return
     from dkv_actors.process.crash_dump import ActorCrashError
-    from dkv_actors.process.join_client import Joiner
+    from dkv_actors.process.join_client import NetworkJoinClient
     from dkv_actors.process.logger import configure_logging
-    from dkv_actors.process.node import Node  # here, because only a node needs most of dkv
+    from dkv_actors.process.node import Node
 
-    resolve_exclusive_options(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     resolve_exclusive_options(
-        given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
+        params, ctx.get_parameter_source, ("insecure",), ("certs", *CERTIFICATE_OPTIONS)
+    )
+    resolve_exclusive_options(
+        params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
     )
     if (
         ctx.get_parameter_source("value_bytes_max") is _DEFAULT
-        and not _limits_of(given).fits_largest_put
+        and not build_limits(params).fits_largest_put
     ):
-        given["value_bytes_max"] = 1 * MIB  # the default of 0.3, whose options must stay valid
-    settings = _settings(given, _typed(ctx))
-    etcd = _etcd(given, _typed(ctx), settings)
-    for name, value in given.items():  # for a start by `exec`: the file may have been a pipe
+        # Fall back to the earlier, smaller default, so that existing configurations stay valid.
+        params["value_bytes_max"] = 1 * MIB
+    settings = build_settings(params, explicit_options(ctx))
+    etcd = build_etcd_spec(params, explicit_options(ctx), settings)
+    # The node may restart itself with exec. Export the env file's values, because the file could
+    # be a pipe, which cannot be read twice.
+    for name, value in params.items():
         if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
             os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
     restore_default_signals()
-    log_handler = configure_logging(settings.name, given["log_level"], given["log_format"])
+    log_handler = configure_logging(settings.name, params["log_level"], params["log_format"])
     try:
-        Node(settings, log_handler, etcd).run(Joiner(settings) if settings.contacts else None)
+        Node(settings, log_handler, etcd).run(
+            NetworkJoinClient(settings) if settings.contacts else None
+        )
     except (DkvError, ActorCrashError) as error:
-        _end(error, given["log_format"])
+        _exit_with_error(error, params["log_format"])
 
 
-for deferred in (
+for subcommand in (
     LazyCommand("inspect", "Show what is in a data directory.", "dkv_cli.node.inspect"),
     LazyCommand(
         "local", "Run three secured nodes on this machine, to try dkv.", "dkv_cli.node.local"
@@ -406,16 +400,12 @@ for deferred in (
         "dkv_cli.node.restore",
     ),
 ):
-    dkv.add_command(deferred)
+    dkv.add_command(subcommand)
 
 
-_DEFAULT = click.core.ParameterSource.DEFAULT
-_FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
-
-
-def _refuse_options_of_a_node(ctx: click.Context, given: dict[str, Any]) -> None:
-    """Raise `UsageError` if a node's option stands before a command, which would ignore it."""
-    for name in given:
+def _reject_node_options(ctx: click.Context, params: dict[str, Any]) -> None:
+    """Raise `UsageError` if a node option precedes a subcommand, which would ignore it."""
+    for name in params:
         if ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             option = f"--{name.replace('_', '-')}"
             command = ctx.invoked_subcommand
@@ -425,130 +415,10 @@ def _refuse_options_of_a_node(ctx: click.Context, given: dict[str, Any]) -> None
             )
 
 
-# -- from options to settings --------------------------------------------------------------------
-def _typed(ctx: click.Context) -> set[str]:
-    """The options that were typed. They win over variables that contradict them."""
-    typed = click.core.ParameterSource.COMMANDLINE
-    return {name for name in ctx.params if ctx.get_parameter_source(name) is typed}
-
-
-def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
-    name = check_name(given["name"], "--name")
-    listen = {
-        which: parse_address(
-            given[f"listen_{which}_address"], f"--listen-{which}-address", needs_host=False
-        )
-        for which in ("peer", "client")
-    }
-    timing = Timing(
-        heartbeat_us=given["heartbeat_interval_ms"] * MS,
-        election_us_min=given["election_timeout_ms"] * MS,
-        election_us_max=2 * given["election_timeout_ms"] * MS,
-        step_down_us=given["step_down_timeout_ms"] * MS,
-    )
-    retention = _retention(given["log_keep_entries"], given["log_keep_mib"])
-    places = _places(given, typed, listen["peer"], listen["client"])
-    return Settings(
-        name=name,
-        data_dir=given["data_dir"] or Path(f"{name}.dkv"),
-        listen_peer=listen["peer"],
-        listen_client=listen["client"],
-        **places,
-        token=given["initial_cluster_token"],
-        files=_files(given),
-        limits=_limits_of(given),
-        raft=RaftSettings(
-            timing,
-            None if given["log_keep_all"] else retention,
-            max_feature_level=given["feature_level_max"],
-            bootstraps_alone=not places["joining"] and set(places["members"]) <= {name},
-        ),
-        policy=RetentionPolicy(
-            given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]
-        ),
-        slow_request_us=given["slow_request_ms"] * MS,
-        metrics=_metrics(given["metrics_address"]),
-    )
-
-
-def _limits_of(given: dict[str, Any]) -> ClusterLimits:
-    return ClusterLimits(*(given[field] for field in ClusterLimits._fields))
-
-
-def _etcd(given: dict[str, Any], typed: set[str], settings: Settings) -> "ChildSpec | None":
-    if given["listen_etcd"].strip():
-        from dkv_cli.node.etcd_options import etcd_plan
-
-        return etcd_plan(given, settings)
-    for name in sorted(typed):
-        if "etcd" in name and "listen_etcd" not in typed:
-            raise Misconfigured(f"--{name.replace('_', '-')} needs --listen-etcd HOST:PORT")
-    return None
-
-
-def _metrics(text: str) -> Address | None:
-    text = text.strip()
-    return parse_address(text, "--metrics-address", needs_host=False) if text else None
-
-
-def _retention(entries: int, mib: int) -> LogRetention:
-    """How much log is kept. A short log also has a short tail, and is cut in small steps."""
-    tail = min(RETENTION.tail, entries // 2)
-    step = min(RETENTION.step, max(entries // 8, 1))
-    return LogRetention(tail, entries, step, mib * MIB)
-
-
-def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Address) -> Any:
-    """The fields of `Settings` that say where the nodes are, and whether this one may found.
-    `peer` and `client` are where it listens."""
-    name = given["name"]
-    pattern = given["host"].strip()
-    members, clients = nodes_of(given["initial_cluster"], pattern, peer.port, client.port)
-    listed = split_addresses(given["join"], "--join")
-    asked = tuple(parse_address(a, "--join") for a in listed if a.strip())
-    if "join" in typed and "initial_cluster" not in typed:
-        members = {n: address for n, address in members.items() if n == name}
-    is_newcomer = bool(members) and name not in members
-    if name not in members and (pattern or (is_newcomer and not asked)):
-        host = pattern or ("" if peer.host in WILDCARD_HOSTS else peer.host)
-        own = nodes_of(name, host, peer.port, client.port)
-        members = members | own.peers
-        clients = clients | own.clients
-    if given["advertise_nodes"].strip():
-        clients |= parse_members(given["advertise_nodes"], "--advertise-nodes")
-    others = [clients.get(n, Address(a.host, client.port)) for n, a in members.items() if n != name]
-    return {
-        "members": members,
-        "advertised": clients,
-        "contacts": asked or tuple(dict.fromkeys(others)),
-        "joining": is_newcomer or bool(asked) or given["initial_cluster_state"] == "existing",
-    }
-
-
-def _files(given: dict[str, Any]) -> CertificateFiles | None:
-    if given["insecure"]:
-        return None
-    directory = given["certs"]
-    missing = [f"--{name.replace('_', '-')}" for name in _FILES if given[name] is None]
-    if missing and directory is None:
-        what = "--certs" if len(missing) == len(_FILES) else ", ".join(missing)
-        raise CertificateError(
-            f"{what} missing: a node needs certificates to start. Make them with "
-            "`dkvctl certs`, or give --insecure to run without any security"
-        )
-    name = given["name"]
-    return CertificateFiles(
-        *(given[option] or directory / file.format(name=name) for option, file in _FILES.items())
-    )
-
-
-# -- the end of a run ----------------------------------------------------------------------------
-def _end(error: "DkvError | ActorCrashError", log_format: str = "text") -> None:
-    """Print why the run failed, and end the process without waiting for the node's threads.
-
-    With `--log-format json` the sentence is a line of the log, for programs that read it."""
-    is_refusal = isinstance(error, DkvError)
-    code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_refusal else 1
+def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "text") -> None:
+    """Report the error in the log format, and exit without waiting for the node's threads."""
+    is_expected = isinstance(error, DkvError)
+    code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_expected else 1
     sys.stdout.flush()
     if log_format == "json":
         from dkv_actors.process.logger import log_event
@@ -561,6 +431,7 @@ def _end(error: "DkvError | ActorCrashError", log_format: str = "text") -> None:
 
 
 def main() -> None:
+    """Run `dkv` and exit the process."""
     run(_run)
 
 
@@ -568,7 +439,7 @@ def _run() -> None:
     try:
         dkv(prog_name="dkv")
     except DkvError as error:
-        _end(error)
+        _exit_with_error(error)
 
 
 if __name__ == "__main__":

@@ -1,31 +1,26 @@
-"""`dkv recover`: save the data from the directories that are left when a majority is lost for good.
+"""`dkv recover`: salvage the data of the surviving nodes after a permanent loss of quorum.
 
-Owns: the options, the comparison in words, which directory is chosen, and what the user does next.
-It never changes a byte in the given directories. If one of them is damaged, it does not choose
-between them, because the damaged one may have held most.
+The surviving data directories are never modified. See `dkv_actors.storage.quorum_loss`.
 """
 
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
 
 import click
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.errors import FatalError, Misconfigured
 from dkv.formatting.text import format_count
-from dkv.host.output_files import is_stdout, open_output
+from dkv.host.output_files import is_stdout
 from dkv_actors.storage.data_dir import check_no_node_files
 from dkv_actors.storage.quorum_loss import (
     Loss,
     Survivor,
     compute_loss,
-    most_up_to_date,
-    replay_directory,
-    save,
 )
-from dkv_cli.node.inspect import copy_of
-from dkv_cli.node.restore import cluster_options, draw_salt, make_member, restore_options
+from dkv_actors.storage.restore_file import generate_salt
+from dkv_actors.storage.survivors import back_up_directory, compare_directories
+from dkv_cli.node.restore import cluster_options, parse_restore_options, restore_member
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
 
@@ -41,7 +36,7 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
 @click.option("--save", "file", type=FILE, help="Write the data to this file, as a backup.")
 @click.option(
     "--make",
-    "made",
+    "new_directory",
     type=DIRECTORY,
     help="Make the data directory of a new cluster's first node here. Needs --name and "
     "--initial-cluster.",
@@ -51,8 +46,8 @@ def recover(
     directories: tuple[Path, ...],
     source: Path | None,
     file: Path | None,
-    made: Path | None,
-    **given: Any,
+    new_directory: Path | None,
+    **params: Any,
 ) -> None:
     """Save the data of a cluster whose majority is lost for good.
 
@@ -64,94 +59,80 @@ def recover(
     output). `dkv restore FILE` then makes the nodes of a new cluster. --make NEWDIR makes the first
     of these nodes at once.
     """
-    if made and not (given["name"] and given["initial_cluster"]):
+    if new_directory and not (params["name"] and params["initial_cluster"]):
         raise Misconfigured("--make needs --name and --initial-cluster, for the new node")
-    seed = restore_options(given).seed(draw_salt()) if made else None
+    seed = parse_restore_options(params).seed(generate_salt()) if new_directory else None
     if seed and len(seed.names) > 1 and file is None:
         raise Misconfigured(
             "the other members will be made from the same backup: add --save FILE, or name only "
             "one member in --initial-cluster"
         )
-    if made and file and is_stdout(file):
+    if new_directory and file and is_stdout(file):
         raise Misconfigured("--make reads the backup again: --save it in a file, not in a pipe")
     click.get_current_context().with_resource(reserve_stdout_for(file))
-    _check_places(file, made)
-    chosen = _choose(directories, source, strict=bool(made or file))
-    with tempfile.TemporaryDirectory(prefix="dkv-recover-") as room:
-        backup = file or Path(room) / "backup.dkv"
-        if made or file:
-            _save(chosen, backup)
-        if made and seed:
+    _check_outputs(file, new_directory)
+    source_directory = _choose_directory(directories, source, strict=bool(new_directory or file))
+    with tempfile.TemporaryDirectory(prefix="dkv-recover-") as temp_directory:
+        backup = file or Path(temp_directory) / "backup.dkv"
+        if new_directory or file:
+            _save(source_directory, backup)
+        if new_directory and seed:
             click.echo()
-            make_member(backup, made, given["name"], seed)
-            others = ", ".join(name for name in seed.names if name != given["name"])
+            restore_member(backup, new_directory, params["name"], seed)
+            others = ", ".join(name for name in seed.names if name != params["name"])
             if others:
                 salt = seed.salt.hex()
                 click.echo(f"\nFor {others}: dkv restore {file} with --salt {salt}")
 
 
-def _check_places(file: Path | None, made: Path | None) -> None:
-    """Raise `Misconfigured` if something is there already."""
-    for path in (file, made):
+def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
+    """Raise `Misconfigured` if the output file or data directory already exists."""
+    for path in (file, new_directory):
         if path is not None and path.is_file():
             raise Misconfigured(
                 f"{path} exists: give another name, or move it away. If this command has written "
                 f"it before it was interrupted, continue with `dkv restore {path}`"
             )
-    if made is not None:
-        check_no_node_files(made)
+    if new_directory is not None:
+        check_no_node_files(new_directory)
 
 
 def _save(directory: Path, file: Path) -> None:
-    with (
-        copy_of(directory) as copy,
-        open_output(file) as growing,
-        replay_directory(copy) as (it, state),
-    ):
-        save(state, growing, time.time_ns() // 1_000_000, it.unconfirmed)
-    click.echo(f"\nTaken: {directory}, {format_count(it.keys, 'key')}, revision {it.revision}.")
-    if it.unconfirmed_entries:
+    survivor = back_up_directory(directory, file)
+    keys = format_count(survivor.keys, "key")
+    click.echo(f"\nTaken: {directory}, {keys}, revision {survivor.revision}.")
+    if survivor.unconfirmed_entries:
         click.echo(
-            f"This includes {format_count(it.unconfirmed_entries, 'entry', 'entries')} at the end of its log, which "
-            "may or may not have been committed."
+            f"This includes {_format_entries(survivor.unconfirmed_entries)} "
+            "at the end of its log, which may or may not have been committed."
         )
 
 
-# -- which one -----------------------------------------------------------------------------------
-def _choose(directories: tuple[Path, ...], source: Path | None, *, strict: bool) -> Path:
-    """Print a comparison of the directories, and return the one to use.
+def _choose_directory(directories: tuple[Path, ...], source: Path | None, *, strict: bool) -> Path:
+    """Print a comparison of the directories, and return the one to recover from.
 
-    `strict`: its data will be saved. Then an unusable directory is an error, unless the user has
-    chosen another one."""
+    An unusable directory may have held the newest data. If `strict` is set, such a directory is
+    therefore an error unless the user has chosen `source` explicitly.
+    """
     if source is not None and source not in directories:
         raise Misconfigured(f"--from {source}: it must be one of the DIR that are compared")
-    intact: dict[Path, Survivor] = {}
-    unusable: dict[Path, FatalError] = {}
-    for directory in directories:
-        try:
-            with copy_of(directory) as copy, replay_directory(copy) as (survivor, _state):
-                intact[directory] = survivor
-        except FatalError as fault:
-            if fault.exit_code is ExitCode.LOCKED:
-                raise
-            unusable[directory] = fault
-    best = list(intact)[most_up_to_date(list(intact.values()))] if intact else None
+    intact, unusable, best = compare_directories(directories)
     for directory in directories:
         click.echo(f"{directory}")
         if directory in intact and best is not None:
-            _describe(intact[directory], compute_loss(intact[directory], intact[best]))
+            _print_survivor(intact[directory], compute_loss(intact[directory], intact[best]))
         else:
             click.echo(f"  cannot be used: {unusable[directory]}")
-    chosen = source or best
-    if chosen is None or chosen in unusable:
-        raise _refused(unusable, chosen or directories[0])
+    source_directory = source or best
+    if source_directory is None or source_directory in unusable:
+        raise _unusable_error(unusable, source_directory or directories[0])
     click.echo(f"\nThe newest data: {best}")
     if strict and unusable and source is None:
-        raise _refused(unusable, next(iter(unusable)))
-    return chosen
+        raise _unusable_error(unusable, next(iter(unusable)))
+    return source_directory
 
 
-def _refused(unusable: dict[Path, FatalError], directory: Path) -> FatalError:
+def _unusable_error(unusable: dict[Path, FatalError], directory: Path) -> FatalError:
     return FatalError(
         unusable[directory].exit_code,
         f"{directory} cannot be used: {unusable[directory]}. It may have held the newest data. To "
@@ -159,38 +140,42 @@ def _refused(unusable: dict[Path, FatalError], directory: Path) -> FatalError:
     )
 
 
-def _describe(survivor: Survivor, lost: Loss) -> None:
-    hard = survivor.hard_state
+def _print_survivor(survivor: Survivor, loss: Loss) -> None:
+    hard_state = survivor.hard_state
     last = survivor.last
-    facts = {
-        "node": hard.name,
-        "disk id": f"{hard.disk_id:016x}",
-        "term": hard.term,
-        "log base": hard.base.index,
+    fields = {
+        "node": hard_state.name,
+        "disk id": f"{hard_state.disk_id:016x}",
+        "term": hard_state.term,
+        "log base": hard_state.base.index,
         "last entry": f"index {last.index}, term {last.term}",
         "watermark": f"entry {survivor.watermark} was committed",
         "applied": survivor.applied,
-        "not known committed": f"{format_count(survivor.unconfirmed_entries, 'entry', 'entries')} at the end",
+        "not known committed": f"{_format_entries(survivor.unconfirmed_entries)} at the end",
         "revision": survivor.revision,
         "keys": survivor.keys,
-        "would lose": words_of(lost),
+        "would lose": describe_loss(loss),
     }
-    width = max(map(len, facts))
-    for name, value in facts.items():
+    width = max(map(len, fields))
+    for name, value in fields.items():
         click.echo(f"  {name:<{width}}  {value}")
 
 
-def words_of(lost: Loss) -> str:
-    """What is lost by using this directory instead of the one with the newest data."""
-    if not lost.entries:
+def describe_loss(loss: Loss) -> str:
+    """Describe what is lost by using a directory other than the most up-to-date one."""
+    if not loss.entries:
         return "nothing that another directory here holds"
     message = (
-        f"{format_count(lost.entries, 'entry', 'entries')} after entry {lost.common_index}, "
-        f"{format_count(lost.revisions, 'revision')}"
+        f"{_format_entries(loss.entries)} after entry {loss.common_index}, "
+        f"{format_count(loss.revisions, 'revision')}"
     )
-    if lost.divergent_entries:
+    if loss.divergent_entries:
+        verb = "is" if loss.divergent_entries == 1 else "are"
         message += (
-            f"; {lost.divergent_entries} of its own entries {'is' if lost.divergent_entries == 1 else 'are'} "
-            "missing in the newest data"
+            f"; {loss.divergent_entries} of its own entries {verb} missing in the newest data"
         )
     return message
+
+
+def _format_entries(count: int) -> str:
+    return format_count(count, "entry", "entries")

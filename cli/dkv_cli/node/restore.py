@@ -1,49 +1,40 @@
-"""`dkv restore`: make the data directory of a new cluster's member from a backup.
+"""`dkv restore`: create the data directory of a new cluster's member from a backup."""
 
-Owns: the options, when --if-empty restores, and what the user is told to type for the other
-members.
-"""
-
-import secrets
-import select
-import shutil
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
-from functools import reduce
-from hashlib import blake2b
+from collections.abc import Callable, Mapping
+from datetime import datetime
 from pathlib import Path
-from random import SystemRandom
-from tempfile import TemporaryFile
 from types import MappingProxyType
-from typing import IO, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
-from dkv.backup.file_format import BackupReader, verify_backup
 from dkv.errors import Misconfigured
 from dkv.formatting.text import format_count
 from dkv.host.clock import now_ms
-from dkv.host.files import inherited_descriptor, input_name, open_input
+from dkv.host.files import input_name
 from dkv.ids import ClusterSeed, check_name
 from dkv.kv.access_summary import access_summary
 from dkv.kv.revision_gaps import clock_revision
-from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
+from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.trust_file import load_trust
-from dkv_actors.storage.restore import clear_if_unused
-from dkv_actors.storage.restore import restore as make_directory
+from dkv_actors.storage.restore_file import (
+    SALT_BYTES,
+    describe_missed_deadline,
+    find_skip_reason,
+    generate_salt,
+    restore_from_file,
+    wait_for_input,
+)
 from dkv_cli.exclusive_options import resolve_exclusive_options
-from dkv_cli.node.addresses import nodes_of
+from dkv_cli.node.addresses import parse_initial_cluster
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
-
-SALT_BYTES = 16
 
 Command = Callable[..., None]
 
 
 def cluster_options(*, required: bool) -> Callable[[Command], Command]:
-    """The options that describe the new cluster, for `dkv restore` and `dkv recover`."""
+    """Return a decorator that adds the options describing the new cluster."""
     options = (
         click.option(
             "--name",
@@ -93,7 +84,13 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             help="The new cluster will run without certificates.",
         ),
     )
-    return lambda command: reduce(lambda made, option: option(made), reversed(options), command)
+
+    def decorate(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
 
 
 class RestoreOptions(NamedTuple):
@@ -108,9 +105,15 @@ class RestoreOptions(NamedTuple):
     insecure: bool | None
 
     def initial_members(self) -> tuple[str, ...]:
-        return tuple(nodes_of(self.initial_cluster, self.host.strip()).peers)
+        """Return the member names in --initial-cluster."""
+        return tuple(parse_initial_cluster(self.initial_cluster, self.host.strip()).peers)
 
     def seed(self, salt: bytes) -> ClusterSeed:
+        """Build the new cluster's identity. `salt` distinguishes it from other restores.
+
+        Raises:
+            Misconfigured: The options are incomplete or inconsistent.
+        """
         trust = self.peer_trusted_ca_file or (self.certs and self.certs / "trust")
         if trust is None and not self.insecure:
             raise Misconfigured("give --certs; or --insecure, without certificates")
@@ -124,12 +127,11 @@ class RestoreOptions(NamedTuple):
         return ClusterSeed(authority, self.initial_cluster_token, initial_members, salt)
 
 
-def restore_options(given: dict[str, Any]) -> RestoreOptions:
-    """The options as typed. Of --insecure and the certificates, which exclude each other, the one
-    that was said more explicitly counts."""
-    source_of = click.get_current_context().get_parameter_source
-    resolve_exclusive_options(given, source_of, ("insecure",), ("certs", "peer_trusted_ca_file"))
-    return RestoreOptions(**given)
+def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
+    """Convert the parameters, resolving a conflict between --insecure and the certificates."""
+    get_source = click.get_current_context().get_parameter_source
+    resolve_exclusive_options(params, get_source, ("insecure",), ("certs", "peer_trusted_ca_file"))
+    return RestoreOptions(**params)
 
 
 @click.command()
@@ -179,7 +181,7 @@ def restore(
     salt: str | None,
     if_empty: bool,
     until: datetime | None,
-    **given: Any,
+    **params: Any,
 ) -> None:
     """Make the data directory of a new cluster's member from the backup FILE.
 
@@ -192,9 +194,9 @@ def restore(
     members' clocks first. Leases get their full TTL; sessions are not kept. The new cluster never
     talks to members of the old one. If the command is interrupted, run it again.
     """
-    sizes = {limit: given.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
-    raised = {limit: size for limit, size in sizes.items() if size is not None}
-    options = restore_options(given)
+    sizes = {limit: params.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
+    limit_overrides = {limit: size for limit, size in sizes.items() if size is not None}
+    options = parse_restore_options(params)
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
     if if_empty != (until is not None):
@@ -205,98 +207,50 @@ def restore(
     if until is not None:
         if salt is not None:
             raise Misconfigured("--until excludes --salt: give one or the other")
-        if why := _why_not(options, directory, until):
-            click.echo(f"nothing is restored: {why}")
+        if reason := find_skip_reason(name, options.initial_members(), directory, until):
+            click.echo(f"nothing is restored: {reason}")
             return
         seed = options.seed(b"")
         click.echo(f"{name} has no data: waiting for the backup from {input_name(file)}")
-        if _begins_before(file, until):
-            make_member(file, directory, name, seed, until, raised)
+        if wait_for_input(file, until):
+            restore_member(file, directory, name, seed, until, limit_overrides)
         else:
-            click.echo(f"nothing is restored: {_too_late(name, until)}")
+            click.echo(f"nothing is restored: {describe_missed_deadline(name, until)}")
         return
-    seed = options.seed(draw_salt() if salt is None else _read_salt(salt))
-    make_member(file, directory, name, seed, raised=raised)
+    seed = options.seed(generate_salt() if salt is None else _parse_salt(salt))
+    restore_member(file, directory, name, seed, limit_overrides=limit_overrides)
     others = [other for other in seed.names if other != name]
     if others and salt is None:
         click.echo(f"\nFor {', '.join(others)}: the same with --salt {seed.salt.hex()}")
 
 
-def _why_not(options: RestoreOptions, directory: Path, until: datetime) -> str:
-    """Why --if-empty has nothing to do; empty if it must restore.
-
-    An empty directory does not tell a new cluster from a lost disk. So a person permits the restore
-    for a short time, and a command that stays in a pod's template becomes harmless by itself."""
-    if check_name(options.name, "--name") not in options.initial_members():
-        return f"{options.name} is no founder, and gets its data from the cluster"
-    if not clear_if_unused(directory):
-        return f"{directory} has a node's data"
-    left = until - datetime.now(UTC)
-    if left > timedelta(hours=MAX_RESTORE_AHEAD_HOURS):
-        raise Misconfigured(
-            f"--until is more than {MAX_RESTORE_AHEAD_HOURS} hours ahead: choose an earlier time, "
-            "or check this machine's clock"
-        )
-    return "" if left > timedelta(0) else _too_late(options.name, until)
-
-
-def _too_late(name: str, until: datetime) -> str:
-    return (
-        f"--until {until.isoformat()} has passed. If the cluster still serves, type `dkvctl member "
-        f"replace {name}`. To restore all founders, empty their directories and give a new time"
-    )
-
-
-def _begins_before(file: Path, until: datetime) -> bool:
-    """Wait until a stream such as standard input has its first byte or ends, at most till then."""
-    number = inherited_descriptor(file, 0)
-    if number is None:
-        return True
-    waiting = select.poll()
-    waiting.register(number, select.POLLIN)
-    return bool(waiting.poll(max((until - datetime.now(UTC)).total_seconds(), 0) * 1_000))
-
-
-def make_member(
+def restore_member(
     file: Path,
     directory: Path,
     name: str,
     seed: ClusterSeed,
     until: datetime | None = None,
-    raised: Mapping[str, int] = MappingProxyType({}),
+    limit_overrides: Mapping[str, int] = MappingProxyType({}),
 ) -> None:
-    """Verify the backup, make the directory, and print what was made. Repeating it is safe.
-
-    With `until`, the salt follows from that time and the backup. So founders agree on it without
-    talking, and every other restore makes another cluster. `raised` has the limits that replace
-    those of the backup."""
-    with _twice(file) as stream:
-        start = stream.tell()
-        contents = verify_backup(BackupReader(stream, input_name(file)))
-        limits = _raise(contents.header.limits, raised)
-        contents = contents._replace(header=contents.header._replace(limits=limits))
-        if until is not None:
-            source = b"%d " % until.timestamp() + contents.digest
-            seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
-        stream.seek(start)
-        parts = BackupReader(stream, input_name(file)).versions()
-        made = make_directory(directory, name, seed, contents, parts, SystemRandom())
-    message = "" if made else " (made before; nothing was changed)"
-    keys = format_count(contents.keys, "key")
-    click.echo(f"{directory}: {name}, {keys}, revision {contents.header.revision}{message}")
-    if contents.orphans:
-        keys = format_count(len(contents.orphans), "key")
+    """Call `restore_from_file` and print a summary."""
+    summary, seed, is_new = restore_from_file(file, directory, name, seed, until, limit_overrides)
+    limits = summary.header.limits
+    message = "" if is_new else " (made before; nothing was changed)"
+    keys = format_count(summary.keys, "key")
+    click.echo(f"{directory}: {name}, {keys}, revision {summary.header.revision}{message}")
+    if summary.orphans:
+        keys = format_count(len(summary.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
-    summary = access_summary(contents.header.access)
-    grants = format_count(summary["grants"], "grant")
-    revoked = format_count(summary["revocations"], "revocation")
-    click.echo(f"access      {grants}, {revoked}; repeat what was revoked after the backup")
+    access = access_summary(summary.header.access)
+    grants = format_count(access["grants"], "grant")
+    revocations = format_count(access["revocations"], "revocation")
+    click.echo(f"access      {grants}, {revocations}; repeat what was revoked after the backup")
     click.echo(
         f"limits      --value-bytes-max {limits.value_bytes_max} "
         f"--request-bytes-max {limits.request_bytes_max}"
     )
     click.echo("revisions   jump ahead at the first start, by the leader's clock")
-    if clock_revision(contents.header.revision, now_ms()) is None:
+    if clock_revision(summary.header.revision, now_ms()) is None:
         print_note(
             "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "
             "fencing tokens will exceed the backup's, but maybe not those of other restores. Check "
@@ -305,40 +259,7 @@ def make_member(
     click.echo(f"salt        {seed.salt.hex()}")
 
 
-def _raise(saved: ClusterLimits, raised: Mapping[str, int]) -> ClusterLimits:
-    """The limits of the new cluster. Raises `Misconfigured` if one would fall, or they do not fit
-    together."""
-    for limit, size in raised.items():
-        if size < getattr(saved, limit):
-            raise Misconfigured(
-                f"--{limit.replace('_', '-')} is {size}, but the backup has "
-                f"{getattr(saved, limit)}: a restore only raises limits. Give that much or more"
-            )
-    limits = saved._replace(**raised)
-    if raised:
-        check_limits(limits, Timing())
-    return limits
-
-
-@contextmanager
-def _twice(file: Path) -> Iterator[IO[bytes]]:
-    """A stream that can be read twice, because a backup is verified before anything is made of it.
-    What comes through a pipe is copied to a temporary file."""
-    with open_input(file) as stream:
-        if stream.seekable():
-            yield stream
-            return
-        with TemporaryFile(prefix="dkv-restore-") as copy:
-            shutil.copyfileobj(stream, copy)
-            copy.seek(0)
-            yield copy
-
-
-def draw_salt() -> bytes:
-    return secrets.token_bytes(SALT_BYTES)
-
-
-def _read_salt(text: str) -> bytes:
+def _parse_salt(text: str) -> bytes:
     try:
         salt = bytes.fromhex(text)
     except ValueError:

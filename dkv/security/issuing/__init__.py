@@ -1,12 +1,11 @@
-"""Makes and renews keys and certificates: `dkvctl certs`. `dkv.security` reads and checks them.
+"""Create and renew certificates and keys. Nothing in this package contacts a cluster.
 
-command         the options, and what is printed
-revoke_command  `certs revoke` and `certs prune`, the only ones that talk to the cluster
-revocations     sending revocations, and comparing the cluster's with the folder's
-folder          which files a cluster needs; completes and renews them
-x509_files      the X.509 files of the etcd port
-revoked_file    the folder's list of what is revoked
-kubernetes      which files go into which Secret
-authority       the authority's key, which signs certificates
-writing         new keys, and the files of keys and certificates
+Modules:
+    authority: The certificate authority (CA).
+    directory: The CA's directory of certificates and keys.
+    x509_files: X.509 certificates for the etcd-compatible port.
+    provisioning: Issues and renews both kinds of certificates together.
+    revocation_file: The CA's record of revocations.
+    kubernetes: Renders certificates and keys as Kubernetes Secrets.
+    writing: Generates keys and writes files atomically.
 """

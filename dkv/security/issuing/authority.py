@@ -1,6 +1,6 @@
-"""The authority: the key that signs all certificates of a cluster, and for how long.
+"""The certificate authority (CA), which signs all certificates of a cluster.
 
-Its secret key is needed to make certificates, but not to run a node. Keep it away from the nodes.
+Nodes do not need the CA's secret key, so it should not be stored on them.
 """
 
 from hashlib import blake2b
@@ -16,29 +16,34 @@ from dkv.security.issuing.writing import write_secret
 from dkv.security.secrets import read_secret
 from dkv.security.trust_file import AUTHORITY_PREFIX, Trust
 
-_KIND = "authority"
-BACKDATE_S = 3_600  # certificates are valid from an hour ago, because clocks differ
-AUTHORITY_DAYS = 3_650  # for how long a new authority is valid
-CERTIFICATE_DAYS = 365  # and a new certificate
+_KEY_KIND = "authority"
+BACKDATE_S = 3_600  # Validity starts this long before the time of issue, to tolerate clock skew.
+AUTHORITY_DAYS = 3_650  # The default lifetime of a CA, and the maximum lifetime of a certificate.
+CERTIFICATE_DAYS = 365  # The default lifetime of a certificate.
 DAY_S = 86_400
 
 
 class Authority:
-    """`seed` is the secret Ed25519 key, 32 bytes."""
+    """A CA's signing key.
+
+    Args:
+        seed: The secret Ed25519 key, 32 bytes.
+    """
 
     def __init__(self, seed: bytes) -> None:
         self._key = SigningKey(seed)
 
     @property
     def public(self) -> bytes:
+        """The public Ed25519 key."""
         return bytes(self._key.verify_key)
 
     def derive(self, purpose: bytes) -> bytes:
-        """Return a secret of 32 bytes for a purpose of at most 16. It tells nothing of the key."""
+        """Derive an independent 32-byte secret for `purpose`, a label of at most 16 bytes."""
         return blake2b(key=bytes(self._key), person=purpose, digest_size=32).digest()
 
     def create_trust(self, now_s: int, days: int) -> Trust:
-        """Return a trust file that names this authority and no server certificate yet."""
+        """Self-sign a trust file that is valid for `days` and has no server certificates yet."""
         not_before = now_s - BACKDATE_S
         not_after = now_s + days * DAY_S
         body = pack([1, self.public, not_before, not_after])
@@ -48,25 +53,44 @@ class Authority:
     def certify(
         self, name: str, curve_key: bytes, role: str, now_ms: int, days: int
     ) -> Certificate:
-        """Sign a certificate for a public Curve key (32 bytes). It is valid for `days` from now.
-        Raises `CertificateError` for an unknown role."""
+        """Issue a certificate.
+
+        Args:
+            name: The name of the node or client.
+            curve_key: The subject's public key, 32 bytes.
+            role: One of `ROLES`.
+            now_ms: The current Unix time, which becomes the serial.
+            days: The lifetime.
+
+        Raises:
+            Misconfigured: The name or role is invalid.
+        """
         check_name(name)
         if role not in ROLES:
             raise CertificateError(f"{role!r} is not a role; the roles are {', '.join(ROLES)}")
         now_s = now_ms // 1000
-        times = (now_s - BACKDATE_S, now_s + days * DAY_S)
-        body = pack([1, name, curve_key, role, *times, now_ms])
+        not_before = now_s - BACKDATE_S
+        not_after = now_s + days * DAY_S
+        body = pack([1, name, curve_key, role, not_before, not_after, now_ms])
         blob = self._key.sign(SIGNATURE_PREFIX + body).signature + body
         return decode_certificate(blob, self.public, name)
 
 
 def create_authority(path: Path, passphrase: str | None) -> Authority:
-    """Make a new authority, and write its key to a new file at `path`."""
+    """Generate a CA and write its key to `path`, encrypted if there is a passphrase.
+
+    Raises:
+        CertificateError: The file exists or cannot be written.
+    """
     seed = bytes(SigningKey.generate())
-    write_secret(path, _KIND, seed, passphrase)
+    write_secret(path, _KEY_KIND, seed, passphrase)
     return Authority(seed)
 
 
 def load_authority(path: Path, passphrase: str | None) -> Authority:
-    """Read the authority's key from its file. Raises `CertificateError`."""
-    return Authority(read_secret(path, _KIND, passphrase))
+    """Load a CA from its key file.
+
+    Raises:
+        CertificateError: The file is invalid, or the passphrase is wrong.
+    """
+    return Authority(read_secret(path, _KEY_KIND, passphrase))

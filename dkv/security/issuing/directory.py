@@ -1,18 +1,17 @@
-"""Create, complete and renew the certificates and keys in a folder.
+"""The directory in which a certificate authority (CA) keeps certificates and keys.
 
-    authority.key   secret: signs certificates; keep it away from the nodes
-    trust           public: every node and client needs it
-    server.*        the pair that all nodes show to clients
-    NAME.key        secret, NAME.cert public: the pair of a node or a client
-    revoked         public: what `dkvctl certs revoke` has revoked, one line each
+    authority.key            The CA's secret key.
+    trust                    The CA's public key and the server certificates.
+    server.cert, server.key  The credentials that all nodes present to clients.
+    NAME.cert, NAME.key      The credentials of a node or client.
+    revoked                  The revocations made with `dkvctl certs revoke`.
 
-What is missing is decided from the files alone. Each step writes last the file that shows that it
-is done (`trust` after authority.key, NAME.cert after NAME.key), and every step may be repeated. So
-the next run completes one that was interrupted.
+The files are the only state. Every step is idempotent and writes the file that marks its
+completion last: `trust` after authority.key, and NAME.cert after NAME.key. An interrupted run is
+therefore completed by the next run.
 
-A key is never overwritten. A certificate that expires is renewed for the same key, so the owner of
-the key only needs the new certificate. A revoked key is never certified again: its pair is renamed,
-and a new one is made.
+Keys are never overwritten. A renewal keeps the key, so only the new certificate has to be
+distributed. A revoked key is never certified again: it is renamed and a new key is generated.
 """
 
 import fcntl
@@ -48,32 +47,44 @@ from dkv.security.trust_file import Trust, load_trust
 
 SERVER = "server"
 ADMIN = "admin"
-_TRUST = "trust"
-_SERVERS_MAX = 2  # in the trust file: those of the present server key and of the previous one
+_TRUST_FILE = "trust"
+_MAX_TRUSTED_SERVER_KEYS = 2  # The current and the previous server key.
 
-Passphrase = Callable[[Path], str | None]
+GetPassphrase = Callable[[Path], str | None]
 
 
 class IssueResult(NamedTuple):
-    """A certificate, and in words what was done for it. `news` is "" if nothing had to be done."""
+    """The outcome of issuing or renewing a certificate.
+
+    Attributes:
+        certificate: The current certificate.
+        action: What was done, for display. Empty if nothing was changed.
+    """
 
     certificate: Certificate
-    news: str
+    action: str
 
 
 class CertificateDirectory:
-    """A context manager that locks the folder: another process that works on it waits."""
+    """A context manager for a CA's directory, which it locks against other processes.
+
+    The methods raise `CertificateError` if a file is missing, inconsistent or not writable.
+
+    Args:
+        path: The directory.
+        now_ms: The current Unix time.
+        get_passphrase: Returns the passphrase of an encrypted key file.
+        create: Whether to create the directory if it does not exist.
+    """
 
     def __init__(
-        self, path: Path, now_ms: int, passphrase: Passphrase, *, create: bool = False
+        self, path: Path, now_ms: int, get_passphrase: GetPassphrase, *, create: bool = False
     ) -> None:
-        """`passphrase` returns the passphrase of a locked key file. `create`: make the folder if it
-        does not exist."""
         self.path = path
         self._create = create
         self._now_ms = now_ms
         self.now_s = now_ms // 1_000
-        self._passphrase = passphrase
+        self._get_passphrase = get_passphrase
         self._authority: Authority | None = None
 
     def __enter__(self) -> "CertificateDirectory":
@@ -81,12 +92,12 @@ class CertificateDirectory:
             if self._create:
                 self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
             elif not self.path.exists():
-                raise CertificateError(self._no_authority())
-            self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
+                raise CertificateError(self._missing_authority_message())
+            self._lock_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
             raise CertificateError(f"{self.path} cannot be used: {error.strerror}") from error
-        with suppress(OSError):  # some network file systems have no locks
-            fcntl.flock(self._lock, fcntl.LOCK_EX)
+        with suppress(OSError):  # Some network file systems do not support locks.
+            fcntl.flock(self._lock_fd, fcntl.LOCK_EX)
         return self
 
     def __exit__(
@@ -95,56 +106,65 @@ class CertificateDirectory:
         _error: BaseException | None,
         _trace: TracebackType | None,
     ) -> None:
-        os.close(self._lock)
+        os.close(self._lock_fd)
 
-    # == the authority ===========================================================================
     def ensure_authority(
         self, days: int = AUTHORITY_DAYS, new_passphrase: Callable[[], str | None] = lambda: None
     ) -> str:
-        """Make, complete or renew the authority. Returns in words what was done, "" for nothing."""
+        """Create the CA's key and trust file if they are missing, or renew an expiring CA.
+
+        Args:
+            days: The lifetime of a new CA.
+            new_passphrase: Returns the passphrase for a new key, or None for no encryption.
+
+        Returns:
+            "made", "completed" (only the trust file was missing), "renewed", or "" if unchanged.
+        """
         trust = self._read_trust()
         if trust is None:
-            news = self._make_authority(new_passphrase)
+            action = self._ensure_authority_key(new_passphrase)
             trust = self.authority().create_trust(self.now_s, days)
-            self._write_trust(trust, (c for c in self._all(trust) if c.role == SERVER))
-            return news
-        if self._ends_soon(trust) and self._may_sign(trust, self.path / _TRUST):
-            renewed = self.authority().create_trust(self.now_s, _days(trust))
+            self._write_trust(
+                trust, (cert for cert in self._read_all_certificates(trust) if cert.role == SERVER)
+            )
+            return action
+        if self._expires_soon(trust) and self._can_renew(trust, self.path / _TRUST_FILE):
+            renewed = self.authority().create_trust(self.now_s, _lifetime_days(trust))
             self._write_trust(renewed, trust.server_certificates)
             return "renewed"
         return ""
 
-    def _make_authority(self, new_passphrase: Callable[[], str | None]) -> str:
-        """Make the authority's key, unless it exists. Returns in words what was done."""
+    def _ensure_authority_key(self, new_passphrase: Callable[[], str | None]) -> str:
+        """Generate the CA's key unless it exists, and return the action for display."""
         path = self.path / AUTHORITY_KEY_FILE
-        if path.exists() and not _is_damaged(path, "authority"):
+        if path.exists() and not _is_corrupt(path, "authority"):
             return "completed"
         if any(self.path.glob("*.cert")):
             raise CertificateError(
-                f"{self.path / _TRUST} is missing or damaged, and so is the authority's key. Bring "
+                f"{self.path / _TRUST_FILE} is missing or damaged, and so is the authority's key. Bring "
                 "one of them back (every node and client has a copy of `trust`); for a new cluster "
                 "take another folder"
             )
-        _set_aside(path)
+        _archive_corrupt_key(path)
         self._authority = create_authority(path, new_passphrase())
         return "made"
 
     def authority(self) -> Authority:
-        """Return the authority. Asks once for its passphrase, and raises `CertificateError`."""
+        """Return the CA, loading its key on first use."""
         if self._authority is None:
             path = self.path / AUTHORITY_KEY_FILE
             if not path.exists():
-                raise CertificateError(self._no_authority())
-            self._authority = load_authority(path, self._ask(path))
+                raise CertificateError(self._missing_authority_message())
+            self._authority = load_authority(path, self._passphrase_if_needed(path))
             trust = self._read_trust()
             if trust is not None and trust.authority != self._authority.public:
-                message = f"{self.path / _TRUST} belongs to another authority than {path}"
+                message = f"{self.path / _TRUST_FILE} belongs to another authority than {path}"
                 raise CertificateError(message)
         return self._authority
 
-    def _no_authority(self) -> str:
+    def _missing_authority_message(self) -> str:
         path = self.path / AUTHORITY_KEY_FILE
-        if (self.path / _TRUST).exists():
+        if (self.path / _TRUST_FILE).exists():
             return (
                 f"{path} does not exist, and certificates are signed with it: run this command "
                 "where it is, with --dir naming its folder"
@@ -154,7 +174,6 @@ class CertificateDirectory:
             f".local/certs) or, for a new cluster, make one: `dkvctl certs init --dir {self.path}`"
         )
 
-    # == pairs ===================================================================================
     def certify(
         self,
         name: str,
@@ -164,106 +183,121 @@ class CertificateDirectory:
         *,
         renew: bool = False,
     ) -> IssueResult:
-        """Make a key and its certificate, or complete the pair. A certificate that expires soon is
-        renewed; with `renew`, in any case. A revoked pair is replaced.
+        """Ensure that `name` has a valid certificate.
 
-        A certificate is valid for `days`. The default is a year, and for a renewed one the validity
-        of the old one. Raises `CertificateError`."""
+        Missing files are created, an expiring certificate is renewed, and a revoked key is
+        replaced.
+
+        Args:
+            name: The name of the node or client.
+            role: The certificate's role.
+            days: The lifetime. Defaults to that of the previous certificate, or else to a year.
+            new_passphrase: Returns the passphrase for a new key, or None for no encryption.
+            renew: Whether to renew even a certificate that does not expire soon.
+        """
         check_name(name)
-        old = self._certificate(name)
+        old = self._read_certificate(name)
         if old is not None:
-            self._check(old, name, role)
-            if any(each.covers(old) for each in read_revocations(self.path)):
-                made = self._replace(old, days, new_passphrase)
-                return made._replace(news=f"was revoked; {made.news}")
-            if renew or (self._ends_soon(old) and self._may_sign(old, self._cert(name))):
-                renewed = self._sign(name, role, old.curve_key, days or _days(old))
+            self._check_existing(old, name, role)
+            if any(record.covers(old) for record in read_revocations(self.path)):
+                result = self._replace_key(old, days, new_passphrase)
+                return result._replace(action=f"was revoked; {result.action}")
+            if renew or (self._expires_soon(old) and self._can_renew(old, self._cert_path(name))):
+                renewed = self._sign(name, role, old.curve_key, days or _lifetime_days(old))
                 return IssueResult(renewed, "renewed, for the same key")
             if role == SERVER:
                 self._trust_server(old)
             return IssueResult(old, "")
-        self.authority()  # before a key is made that nobody could certify
-        key = self._key_without_certificate(name)
-        news = "made" if key is None else "made, for the key that was there"
+        self.authority()  # If the CA is unavailable, fail before generating a key.
+        key = self._find_reusable_key(name)
+        action = "made" if key is None else "made, for the key that was there"
         if key is None:
             pair = generate_curve_pair()
             key = pair.public
             write_secret(self.path / f"{name}.key", CURVE_KEY_KIND, pair.secret, new_passphrase())
-        return IssueResult(self._sign(name, role, key, days or CERTIFICATE_DAYS), news)
+        return IssueResult(self._sign(name, role, key, days or CERTIFICATE_DAYS), action)
 
     def rekey(self, name: str) -> IssueResult:
-        """Make a new key and its certificate. The old pair is renamed to NAME-SERIAL.*."""
-        (old,) = self.named([name])
-        return self._replace(old, None, lambda: None)
+        """Replace a key and its certificate. The old files are renamed to NAME-SERIAL.*."""
+        old = self.require_newest(name)
+        return self._replace_key(old, None, lambda: None)
 
-    def _replace(
+    def _replace_key(
         self, old: Certificate, days: int | None, new_passphrase: Callable[[], str | None]
     ) -> IssueResult:
         name = old.name
-        self.authority()
-        if self._cert(name).exists():
-            self._cert(name).rename(self._cert(f"{name}-{old.serial}"))
+        self.authority()  # If the CA is unavailable, fail before renaming any file.
+        if self._cert_path(name).exists():
+            self._cert_path(name).rename(self._cert_path(f"{name}-{old.serial}"))
             self._retire_key(name, old.serial)
-        # After an interruption, `certify` renames the old key: _key_without_certificate.
-        made = self.certify(name, old.role, days or _days(old), new_passphrase)
-        return made._replace(news=f"made, with a new key (the old pair is {name}-{old.serial}.*)")
+        # If an earlier run was interrupted between the two renames, `certify` renames the old key.
+        result = self.certify(name, old.role, days or _lifetime_days(old), new_passphrase)
+        return result._replace(
+            action=f"made, with a new key (the old pair is {name}-{old.serial}.*)"
+        )
 
     def _retire_key(self, name: str, serial: int) -> None:
-        """Rename NAME.key to NAME-SERIAL.key, which needs no passphrase."""
+        """Rename NAME.key to NAME-SERIAL.key. This works without the key's passphrase."""
         path = self.path / f"{name}.key"
         retired = self.path / f"{name}-{serial}.key"
         if path.exists() and not retired.exists():
             path.rename(retired)
 
-    def revoke(self, revoked: Sequence[RevocationRecord]) -> None:
-        """Note revocations, so that their keys are never certified again. A key of such a name
-        that has lost its certificate is renamed, because no line may name it."""
-        for each in revoked:
-            if self._certificate(each.name) is None:
-                self._retire_key(each.name, each.serial)
-        append_revocations(self.path, revoked)
+    def revoke(self, records: Sequence[RevocationRecord]) -> None:
+        """Record revocations, so that the revoked keys are never certified again."""
+        for record in records:
+            # Without the certificate, the record may lack the public key. The key file could then
+            # not be recognized as revoked later, so rename it now.
+            if self._read_certificate(record.name) is None:
+                self._retire_key(record.name, record.serial)
+        append_revocations(self.path, records)
 
     def has_x509(self, name: str) -> bool:
-        """Whether the name has a certificate for the etcd port."""
+        """Return whether `name` has an X.509 certificate for the etcd port."""
         return (self.path / f"{name}.etcd.crt").exists()
 
     def newest(self, name: str) -> Certificate | None:
-        """Return the newest certificate of a name, also if its file was renamed by `rekey`."""
-        return max((c for c in self._all() if c.name == name), key=lambda c: c.serial, default=None)
+        """Return the newest certificate for `name`, even if `rekey` has renamed its file."""
+        certificates = (cert for cert in self._read_all_certificates() if cert.name == name)
+        return max(certificates, key=lambda cert: cert.serial, default=None)
 
-    def named(self, names: Iterable[str]) -> list[Certificate]:
-        """Return the `newest` certificate of each name. Raises `CertificateError` for none."""
-        found = []
-        for name in names:
-            newest = self.newest(name)
-            if newest is None:
-                raise CertificateError(
-                    f"{self._cert(name)} does not exist, or is not a certificate"
-                )
-            found.append(newest)
-        return found
+    def require_newest(self, name: str) -> Certificate:
+        """Like `newest`, but raise `CertificateError` if there is no certificate."""
+        certificate = self.newest(name)
+        if certificate is None:
+            raise CertificateError(
+                f"{self._cert_path(name)} does not exist, or is not a certificate"
+            )
+        return certificate
 
     def expiring(self) -> list[Certificate]:
         """Return the certificates in use that have expired or expire soon."""
-        found = (c for c in self._all() if c == self._certificate(c.name))
-        return [c for c in found if self._ends_soon(c)]
+        current = (
+            cert
+            for cert in self._read_all_certificates()
+            if cert == self._read_certificate(cert.name)
+        )
+        return [cert for cert in current if self._expires_soon(cert)]
 
     def _sign(self, name: str, role: str, key: bytes, days: int) -> Certificate:
-        """Sign a certificate and write it. A server's certificate is added to `trust` first,
-        because clients must know it before nodes use it."""
-        known: list[Certificate | RevocationRecord] = [*self._all(), *read_revocations(self.path)]
-        last = max((each.serial for each in known if each.name == name), default=0)
-        now_ms = max(self._now_ms, last + 1)  # a higher serial wins, even if the clock went back
-        certificate = self.authority().certify(name, key, role, now_ms, days)
+        """Sign a certificate and write it to NAME.cert."""
+        history: list[Certificate | RevocationRecord] = [
+            *self._read_all_certificates(),
+            *read_revocations(self.path),
+        ]
+        last_serial = max((item.serial for item in history if item.name == name), default=0)
+        # Serials must increase even if the clock has gone backwards.
+        serial = max(self._now_ms, last_serial + 1)
+        certificate = self.authority().certify(name, key, role, serial, days)
         if role == SERVER:
+            # Clients must trust a server certificate before the nodes start to use it.
             self._trust_server(certificate)
-        replace_file(self._cert(name), certificate.text, 0o644)
+        replace_file(self._cert_path(name), certificate.text, 0o644)
         return certificate
 
-    def _check(self, certificate: Certificate, name: str, role: str) -> None:
-        """Raise `CertificateError` unless the certificate has this name and role and fits its
-        key."""
-        path = self._cert(name)
+    def _check_existing(self, certificate: Certificate, name: str, role: str) -> None:
+        """Check that the certificate has this name and role, and matches the key file."""
+        path = self._cert_path(name)
         key = self.path / f"{name}.key"
         if (certificate.name, certificate.role) != (name, role):
             raise CertificateError(
@@ -271,66 +305,70 @@ class CertificateDirectory:
                 "choose another name, or move it and its key away"
             )
         if not key.exists() or is_locked(key):
-            return  # the key is kept elsewhere, or is locked and cannot be compared
+            return  # A key that is stored elsewhere or encrypted cannot be compared.
         if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
             raise CertificateError(
                 f"{key} is not the key of {path}: bring the right one back, or move both away to "
                 "have a new pair"
             )
 
-    def _key_without_certificate(self, name: str) -> bytes | None:
-        """Return the public key of NAME.key, or None if a new key is needed. A key file is renamed
-        if it is damaged or revoked, or if `rekey` has replaced it."""
+    def _find_reusable_key(self, name: str) -> bytes | None:
+        """Return the public key of an existing NAME.key, or None if a new key is needed.
+
+        A key file that is corrupt, revoked or superseded by `rekey` is renamed.
+        """
         path = self.path / f"{name}.key"
-        if path.exists() and _is_damaged(path, CURVE_KEY_KIND):
-            _set_aside(path)
+        if path.exists() and _is_corrupt(path, CURVE_KEY_KIND):
+            _archive_corrupt_key(path)
         if not path.exists():
             return None
-        public = derive_curve_pair(read_secret(path, CURVE_KEY_KIND, self._ask(path))).public
-        for old in self._all():
-            if old.name == name and old.curve_key == public:  # `rekey` was interrupted
+        public = derive_curve_pair(
+            read_secret(path, CURVE_KEY_KIND, self._passphrase_if_needed(path))
+        ).public
+        for old in self._read_all_certificates():
+            if old.name == name and old.curve_key == public:  # `rekey` was interrupted.
                 path.rename(self.path / f"{name}-{old.serial}.key")
                 return None
-        for revoked in read_revocations(self.path):
-            if revoked.key == public:  # its certificate was deleted
-                path.rename(self.path / f"{name}-{revoked.serial}.key")
+        for record in read_revocations(self.path):
+            if record.key == public:  # The key was revoked and its certificate deleted.
+                path.rename(self.path / f"{name}-{record.serial}.key")
                 return None
         return public
 
-    # == the trust file ==========================================================================
     def _read_trust(self) -> Trust | None:
-        """Return the trust file, or None if it is missing or damaged."""
-        path = self.path / _TRUST
+        """Return the trust file, or None if it is missing or corrupt."""
+        path = self.path / _TRUST_FILE
         try:
             return load_trust(path) if path.exists() else None
         except CorruptFileError:
             return None
 
     def _trust_server(self, certificate: Certificate) -> None:
-        """Add a server certificate to the trust file, unless that has a newer one for its key."""
+        """Add a server certificate to the trust file, unless a newer one has the same key."""
         trust = self._read_trust()
         assert trust is not None
-        named = {c.curve_key: c.serial for c in trust.server_certificates}
-        if named.get(certificate.curve_key, 0) < certificate.serial:
+        serial_by_key = {cert.curve_key: cert.serial for cert in trust.server_certificates}
+        if serial_by_key.get(certificate.curve_key, 0) < certificate.serial:
             self._write_trust(trust, (*trust.server_certificates, certificate))
 
     def _write_trust(self, trust: Trust, servers: Iterable[Certificate]) -> None:
         """Write the trust file, with the newest certificate of each of the newest server keys."""
-        newest = {c.curve_key: c for c in sorted(servers, key=lambda c: c.serial)}
-        kept = sorted(newest.values(), key=lambda c: -c.serial)[:_SERVERS_MAX]
-        text = trust._replace(server_certificates=tuple(kept)).text
-        replace_file(self.path / _TRUST, text, 0o644)
+        newest = {cert.curve_key: cert for cert in sorted(servers, key=lambda cert: cert.serial)}
+        trusted_servers = sorted(newest.values(), key=lambda cert: -cert.serial)[
+            :_MAX_TRUSTED_SERVER_KEYS
+        ]
+        text = trust._replace(server_certificates=tuple(trusted_servers)).text
+        replace_file(self.path / _TRUST_FILE, text, 0o644)
 
-    # == reading =================================================================================
-    def _cert(self, name: str) -> Path:
+    def _cert_path(self, name: str) -> Path:
         return self.path / f"{name}.cert"
 
-    def _certificate(self, name: str) -> Certificate | None:
-        """Return the certificate in NAME.cert, or None if it is missing or damaged."""
+    def _read_certificate(self, name: str) -> Certificate | None:
+        """Return the certificate in NAME.cert, or None if it is missing or corrupt."""
         trust = self._read_trust()
-        path = self._cert(name)
+        path = self._cert_path(name)
         if trust is None:
-            raise CertificateError(self._no_authority())
+            raise CertificateError(self._missing_authority_message())
         if not path.exists():
             return None
         try:
@@ -338,8 +376,8 @@ class CertificateDirectory:
         except CorruptFileError:
             return None
 
-    def _all(self, trust: Trust | None = None) -> Iterator[Certificate]:
-        """Yield every certificate of this authority in the folder, also those in renamed files."""
+    def _read_all_certificates(self, trust: Trust | None = None) -> Iterator[Certificate]:
+        """Yield every certificate that this CA has signed, including superseded ones."""
         trust = trust or self._read_trust()
         if trust is None:
             return
@@ -347,39 +385,39 @@ class CertificateDirectory:
             with suppress(CertificateError):
                 yield read_certificate(read_file(path), trust.authority, str(path))
 
-    def _ask(self, path: Path) -> str | None:
-        return self._passphrase(path) if is_locked(path) else None
+    def _passphrase_if_needed(self, path: Path) -> str | None:
+        return self._get_passphrase(path) if is_locked(path) else None
 
-    # == time ====================================================================================
-    def _ends_soon(self, what: Certificate | Trust) -> bool:
-        return expires_soon(what.not_before, what.not_after, self.now_s)
+    def _expires_soon(self, certificate: Certificate | Trust) -> bool:
+        return expires_soon(certificate.not_before, certificate.not_after, self.now_s)
 
-    def _may_sign(self, what: Certificate | Trust, path: Path) -> bool:
-        """Whether the authority's key is in the folder. Raises `CertificateError` if it is not, and
-        the certificate has expired, because then it cannot be renewed here."""
+    def _can_renew(self, certificate: Certificate | Trust, path: Path) -> bool:
+        """Return whether the CA's key is available for a renewal.
+
+        Raises:
+            CertificateError: The key is not available, and the certificate has already expired.
+        """
         if (self.path / AUTHORITY_KEY_FILE).exists():
             return True
-        if what.not_after < self.now_s:
-            message = f"{path} expired on {format_date(what.not_after)}"
+        if certificate.not_after < self.now_s:
+            message = f"{path} expired on {format_date(certificate.not_after)}"
             raise CertificateError(f"{message}: {renewal_hint(self.path)}")
         return False
 
 
 def expires_soon(not_before: int, not_after: int, now_s: int) -> bool:
-    """Whether a certificate expires within 30 days, or within a third of its validity if that is
-    less."""
+    """Return whether less than 30 days and less than a third of the lifetime remain."""
     return not_after - now_s < min(EXPIRY_WARNING_S, (not_after - not_before) // 3)
 
 
-def _days(what: Certificate | Trust) -> int:
-    """Return its validity in days, which a renewed one gets too."""
-    return max((what.not_after - what.not_before) // DAY_S, 1)
+def _lifetime_days(certificate: Certificate | Trust) -> int:
+    return max((certificate.not_after - certificate.not_before) // DAY_S, 1)
 
 
 def ensure_cluster_certificates(
     directory: CertificateDirectory, nodes: Iterable[str], days: int | None = None
 ) -> Iterator[IssueResult]:
-    """Make or complete everything that a cluster of these nodes and its first admin need."""
+    """Ensure that the CA, server, node and admin certificates exist, yielding each result."""
     directory.ensure_authority()
     yield directory.certify(SERVER, SERVER, days)
     for name in nodes:
@@ -387,9 +425,8 @@ def ensure_cluster_certificates(
     yield directory.certify(ADMIN, ADMIN, days)
 
 
-def _is_damaged(key: Path, kind: str) -> bool:
-    """Whether a key file has no valid key. A locked one counts as valid, because only its
-    passphrase can tell."""
+def _is_corrupt(key: Path, kind: str) -> bool:
+    """Return whether a key file is corrupt. An encrypted key is assumed to be intact."""
     try:
         if not is_locked(key):
             read_secret(key, kind)
@@ -398,7 +435,7 @@ def _is_damaged(key: Path, kind: str) -> bool:
     return False
 
 
-def _set_aside(key: Path) -> None:
-    """Rename a damaged key file, if it exists. No certificate was made for its key."""
+def _archive_corrupt_key(key: Path) -> None:
+    """Rename a corrupt key file that has no certificate, if the file exists."""
     if key.exists():
         key.rename(key.with_suffix(".key.damaged"))

@@ -1,10 +1,13 @@
-"""The files of a folder of certificates as Secrets of Kubernetes, in YAML.
+"""Render certificates and keys as Kubernetes Secrets, in YAML.
 
-The chart in kubernetes/ mounts them by these names. The keys of the nodes have a Secret of their
-own, so that each pod can mount only its key.
+The Helm chart in kubernetes/ relies on the names used here. The node keys have a separate Secret,
+so that each pod can mount only its own key.
 
-A Secret's type names the authority. Kubernetes refuses to change a type, so the Secrets of another
-folder cannot replace those of a cluster.
+A Secret's type contains the CA's fingerprint. The type is immutable in Kubernetes, so a cluster's
+Secrets cannot accidentally be replaced with those of another CA.
+
+The `render_*` functions take the CA's directory, the name of the Helm release and an optional
+namespace. They raise `CertificateError` if a file is missing or a key is encrypted.
 """
 
 import re
@@ -19,37 +22,45 @@ from dkv.security.files import read_file
 from dkv.security.secrets import is_locked
 from dkv.security.trust_file import load_trust
 
-_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
+_DNS_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
 
 
-def check_label(text: str, what: str) -> None:
-    """Raise `Misconfigured` unless Kubernetes accepts `text` as a name."""
-    if not _LABEL.fullmatch(text):
+def check_dns_label(text: str, option: str) -> None:
+    """Raise `Misconfigured`, mentioning `option`, unless `text` is a valid DNS label."""
+    if not _DNS_LABEL.fullmatch(text):
         raise Misconfigured(
-            f"{what} {text!r} is not usable in Kubernetes: at most 63 small letters, digits and "
+            f"{option} {text!r} is not usable in Kubernetes: at most 63 small letters, digits and "
             "'-', beginning and ending with a letter or digit"
         )
 
 
-def pods(release: str) -> list[str]:
+def pod_names(release: str) -> list[str]:
     """Return the names of all pods that can be members."""
     return [f"{release}-{number}" for number in range(MAX_MEMBERS)]
 
 
-def cluster_secrets(directory: Path, release: str, namespace: str | None) -> str:
-    """Return the three Secrets that the chart needs. Raises `CertificateError`."""
+def render_cluster_secrets(directory: Path, release: str, namespace: str | None) -> str:
+    """Render the three Secrets that the chart needs."""
     contents = {
-        "certs": ["trust", "server.cert", "server.key", *(f"{p}.cert" for p in pods(release))],
-        "keys": [f"{pod}.key" for pod in pods(release)],
+        "certs": [
+            "trust",
+            "server.cert",
+            "server.key",
+            *(f"{pod}.cert" for pod in pod_names(release)),
+        ],
+        "keys": [f"{pod}.key" for pod in pod_names(release)],
         "admin": ["trust", "admin.cert", "admin.key"],
     }
-    return "".join(_secret(directory, release, namespace, *each) for each in contents.items())
+    return "".join(
+        _render_secret(directory, release, namespace, suffix, files)
+        for suffix, files in contents.items()
+    )
 
 
-def client_secret(directory: Path, release: str, namespace: str | None, client: str) -> str:
-    """Return the Secret that an application needs. Raises `CertificateError`."""
+def render_client_secret(directory: Path, release: str, namespace: str | None, client: str) -> str:
+    """Render the Secret with the credentials of one client."""
     files = ("trust", f"{client}.cert", f"{client}.key")
-    return _secret(directory, release, namespace, f"client-{client}", files)
+    return _render_secret(directory, release, namespace, f"client-{client}", files)
 
 
 def service_hosts(release: str, namespace: str) -> list[str]:
@@ -58,41 +69,45 @@ def service_hosts(release: str, namespace: str) -> list[str]:
     return [host + domain for host in (release, f"*.{release}-peers") for domain in domains]
 
 
-def etcd_secret(directory: Path, release: str, namespace: str | None, part: str, name: str) -> str:
-    """Return a Secret with the X.509 pair of `name`, laid out as cert-manager's are. Raises
-    `CertificateError`."""
+def render_etcd_secret(
+    directory: Path, release: str, namespace: str | None, suffix: str, name: str
+) -> str:
+    """Render the Secret RELEASE-SUFFIX with the X.509 files of `name`, as cert-manager would."""
     files = {"ca.crt": "etcd-ca.crt", "tls.crt": f"{name}.etcd.crt", "tls.key": f"{name}.etcd.key"}
-    return _secret(directory, release, namespace, part, files)
+    return _render_secret(directory, release, namespace, suffix, files)
 
 
-def _secret(
+def _render_secret(
     directory: Path,
     release: str,
     namespace: str | None,
-    part: str,
+    suffix: str,
     files: Iterable[str] | dict[str, str],
 ) -> str:
-    """A dict gives the files other names in the Secret. The Secret's own names are quoted, because
-    YAML reads some as numbers or truth values."""
-    named = files if isinstance(files, dict) else {file: file for file in files}
+    """Render a Secret. `files` lists file names, or maps the Secret's keys to file names."""
+    file_by_key = files if isinstance(files, dict) else {file: file for file in files}
+    # Names are quoted, because YAML would parse some of them as numbers or booleans.
     lines = [
         "---",
         "apiVersion: v1",
         "kind: Secret",
         "metadata:",
-        f'  name: "{release}-{part}"',
+        f'  name: "{release}-{suffix}"',
         *([f'  namespace: "{namespace}"'] if namespace else []),
         "  labels:",
         "    app.kubernetes.io/name: dkv",
         f'    app.kubernetes.io/instance: "{release}"',
         f"type: dkv/authority-{load_trust(directory / 'trust').authority.hex()[:16]}",
         "data:",
-        *(f"  {key}: {b64encode(_content(directory / named[key])).decode()}" for key in named),
+        *(
+            f"  {key}: {b64encode(_read_unencrypted(directory / file_by_key[key])).decode()}"
+            for key in file_by_key
+        ),
     ]
     return "".join(f"{line}\n" for line in lines)
 
 
-def _content(path: Path) -> bytes:
+def _read_unencrypted(path: Path) -> bytes:
     content = read_file(path)
     if path.suffix == ".key" and b"BEGIN DKV" in content and is_locked(path):
         raise CertificateError(

@@ -1,6 +1,6 @@
-"""The file `revoked` in the authority's folder, so that no revoked key is certified again.
+"""The file `revoked` in the CA's directory, which keeps revoked keys from being certified again.
 
-A line is `NAME SERIAL KEY`, with the public key in hex, or `-` if it is not known.
+Each line is `NAME SERIAL KEY`, where KEY is the public key in hex, or `-` if it is unknown.
 """
 
 import re
@@ -14,46 +14,59 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.issuing.writing import replace_file
 
-_FILE = "revoked"
-_HEAD = "# revoked by `dkvctl certs revoke`: name, up to which serial, public key\n"
+_FILE_NAME = "revoked"
+_HEADER = "# revoked by `dkvctl certs revoke`: name, up to which serial, public key\n"
 _LINE = re.compile(r"(\S+) ([0-9]{1,18}) ([0-9a-f]{64}|-)")
-_BYTES_MAX = 64 * MIB
+_MAX_FILE_BYTES = 64 * MIB
 
 
 class RevocationRecord(NamedTuple):
-    """The certificates of `name` up to `serial`, and all certificates of the public `key`."""
+    """One line of the file.
+
+    Attributes:
+        name: The name of the node or client.
+        serial: All certificates for `name` up to and including this serial are revoked.
+        key: All certificates for this public key are revoked too. None if the key is unknown.
+    """
 
     name: str
     serial: int
     key: bytes | None
 
     def covers(self, certificate: Certificate) -> bool:
+        """Return whether this record revokes the certificate."""
         is_earlier = certificate.name == self.name and certificate.serial <= self.serial
         return is_earlier or certificate.curve_key == self.key
 
 
 def read_revocations(directory: Path) -> list[RevocationRecord]:
-    """Return what is revoked in a folder. Raises `CertificateError` for a damaged line, because it
-    may have named a stolen key."""
-    path = directory / _FILE
-    text = read_file(path, max_bytes=_BYTES_MAX).decode(errors="replace") if path.exists() else ""
-    found = []
-    for number, line in enumerate(text.splitlines(), 1):
+    """Return the revocations that are recorded in a CA's directory.
+
+    Raises:
+        CertificateError: A line is malformed. Skipping it could reinstate a stolen key.
+    """
+    path = directory / _FILE_NAME
+    text = (
+        read_file(path, max_bytes=_MAX_FILE_BYTES).decode(errors="replace") if path.exists() else ""
+    )
+    records = []
+    for line_number, line in enumerate(text.splitlines(), 1):
         if match := _LINE.fullmatch(line):
-            key = None if match[3] == "-" else bytes.fromhex(match[3])
-            found.append(RevocationRecord(match[1], int(match[2]), key))
+            name, serial, key_hex = match.groups()
+            key = None if key_hex == "-" else bytes.fromhex(key_hex)
+            records.append(RevocationRecord(name, int(serial), key))
         elif line and not line.startswith("#"):
             raise CertificateError(
-                f"{path} is damaged in line {number}: correct it to NAME SERIAL KEY. `dkvctl "
+                f"{path} is damaged in line {line_number}: correct it to NAME SERIAL KEY. `dkvctl "
                 "access list -o json` shows what the cluster has revoked"
             )
-    return found
+    return records
 
 
-def append_revocations(directory: Path, added: Iterable[RevocationRecord]) -> None:
-    """Add lines, all or none. The folder must be locked."""
+def append_revocations(directory: Path, records: Iterable[RevocationRecord]) -> None:
+    """Append records atomically. The caller must hold the directory's lock."""
     lines = [
         f"{name} {serial} {key.hex() if key else '-'}\n"
-        for name, serial, key in (*read_revocations(directory), *added)
+        for name, serial, key in (*read_revocations(directory), *records)
     ]
-    replace_file(directory / _FILE, "".join((_HEAD, *lines)).encode(), 0o644)
+    replace_file(directory / _FILE_NAME, "".join((_HEADER, *lines)).encode(), 0o644)

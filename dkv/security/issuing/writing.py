@@ -1,4 +1,4 @@
-"""Make keys, and write the files of keys and certificates, each completely or not at all."""
+"""Generate keys, and write key and certificate files atomically and durably."""
 
 import os
 from pathlib import Path
@@ -11,40 +11,57 @@ from dkv.host.output_files import open_output
 from dkv.packing import pack
 from dkv.security.armor import encode_pem
 from dkv.security.errors import CertificateError
-from dkv.security.secrets import LABEL, CurvePair, derive_encryption_key
+from dkv.security.secrets import LABEL, CurvePair, KeyRecord, derive_encryption_key
 
-_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
-_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
+_ARGON2_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
+_ARGON2_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
 
 
 def generate_curve_pair() -> CurvePair:
-    """Make a new key pair."""
+    """Generate a random CurveZMQ key pair."""
     private = PrivateKey.generate()
     return CurvePair(bytes(private.public_key), bytes(private))
 
 
 def write_secret(path: Path, kind: str, key: bytes, passphrase: str | None) -> None:
-    """Write a key to a new file. Raises `CertificateError` if the file exists or cannot be
-    written."""
-    record = [1, kind, 0, 0, b"", key]
+    """Write a secret key to a new file that only its owner can read.
+
+    Args:
+        path: The file to create.
+        kind: See `KeyRecord.kind`.
+        key: The secret key, 32 bytes.
+        passphrase: If given, the key is encrypted with it.
+
+    Raises:
+        CertificateError: The file exists or cannot be written.
+    """
+    record = KeyRecord(version=1, kind=kind, ops=0, memory=0, salt=b"", payload=key)
     if passphrase:
         salt = os.urandom(pwhash.argon2id.SALTBYTES)
-        locked = secret.SecretBox(derive_encryption_key(passphrase, salt, _OPS, _MEMORY)).encrypt(
-            key
+        box = secret.SecretBox(derive_encryption_key(passphrase, salt, _ARGON2_OPS, _ARGON2_MEMORY))
+        ciphertext = bytes(box.encrypt(key))
+        record = record._replace(
+            ops=_ARGON2_OPS, memory=_ARGON2_MEMORY, salt=salt, payload=ciphertext
         )
-        record = [1, kind, _OPS, _MEMORY, salt, bytes(locked)]
     comment = f"{kind} key of dkv: keep it secret" + (" (locked)" if passphrase else "")
     create_file(path, encode_pem(LABEL, pack(record), [comment]), 0o600)
 
 
 def create_file(path: Path, data: bytes, mode: int) -> None:
-    """Create a file. It is durable on return. Raises `CertificateError`, also if it exists."""
+    """Create a file with the given content and permission bits.
+
+    Raises:
+        CertificateError: The file exists or cannot be written.
+    """
     _write(path, data, mode, replace=False)
 
 
 def replace_file(path: Path, data: bytes, mode: int) -> None:
-    """Write a file anew. After a crash it has either the old or the new content. Raises
-    `CertificateError`."""
+    """Create or replace a file. After a crash it has either the old or the new content.
+
+    Raises:
+        CertificateError: The file cannot be written.
+    """
     _write(path, data, mode, replace=True)
 
 

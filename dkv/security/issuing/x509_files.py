@@ -1,16 +1,17 @@
-"""Make and renew the X.509 files of the etcd port, in an authority's folder.
+"""Issue and renew X.509 certificates for the etcd-compatible port.
 
-    etcd-ca.crt     public: the ports and their clients need it
-    NAME.etcd.key   secret, NAME.etcd.crt public: the pair of a node's port, or of a user
+    etcd-ca.crt                    The X.509 CA certificate.
+    NAME.etcd.crt, NAME.etcd.key   A node's server certificate or a user's client certificate.
 
-The X.509 authority's key is derived from authority.key, so a cluster has one such secret, under one
-passphrase. Every new certificate has a new key, so no renewal can let a stolen key in again. The
-key is written first; after an interruption it does not fit, and the next run makes the pair anew.
+The X.509 CA's key is derived from authority.key, so a cluster has a single root secret and
+passphrase. Every certificate gets a new key, so a renewal can never reinstate a stolen key. The
+key is written before the certificate. After an interruption the two do not match, and the next run
+replaces both.
 """
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from ipaddress import ip_address
@@ -32,16 +33,22 @@ from dkv.security.issuing.directory import CertificateDirectory, expires_soon
 from dkv.security.issuing.revocation_file import read_revocations
 from dkv.security.issuing.writing import replace_file
 
-_PAIR = ".etcd.crt"
-_LOCAL = ("localhost", "127.0.0.1", "::1")
-_HOST = re.compile(r"(\*\.)?[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
-_PORT_NAME = "etcd port of dkv"  # with spaces, so that no user can have this name
+_CERT_SUFFIX = ".etcd.crt"
+_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+_HOST_PATTERN = re.compile(r"(\*\.)?[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+_SERVER_COMMON_NAME = "etcd port of dkv"  # The spaces make this an invalid user name.
 _PEM = serialization.Encoding.PEM
 
 
 class X509Issuer:
-    """The files in an open `directory`. The methods return a line that says what they have done, and
-    raise `CertificateError`. `is_changed` tells whether a file was written."""
+    """Manages the X.509 files in an open CA directory.
+
+    The public methods return status lines for display, and raise `CertificateError` on failure.
+    Their `days` argument is the lifetime, as for `CertificateDirectory.certify`.
+
+    Attributes:
+        is_changed: Whether any file has been written.
+    """
 
     def __init__(self, directory: CertificateDirectory) -> None:
         self._directory = directory
@@ -49,96 +56,130 @@ class X509Issuer:
         self._authority_path = directory.path / "etcd-ca.crt"
         self.is_changed = False
 
-    def authority(self) -> str:
-        """Make or renew etcd-ca.crt. It keeps its key, so the pairs stay valid."""
+    def ensure_all(
+        self, users: Iterable[str], nodes: Iterable[str], hosts: Sequence[str], days: int | None
+    ) -> str:
+        """Ensure that the CA and the given users and nodes have valid certificates."""
+        lines = [self.ensure_authority()]
+        lines += [self.ensure_node(name, hosts, days) for name in nodes]
+        lines += [self.ensure_user(name, days) for name in users]
+        return "\n".join(lines)
+
+    def ensure_authority(self) -> str:
+        """Create or renew etcd-ca.crt. The key never changes, so issued certificates stay valid."""
         path = self._authority_path
-        old = _load(path)
-        news = "unchanged"
-        if old is None or self._is_due(old):
+        old = _load_certificate(path)
+        action = "unchanged"
+        if old is None or self._needs_renewal(old):
             if old is not None:
-                self._key_of(old)
+                self._matching_authority_key(
+                    old
+                )  # Raises rather than overwriting another CA's certificate.
             key = self._authority_key()
-            name = _name(f"dkv authority {_key_id(key).digest.hex()[:16]}")
+            name = _subject_name(f"dkv authority {_key_id(key).digest.hex()[:16]}")
             start = self._now_s - BACKDATE_S
-            builder = self._builder(name, key, start, AUTHORITY_DAYS, is_authority=True)
+            builder = self._create_builder(name, key, start, AUTHORITY_DAYS, is_authority=True)
             self._write(path, builder.issuer_name(name).sign(key, hashes.SHA256()))
-            news = "renewed" if old else "made"
-        return f"{path}  {news}: public; the etcd ports and their clients need it"
+            action = "renewed" if old else "made"
+        return f"{path}  {action}: public; the etcd ports and their clients need it"
 
-    def user(self, name: str, days: int | None = None) -> str:
-        """Make a user's pair, unless it is good."""
-        own = self._directory.newest(check_name(name))
-        if own is not None and own.role == "node":
+    def ensure_user(self, name: str, days: int | None = None) -> str:
+        """Issue a user's client certificate, unless a valid one exists."""
+        dkv_certificate = self._directory.newest(check_name(name))
+        if dkv_certificate is not None and dkv_certificate.role == "node":
             raise CertificateError(f"this name belongs to a node: give it as --node {name}")
-        return self._pair(name, [], days, renew=False)
+        return self._ensure_certificate(name, [], days, renew=False)
 
-    def node(self, name: str, hosts: Iterable[str] = (), days: int | None = None) -> str:
-        """Make the pair of a node's port, unless it is good. It is valid for the node's name, for
-        localhost, and for `hosts`; without any, for those that it had."""
-        old = _load(self._path(name))
-        given = list(hosts) or (_hosts(old) if old else [])
-        names = dict.fromkeys(_host(each) for each in (name.strip("."), *_LOCAL, *given))
-        return self._pair(name, list(names), days, renew=False)
+    def ensure_node(self, name: str, hosts: Iterable[str] = (), days: int | None = None) -> str:
+        """Issue a node's server certificate, unless a valid one exists.
+
+        The certificate covers the node's name, localhost and `hosts`. If `hosts` is empty, the
+        hosts of the previous certificate are kept.
+        """
+        old = _load_certificate(self._cert_path(name))
+        extra_hosts = list(hosts) or (_subject_alt_names(old) if old else [])
+        names = dict.fromkeys(
+            map(_normalize_host, (name.strip("."), *_LOOPBACK_HOSTS, *extra_hosts))
+        )
+        return self._ensure_certificate(name, list(names), days, renew=False)
 
     def renew(self, names: Iterable[str], days: int | None) -> Iterator[str]:
-        """Make the pairs of these names anew; without names, all that end soon or are revoked."""
-        yield self.authority()
-        wanted = set(names)
-        for path in sorted(self._directory.path.glob(f"*{_PAIR}")):
-            name = path.name.removesuffix(_PAIR)
-            old = _load(path)
-            if old is None or not self._is_own(old):
+        """Reissue the named certificates or, without names, all expiring and revoked ones."""
+        yield self.ensure_authority()
+        selected_names = set(names)
+        for path in sorted(self._directory.path.glob(f"*{_CERT_SUFFIX}")):
+            name = path.name.removesuffix(_CERT_SUFFIX)
+            old = _load_certificate(path)
+            if old is None or not self._is_issued_by_ca(old):
                 continue
-            if name in wanted if wanted else self._is_due(old) or self._is_revoked(name, old):
-                yield self._pair(name, _hosts(old), days, renew=True)
+            if selected_names:
+                should_renew = name in selected_names
+            else:
+                should_renew = self._needs_renewal(old) or self._is_revoked(name, old)
+            if should_renew:
+                yield self._ensure_certificate(name, _subject_alt_names(old), days, renew=True)
 
-    def _pair(self, name: str, hosts: list[str], days: int | None, *, renew: bool) -> str:
-        path = self._path(check_name(name))
-        old = _load(path)
+    def _ensure_certificate(
+        self, name: str, hosts: list[str], days: int | None, *, renew: bool
+    ) -> str:
+        """Ensure a server certificate for `hosts`, or a client certificate if there are none."""
+        path = self._cert_path(check_name(name))
+        old = _load_certificate(path)
         key_path = path.with_suffix(".key")
         if key_path.exists() and b"BEGIN DKV" in read_file(key_path):
             raise CertificateError(f"{key_path} is the key of {name}.etcd: choose another name")
         if old is None:
-            news = "made"
-        elif not self._is_own(old):
+            action = "made"
+        elif not self._is_issued_by_ca(old):
             raise CertificateError(f"{path} is of another authority: move it and its key away")
-        elif bool(_hosts(old)) != bool(hosts):
-            owner = "a node" if _hosts(old) else "a user"
+        elif bool(_subject_alt_names(old)) != bool(hosts):
+            owner = "a node" if _subject_alt_names(old) else "a user"
             raise CertificateError(
                 f"{path} belongs to {owner}: take another name or, if it was made by mistake, "
                 "delete it and its key"
             )
         elif self._is_revoked(name, old):
-            news = "was revoked; made, with a new key"
+            action = "was revoked; made, with a new key"
         elif (
-            renew or self._is_due(old) or set(hosts) != set(_hosts(old)) or _misfits(key_path, old)
+            renew
+            or self._needs_renewal(old)
+            or set(hosts) != set(_subject_alt_names(old))
+            or _is_key_mismatched(key_path, old)
         ):
-            news = "renewed, with a new key"
+            action = "renewed, with a new key"
         else:
-            return f"{path}  unchanged: {_sentence(name, old)}"
-        days = days or (_days(old) if old else CERTIFICATE_DAYS)
+            return f"{path}  unchanged: {_describe(name, old)}"
+        days = days or (_lifetime_days(old) if old else CERTIFICATE_DAYS)
         key = ec.generate_private_key(ec.SECP256R1())
         new = self._sign(name, key, hosts, days)
-        plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        replace_file(key_path, key.private_bytes(_PEM, *plain), 0o600)
+        key_pem = key.private_bytes(
+            _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
+        replace_file(key_path, key_pem, 0o600)
         self._write(path, new)
-        return f"{path}  {news}: {_sentence(name, new)}"
+        return f"{path}  {action}: {_describe(name, new)}"
 
     def _sign(
         self, name: str, key: ec.EllipticCurvePrivateKey, hosts: list[str], days: int
     ) -> x509.Certificate:
-        authority = _load(self._authority_path)
+        authority = _load_certificate(self._authority_path)
         assert authority is not None
-        signer = self._key_of(authority)
-        # A revocation reaches the certificates that begin before it, and X.509 has whole seconds.
-        start = max(self._now_s - BACKDATE_S, 0 if hosts else self._revoked_ms(name) // 1_000 + 1)
+        signer = self._matching_authority_key(authority)
+        # A revocation covers a user's certificates whose validity starts before it. X.509 times
+        # are whole seconds, so start in the next second, and wait until the certificate is valid.
+        earliest_start = 0 if hosts else self._last_revocation_ms(name) // 1_000 + 1
+        start = max(self._now_s - BACKDATE_S, earliest_start)
         time.sleep(min(max(start - time.time(), 0), 1))
-        # TLS refuses a certificate whose purpose does not fit, so a node's cannot pass as a user's.
+        # TLS enforces the extended key usage, so a node's certificate cannot authenticate a user.
         purpose = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
         signer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
         builder = (
-            self._builder(
-                _name(_PORT_NAME if hosts else name), key, start, days, is_authority=False
+            self._create_builder(
+                _subject_name(_SERVER_COMMON_NAME if hosts else name),
+                key,
+                start,
+                days,
+                is_authority=False,
             )
             .issuer_name(authority.subject)
             .add_extension(signer_id, critical=False)
@@ -149,7 +190,7 @@ class X509Issuer:
             builder = builder.add_extension(names, critical=False)
         return builder.sign(signer, hashes.SHA256())
 
-    def _builder(
+    def _create_builder(
         self,
         name: x509.Name,
         key: ec.EllipticCurvePrivateKey,
@@ -188,57 +229,61 @@ class X509Issuer:
 
     def _authority_key(self) -> ec.EllipticCurvePrivateKey:
         secret = int.from_bytes(self._directory.authority().derive(b"etcd x509"))
-        return ec.derive_private_key((secret >> 1) + 1, ec.SECP256R1())  # below the curve's order
+        # The scalar must be positive and below the order of the curve.
+        return ec.derive_private_key((secret >> 1) + 1, ec.SECP256R1())
 
-    def _key_of(self, authority: x509.Certificate) -> ec.EllipticCurvePrivateKey:
+    def _matching_authority_key(self, authority: x509.Certificate) -> ec.EllipticCurvePrivateKey:
         key = self._authority_key()
         if authority.public_key() != key.public_key():
             raise CertificateError(
-                f"{self._authority_path} is of another authority than {AUTHORITY_KEY_FILE}: get the "
-                "certificates from there, or move it away"
+                f"{self._authority_path} is of another authority than {AUTHORITY_KEY_FILE}: get "
+                "the certificates from there, or move it away"
             )
         return key
 
-    def _is_own(self, certificate: x509.Certificate) -> bool:
-        if authority := _load(self._authority_path):
+    def _is_issued_by_ca(self, certificate: x509.Certificate) -> bool:
+        if authority := _load_certificate(self._authority_path):
             with suppress(ValueError, TypeError, InvalidSignature):
                 certificate.verify_directly_issued_by(authority)
                 return True
         return False
 
-    def _is_due(self, certificate: x509.Certificate) -> bool:
-        """Whether to renew it. Without the authority's key, it is kept until it has ended."""
-        start, end = _times(certificate)
+    def _needs_renewal(self, certificate: x509.Certificate) -> bool:
+        """Return whether to renew. Without the CA's key, a certificate is kept until it expires."""
+        start, end = _validity_period(certificate)
         if (self._directory.path / AUTHORITY_KEY_FILE).exists():
             return expires_soon(start, end, self._now_s)
         return end < self._now_s
 
     def _is_revoked(self, name: str, certificate: x509.Certificate) -> bool:
-        return not _hosts(certificate) and _times(certificate)[0] * 1_000 <= self._revoked_ms(name)
+        start, _end = _validity_period(certificate)
+        is_user = not _subject_alt_names(certificate)
+        return is_user and start * 1_000 <= self._last_revocation_ms(name)
 
-    def _revoked_ms(self, name: str) -> int:
+    def _last_revocation_ms(self, name: str) -> int:
         serials = [
-            each.serial for each in read_revocations(self._directory.path) if each.name == name
+            record.serial
+            for record in read_revocations(self._directory.path)
+            if record.name == name
         ]
         return max(serials, default=0)
 
-    def _path(self, name: str) -> Path:
-        return self._directory.path / f"{name}{_PAIR}"
+    def _cert_path(self, name: str) -> Path:
+        return self._directory.path / f"{name}{_CERT_SUFFIX}"
 
 
-def _load(path: Path) -> x509.Certificate | None:
-    """Return the certificate in a file, or None if that is missing or damaged."""
+def _load_certificate(path: Path) -> x509.Certificate | None:
+    """Return the certificate in a file, or None if the file is missing or corrupt."""
     try:
         return x509.load_pem_x509_certificate(read_file(path)) if path.exists() else None
     except ValueError:
         return None
 
 
-def _misfits(path: Path, certificate: x509.Certificate) -> bool:
-    """Whether the file has something else than the certificate's key. A missing key is kept
-    elsewhere."""
+def _is_key_mismatched(path: Path, certificate: x509.Certificate) -> bool:
+    """Return whether the key file contains anything other than the certificate's key."""
     if not path.exists():
-        return False
+        return False  # The key may be stored elsewhere.
     try:
         key = serialization.load_pem_private_key(read_file(path), None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
@@ -246,7 +291,7 @@ def _misfits(path: Path, certificate: x509.Certificate) -> bool:
     return key.public_key() != certificate.public_key()
 
 
-def _name(common_name: str) -> x509.Name:
+def _subject_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
@@ -254,11 +299,11 @@ def _key_id(key: ec.EllipticCurvePrivateKey) -> x509.SubjectKeyIdentifier:
     return x509.SubjectKeyIdentifier.from_public_key(key.public_key())
 
 
-def _host(text: str) -> str:
-    """Return a host name or IP address as a certificate has it."""
+def _normalize_host(text: str) -> str:
+    """Validate a host name or IP address, and return its canonical form."""
     with suppress(ValueError):
         return str(ip_address(text.strip("[]")))
-    if not _HOST.fullmatch(text.lower()):
+    if not _HOST_PATTERN.fullmatch(text.lower()):
         raise CertificateError(f"{text!r} is not a host: give a name or an address, without a port")
     return text.lower()
 
@@ -270,25 +315,26 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _hosts(certificate: x509.Certificate) -> list[str]:
+def _subject_alt_names(certificate: x509.Certificate) -> list[str]:
     for extension in certificate.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
-            return [str(each.value) for each in extension.value]
+            return [str(name.value) for name in extension.value]
     return []
 
 
-def _times(certificate: x509.Certificate) -> tuple[int, int]:
+def _validity_period(certificate: x509.Certificate) -> tuple[int, int]:
     start = certificate.not_valid_before_utc
     end = certificate.not_valid_after_utc
     return int(start.timestamp()), int(end.timestamp())
 
 
-def _days(certificate: x509.Certificate) -> int:
-    start, end = _times(certificate)
+def _lifetime_days(certificate: x509.Certificate) -> int:
+    start, end = _validity_period(certificate)
     return max((end - start) // DAY_S, 1)
 
 
-def _sentence(name: str, certificate: x509.Certificate) -> str:
-    hosts, (start, end) = _hosts(certificate), _times(certificate)
-    what = f"etcd port at {', '.join(hosts)}" if hosts else f"user {name}"
-    return f"{what}, {format_date(start)} to {format_date(end)}"
+def _describe(name: str, certificate: x509.Certificate) -> str:
+    hosts = _subject_alt_names(certificate)
+    start, end = _validity_period(certificate)
+    subject = f"etcd port at {', '.join(hosts)}" if hosts else f"user {name}"
+    return f"{subject}, {format_date(start)} to {format_date(end)}"

@@ -1,40 +1,32 @@
-"""`dkvctl certs revoke` and `dkvctl certs prune`.
+"""`dkvctl certs revoke` and `dkvctl certs prune`. See `dkv.admin.revocations`."""
 
-`revoke` revokes certificates in the cluster, and notes that in the folder. The order of the steps
-matters, because the command can end after each:
-
-1. It asks the cluster and checks everything. If that fails, nothing has changed.
-2. It notes the revocation in the folder. From now on no renewal keeps the key.
-3. It tells the cluster. So the cluster never has a revocation that the folder could outrun.
-
-The folder is locked meanwhile, so no certificate is made between the steps.
-"""
-
-from contextlib import ExitStack
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 from click.core import ParameterSource
 
-from dkv.admin.revocations import Comparison, send
-from dkv.client import Client, Code, RequestError, User
-from dkv.client.caller_identity import CallerIdentity, load_caller_identity, read_signed_certificate
-from dkv.formatting.text import format_count, format_timestamp, join_sentences
-from dkv.host.clock import now_ms
+from dkv.admin.revocations import (
+    NotRevocableError,
+    RevocationFailedError,
+    RevocationResult,
+    contains_authority,
+    fetch_principal_status,
+    plan_prune,
+    revoke_certificates,
+)
+from dkv.client import Client, RequestError
+from dkv.client.caller_identity import CallerIdentity, load_caller_identity
+from dkv.formatting.text import format_count, format_timestamp
 from dkv.ids import check_name
-from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY_FILE
-from dkv.security.issuing.directory import ADMIN, SERVER, CertificateDirectory
-from dkv.security.issuing.revocation_file import RevocationRecord, read_revocations
-from dkv.security.trust_file import load_trust
+from dkv.security.issuing.directory import ADMIN
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import DIRECTORY, FILE
 from dkv_cli.prompts import confirm
 
-_DIRECTORY = click.option(
+_dir_option = click.option(
     "--dir",
     "directory",
     type=DIRECTORY,
@@ -43,25 +35,12 @@ _DIRECTORY = click.option(
     envvar="DKVCTL_CERTS_DIR",
     help="The authority's folder. By default also that of your own certificate.",
 )
-_SHOWN_NAMES_MAX = 20
-_LIST_IS_FULL = (
-    "the list of revocations is full, so the certificates still work. From feature level 4, each "
-    "admin has a reserve: make one with `dkvctl certs client NEW --role admin`, and repeat this "
-    "command with its certificate. `dkvctl certs prune` then deletes what a stolen key has added"
-)
-
-
-class _Status(NamedTuple):
-    """What the cluster knows of a name. A node that is only invited is no member yet."""
-
-    is_node: bool
-    is_member: bool
-    user: User | None
+_MAX_LISTED_NAMES = 20
 
 
 @click.command(cls=CtlCommand)
 @click.argument("name")
-@_DIRECTORY
+@_dir_option
 @click.option(
     "--file",
     type=FILE,
@@ -86,66 +65,47 @@ def revoke(
     """
     check_name(name, "NAME")
     options = global_options.client_options()
-    own = _admin(load_caller_identity(options))
-    with ExitStack() as opened:
-        kv = opened.enter_context(Client(**options))
+    caller = _require_admin(load_caller_identity(options))
+    with Client(**options) as kv:
         try:
-            status = _status_of(kv, name)
+            principal = fetch_principal_status(kv, name)
         except RequestError as error:
             raise CommandError(f"nothing was revoked: {error}", exit_code_for(error)) from error
-        is_user = status.user is not None
-        made = None
-        directory = _likely_folder(directory, options.get("bundle") or options.get("cacert"))
-        if _is_authority(directory, own.authority):
-            made = opened.enter_context(
-                CertificateDirectory(directory, now_ms(), lambda _path: None)
+        directory = _find_ca_directory(directory, options.get("bundle") or options.get("cacert"))
+        has_authority = _check_ca_directory(directory, caller.authority)
+        try:
+            result = revoke_certificates(
+                kv,
+                caller,
+                principal,
+                directory,
+                has_authority=has_authority,
+                file=file,
+                force=force,
             )
-        known = [found] if made and (found := made.newest(name)) else []
-        if file is not None:
-            known.append(read_signed_certificate(file, own.authority))
-        _check_certificates(name, known)
-        is_node = any(each.role == "node" for each in known) if known else status.is_node
-        if is_node and status.is_member:
-            raise click.UsageError(
-                f"{name} is a member, and its key counts until it is removed. Type `dkvctl member "
-                f"remove {name}`, which checks the quorum, and then repeat this command"
-            )
-        if made and not (known or is_user or made.has_x509(name) or force):
-            message = f"{directory} has no certificate of {name}: check the name, or add --force"
-            raise CommandError(message, Exit.NOT_FOUND)
-        # The authority's clock may have been ahead of this one.
-        serial = max([now_ms(), *(each.serial for each in known)])
-        keys = sorted({each.curve_key for each in known})
-        revoked = [RevocationRecord(name, serial, key) for key in keys] or [
-            RevocationRecord(name, serial, None)
-        ]
-        if not force and any(each.covers(own.certificate) for each in revoked):
-            raise CommandError(
-                "this would revoke the certificate that you use now: use another admin's, or add "
-                f"--force and then make a new one with `dkvctl certs renew {name} --dir {directory}`",
-                Exit.UNMET,
-            )
-        if made:
-            made.revoke(revoked)
-        if status.user and status.user.password and status.user.serial > serial:
-            # The password is dated in the future, so the revocation would not cover it.
-            kv.access_user(name, status.user.role, "")
-        _tell_cluster(kv, revoked, own.certificate)
-        if is_node and _status_of(kv, name).is_member:
-            message = f"{name} has joined just before it was revoked, and is still a member"
-            raise CommandError(f"{message}: type `dkvctl member remove {name}`", Exit.UNMET)
-    record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
+        except NotRevocableError as error:
+            raise click.UsageError(str(error)) from error
+        except RevocationFailedError as error:
+            raise CommandError(str(error), exit_code_for(error.request_error)) from error
     print_result(
         global_options.output_format,
-        record,
-        f"{name}  revoked: all its certificates made until {format_timestamp(serial)}",
+        {"name": name, "serial": result.serial, "keys": [key.hex() for key in result.keys]},
+        f"{name}  revoked: all its certificates made until {format_timestamp(result.serial)}",
     )
-    if is_node:
-        print_note(_node_advice(name, directory))
-        if not made:
-            print_note(_advice(name, keys, is_noted=False))
+    is_user = principal.user is not None
+    _print_next_steps(name, result, directory, has_authority=has_authority, is_user=is_user)
+
+
+def _print_next_steps(
+    name: str, result: RevocationResult, directory: Path, *, has_authority: bool, is_user: bool
+) -> None:
+    if result.is_node:
+        print_note(_node_instructions(name, directory))
+        if not has_authority:
+            print_note(_missing_authority_warning(name, result.keys))
         return
-    if any(each.role == ADMIN for each in known):
+    roles = [certificate.role for certificate in result.certificates]
+    if ADMIN in roles:
         print_note(
             "An admin can add users, grants and members: check `dkvctl access list` and `dkvctl "
             f"member list`. `dkvctl certs prune {name}` deletes an attacker's revocations."
@@ -155,19 +115,22 @@ def revoke(
             f"The user {name} of the etcd port needs a new certificate (`dkvctl certs etcd {name}`)"
             f" or a new password (`dkvctl access user {name} --password`)."
         )
-        if not known:
+        if not result.certificates:
             return
-    print_note(
-        f"For a new key and bundle, type `dkvctl certs client {name} --role {known[0].role} "
-        f"--dir {directory} --bundle {name}.dkvkey`."
-        if made and known
-        else _advice(name, keys, is_noted=bool(made))
-    )
+    if not has_authority:
+        print_note(_missing_authority_warning(name, result.keys))
+    elif result.certificates:
+        print_note(
+            f"For a new key and bundle, type `dkvctl certs client {name} --role {roles[0]} "
+            f"--dir {directory} --bundle {name}.dkvkey`."
+        )
+    else:
+        print_note(f"For a new key and certificate, type `dkvctl certs client {name}`.")
 
 
 @click.command(cls=CtlCommand)
 @click.argument("name")
-@_DIRECTORY
+@_dir_option
 @click.option("--yes", is_flag=True, help="Do not ask before deleting.")
 @click.pass_obj
 def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) -> None:
@@ -179,121 +142,60 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
     """
     check_name(name, "NAME")
     options = global_options.client_options()
-    own = _admin(load_caller_identity(options))
-    directory = _likely_folder(directory, options.get("bundle") or options.get("cacert"))
-    if not _is_authority(directory, own.authority):
+    caller = _require_admin(load_caller_identity(options))
+    directory = _find_ca_directory(directory, options.get("bundle") or options.get("cacert"))
+    if not _check_ca_directory(directory, caller.authority):
         raise click.UsageError("name the authority's folder with --dir")
     with Client(**options) as kv:
-        found = Comparison(
-            kv.access(consistency="linearizable").revoked, read_revocations(directory), name
-        )
-        if not found.is_author_revoked:
-            raise CommandError(
-                f"first type `dkvctl certs revoke {name} --dir {directory}`", Exit.UNMET
-            )
-        if any(each.wall >= own.certificate.serial for each in found.unrecorded):
-            raise CommandError(
-                "your certificate is older than these revocations: type `dkvctl certs renew "
-                f"--new-key {own.certificate.name} --dir {directory}`, and use the new one",
-                Exit.DENIED,
-            )
-        deleted = format_count(len(found.unrecorded), "revocation")
-        if found.unrecorded and not yes:
-            names = sorted({each.name for each in found.unrecorded})
-            more = ", …" if len(names) > _SHOWN_NAMES_MAX else ""
-            shown = ", ".join(names[:_SHOWN_NAMES_MAX]) + more
-            confirm(f"Delete {deleted} ({shown})?", "nothing was deleted")
-        found.repair(kv)
-    record = {"name": name, "deleted": len(found.unrecorded), "restored": len(found.missing)}
+        plan = plan_prune(kv, caller.certificate, name, directory)
+        count_text = format_count(len(plan.unrecorded), "revocation")
+        if plan.unrecorded and not yes:
+            names = sorted({revocation.name for revocation in plan.unrecorded})
+            ellipsis = ", …" if len(names) > _MAX_LISTED_NAMES else ""
+            name_list = ", ".join(names[:_MAX_LISTED_NAMES]) + ellipsis
+            confirm(f"Delete {count_text} ({name_list})?", "nothing was deleted")
+        plan.apply(kv)
+    record = {"name": name, "deleted": len(plan.unrecorded), "restored": len(plan.missing)}
     print_result(
-        global_options.output_format, record, f"{deleted} deleted, {len(found.missing)} restored"
+        global_options.output_format, record, f"{count_text} deleted, {len(plan.missing)} restored"
     )
 
 
-def _admin(own: CallerIdentity | None) -> CallerIdentity:
-    if own is None:
+def _require_admin(caller: CallerIdentity | None) -> CallerIdentity:
+    if caller is None:
         raise click.UsageError("a cluster with --insecure has no certificates to revoke")
-    if own.certificate.role != ADMIN:
-        who = f"{own.certificate.name} has the role {own.certificate.role}"
-        raise CommandError(f"{who}; revoking needs admin", Exit.DENIED)
-    return own
+    if caller.certificate.role != ADMIN:
+        reason = f"{caller.certificate.name} has the role {caller.certificate.role}"
+        raise CommandError(f"{reason}; revoking needs admin", Exit.DENIED)
+    return caller
 
 
-def _status_of(kv: Client, name: str) -> _Status:
-    """Raises `RequestError` unless the cluster has a leader and knows revocations."""
-    users = {user.name: user for user in kv.access(consistency="linearizable").users}
-    listed = kv.execute("member_list")
-    roles = {member["name"]: member["role"] for member in listed["members"]}
-    return _Status(
-        is_node=name in roles or name in listed["removed"],
-        is_member=roles.get(name, "invited") != "invited",
-        user=users.get(name),
-    )
+def _is_dir_option_default() -> bool:
+    return click.get_current_context().get_parameter_source("directory") is ParameterSource.DEFAULT
 
 
-def _likely_folder(directory: Path, own_file: object) -> Path:
-    """Without --dir, prefer the folder of the caller's own files if it has an authority, as that
-    of `dkv local` does."""
-    is_default = (
-        click.get_current_context().get_parameter_source("directory") is ParameterSource.DEFAULT
-    )
-    if (
-        is_default
-        and isinstance(own_file, str)
-        and (Path(own_file).parent / AUTHORITY_KEY_FILE).exists()
-    ):
-        return Path(own_file).parent
+def _find_ca_directory(directory: Path, credentials_file: object) -> Path:
+    """Without --dir, prefer a CA next to the caller's credentials, as `dkv local` creates it."""
+    if _is_dir_option_default() and isinstance(credentials_file, str):
+        candidate = Path(credentials_file).parent
+        if (candidate / AUTHORITY_KEY_FILE).exists():
+            return candidate
     return directory
 
 
-def _is_authority(directory: Path, authority: bytes) -> bool:
-    """Whether this cluster's authority is in the folder. If the user named it, it must be."""
-    if (directory / AUTHORITY_KEY_FILE).exists() and load_trust(
-        directory / "trust"
-    ).authority == authority:
+def _check_ca_directory(directory: Path, authority: bytes) -> bool:
+    """Return whether the cluster's CA is in `directory`. A wrong explicit --dir is an error."""
+    if contains_authority(directory, authority):
         return True
-    if click.get_current_context().get_parameter_source("directory") is not ParameterSource.DEFAULT:
+    if not _is_dir_option_default():
         raise click.UsageError(
-            f"the authority of this cluster is not in {directory}: name its folder, or leave --dir out"
+            f"the authority of this cluster is not in {directory}: name its folder, or leave "
+            "--dir out"
         )
     return False
 
 
-def _check_certificates(name: str, known: list[Certificate]) -> None:
-    """Raise `UsageError` if the certificates are another name's, or the server's."""
-    for each in known:
-        if each.name != name:
-            raise click.UsageError(f"--file has a certificate of {each.name}, not of {name}")
-    roles = {each.role for each in known}
-    if SERVER in roles or (not known and name == SERVER):
-        raise click.UsageError(
-            "clients trust the server's key, so the cluster cannot revoke it. Replace it with "
-            "`dkvctl certs renew --new-key server`, as docs/security.md says"
-        )
-
-
-def _tell_cluster(kv: Client, revoked: list[RevocationRecord], own: Certificate) -> None:
-    """Send the revocations. Only the last may cover the caller, who can send nothing after it."""
-    *others, last = sorted(revoked, key=lambda each: each.key == own.curve_key)
-    if own.name == last.name:
-        others = [each._replace(serial=own.serial - 1) for each in others]
-    try:
-        for each in others:
-            try:
-                send(kv, each)
-            except RequestError as error:
-                # The last one covers these certificates by their serial, and may still have room.
-                if error.code is not Code.TOO_LARGE:
-                    raise
-        send(kv, last)
-    except RequestError as error:
-        if error.code is Code.TOO_LARGE:
-            raise CommandError(_LIST_IS_FULL, exit_code_for(error)) from error
-        advice = "The certificates may still work: repeat this command."
-        raise CommandError(join_sentences(str(error), advice), exit_code_for(error)) from error
-
-
-def _node_advice(name: str, directory: Path) -> str:
+def _node_instructions(name: str, directory: Path) -> str:
     return (
         f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {directory}`. Copy "
         f"{name}.cert to every node and send it SIGHUP, type `dkvctl member add {name}`, and start "
@@ -304,13 +206,10 @@ def _node_advice(name: str, directory: Path) -> str:
     )
 
 
-def _advice(name: str, keys: list[bytes], *, is_noted: bool) -> str:
-    """What is left to do if the authority's folder, or the certificate in it, is not here."""
-    if is_noted:
-        return f"For a new key and certificate, type `dkvctl certs client {name}`."
-    danger = "would be refused" if keys else "would let the old key in again"
+def _missing_authority_warning(name: str, keys: list[bytes]) -> str:
+    consequence = "would be refused" if keys else "would let the old key in again"
     return (
-        f"warning: the authority's folder is not here, and a renewal there {danger}. Repeat this "
+        f"warning: the authority's folder is not here, and a renewal there {consequence}. Repeat this "
         f"command there; if that machine cannot reach the cluster, type `dkvctl certs renew "
         f"--new-key {name}` there instead."
     )

@@ -1,35 +1,25 @@
-"""`dkvctl snapshot`: save a backup of a running cluster, and verify a backup.
-
-Owns: the order in which parts are requested, and what is shown. Any node can send the next part.
-The format of a backup is in `dkv.backup.file_format`.
-"""
+"""`dkvctl snapshot`: save and verify backups. See `dkv.backup`."""
 
 import os
-from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 from rich.filesize import decimal
 
+from dkv.backup.download import download_backup
 from dkv.backup.file_format import (
     BackupReader,
     BackupSummary,
-    parse_header,
-    save_backup,
     verify_backup,
 )
 from dkv.backup.rotation import Rotation
-from dkv.client import Client
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_count, format_timestamp
 from dkv.host.clock import now_ms
 from dkv.host.files import input_name, open_input
 from dkv.host.output_files import is_stdout, open_output
 from dkv.kv.access_summary import access_summary
-from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.kv.version import Version
-from dkv.limits import MAX_SUB_REVISIONS
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE, FILE_OR_DIRECTORY
@@ -44,7 +34,6 @@ def snapshot() -> None:
     """
 
 
-# -- save ----------------------------------------------------------------------------------------
 @snapshot.command()
 @click.argument("file", type=FILE_OR_DIRECTORY)
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
@@ -68,10 +57,10 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
     If the cluster has no majority, add --read-level serializable --pin to save the data of the one
     node in --endpoint.
     """
-    is_folder = os.path.isdir(file) and not is_stdout(file)
-    if keep and not is_folder:
+    is_directory = os.path.isdir(file) and not is_stdout(file)
+    if keep and not is_directory:
         raise click.UsageError(f"--keep needs a folder that exists, and {file} is none")
-    if is_folder and not keep:
+    if is_directory and not keep:
         raise click.UsageError(f"{file} is a directory: name a file in it, or add --keep N")
     with global_options.client() as kv:
         rotation = Rotation(file, kv.snapshot_part()["of"]["cluster"], now_ms()) if keep else None
@@ -82,46 +71,35 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
             open_output(file, replace=force, exists_hint="use --force") as stream,
             ProgressBar() as bar,
         ):
-            first = kv.snapshot_part()
-            saved = save_backup(stream, parse_header(first["of"], now_ms()), _parts(kv, first, bar))
-    facts = {"file": str(file), "versions": saved.versions, "bytes": saved.size}
-    place = "standard output" if is_stdout(file) else file
-    message = f"{place}: {format_count(saved.versions, 'version')}, {decimal(saved.size)}"
+            summary = download_backup(kv, stream, partial(_show_progress, bar))
+    record = {"file": str(file), "versions": summary.versions, "bytes": summary.size}
+    destination = "standard output" if is_stdout(file) else file
+    message = f"{destination}: {format_count(summary.versions, 'version')}, {decimal(summary.size)}"
     with reserve_stdout_for(file):
         print_result(
             global_options.output_format,
-            {**facts, "hash": saved.digest.hex()},
-            f"{message}, hash {saved.digest.hex()}",
+            {**record, "hash": summary.digest.hex()},
+            f"{message}, hash {summary.digest.hex()}",
         )
-    _warn_of_orphans(saved)
-    for old in rotation.remove_old(keep) if rotation and keep else ():
-        print_note(f"{old}: deleted")
+    _warn_about_orphans(summary)
+    if rotation and keep:
+        for path in rotation.remove_old(keep):
+            print_note(f"{path}: deleted")
 
 
-def _parts(kv: Client, part: dict[str, Any], bar: ProgressBar) -> Iterator[list[Version]]:
-    """Yield the versions of the first part, and of all that follow."""
-    begun = {k: part["of"][k] for k in ("cluster", "index", "revision", "compacted")}
-    gaps = gaps_from_pairs(part["of"].get("gaps", ()))
-    total = gaps.count_through(begun["revision"])
-    count = 0
-    while part["versions"]:
-        yield [Version(*fields) for fields in part["versions"]]
-        count += len(part["versions"])
-        done = gaps.count_through(part["next"] // MAX_SUB_REVISIONS)
-        bar.show(f"saving, {format_count(count, 'version')}", done, total)
-        part = kv.snapshot_part(**begun, after=part["next"])
+def _show_progress(bar: ProgressBar, versions: int, revisions: int, total_revisions: int) -> None:
+    bar.show(f"saving, {format_count(versions, 'version')}", revisions, total_revisions)
 
 
-def _warn_of_orphans(contents: BackupSummary) -> None:
-    if contents.orphans:
+def _warn_about_orphans(summary: BackupSummary) -> None:
+    if summary.orphans:
         print_note(
-            f"warning: {format_count(len(contents.orphans), 'key')} outlived a lease under dkv 0.3.0, "
-            "and will be deleted by a restore or an upgrade. `dkvctl snapshot inspect -o json` "
-            "names them; see CHANGELOG.md"
+            f"warning: {format_count(len(summary.orphans), 'key')} outlived a lease under "
+            "dkv 0.3.0, and will be deleted by a restore or an upgrade. "
+            "`dkvctl snapshot inspect -o json` names them; see CHANGELOG.md"
         )
 
 
-# -- inspect -------------------------------------------------------------------------------------
 @snapshot.command()
 @click.argument("file", type=FILE)
 @click.pass_obj
@@ -132,32 +110,34 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
     newer format or not a backup.
     """
     with open_input(file) as stream:
-        contents = verify_backup(BackupReader(stream, input_name(file)))
-    record = _record(contents)
+        summary = verify_backup(BackupReader(stream, input_name(file)))
+    record = _to_json(summary)
     width = max(map(len, record))
-    saved = format_timestamp(record["wall"])
-    shown = {"saved" if k == "wall" else k: saved if k == "wall" else v for k, v in record.items()}
-    lines = (f"{name.replace('_', ' '):<{width}}  {value}" for name, value in shown.items())
+    lines = []
+    for name, value in record.items():
+        if name == "wall":
+            lines.append(f"{'saved':<{width}}  {format_timestamp(value)}")
+        else:
+            lines.append(f"{name.replace('_', ' '):<{width}}  {value}")
     message = "\n".join((*lines, "\nSound: its hash was verified."))
-    print_result(global_options.output_format, record | {"orphans": contents.orphans}, message)
-    _warn_of_orphans(contents)
+    print_result(global_options.output_format, record | {"orphans": summary.orphans}, message)
+    _warn_about_orphans(summary)
 
 
-def _record(contents: BackupSummary) -> JsonObject:
-    origin = contents.header
-    fields: dict[str, Any] = {
-        "cluster": origin.cluster.hex(),
-        "index": origin.index,
-        "term": origin.term,
-        "revision": origin.revision,
-        "keys": contents.keys,
-        "versions": contents.versions,
-        "sessions": origin.sessions,
-        "leases": len(origin.leases),
-        **access_summary(origin.access),
-        "state_hash": f"{origin.state_hash:016x}",
-        "wall": origin.wall,
-        "bytes": contents.size,
-        "hash": contents.digest.hex(),
+def _to_json(summary: BackupSummary) -> JsonObject:
+    header = summary.header
+    return {
+        "cluster": header.cluster.hex(),
+        "index": header.index,
+        "term": header.term,
+        "revision": header.revision,
+        "keys": summary.keys,
+        "versions": summary.versions,
+        "sessions": header.sessions,
+        "leases": len(header.leases),
+        **access_summary(header.access),
+        "state_hash": f"{header.state_hash:016x}",
+        "wall": header.wall,
+        "bytes": summary.size,
+        "hash": summary.digest.hex(),
     }
-    return fields

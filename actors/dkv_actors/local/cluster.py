@@ -1,0 +1,303 @@
+"""Run and supervise a secured three-node cluster on this machine, for `dkv local`.
+
+The nodes are ordinary `dkv` processes. Their certificates and data are kept in one directory.
+"""
+
+import ctypes
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from dkv.admin.bundles import write_bundle
+from dkv.admin.contexts import offer_context
+from dkv.client import Client
+from dkv.client.contexts import Context
+from dkv.client.target import TargetOptions
+from dkv.errors import DkvError, ExitCode, FatalError
+from dkv.security.errors import CertificateError
+from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv.security.issuing.provisioning import provision_cluster
+from dkv_actors.local.console import Console
+from dkv_actors.local.etcd_ports import LocalEtcd
+from dkv_actors.reminder import Reminder
+
+_NODE_NAMES = ("n1", "n2", "n3")
+_RESTART_DELAY_S = 1.0
+_STOP_TIMEOUT_S = 15.0
+# A node that exits with one of these codes would fail again after a restart. 2 is a usage error.
+_FATAL_EXIT_CODES = frozenset((*ExitCode, 2))
+_PR_SET_PDEATHSIG = 1
+
+
+def _lock_directory(directory: Path) -> None:
+    """Lock the directory for the lifetime of this process.
+
+    Otherwise a second `dkv local` would connect to the first one's nodes and report success.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        message = (
+            f"another `dkv local` runs in {directory}: use that one, or give this one another --dir"
+        )
+        raise FatalError(ExitCode.LOCKED, message) from None
+
+
+def _ensure_certificates(directory: Path, console: Console) -> None:
+    """Create missing certificates and renew expiring ones."""
+    certs = directory / "certs"
+    nodes_with_data = [name for name in _NODE_NAMES if (directory / name / "log.db").exists()]
+    if (
+        nodes_with_data
+        and not (certs / "trust").exists()
+        and not (certs / AUTHORITY_KEY_FILE).exists()
+    ):
+        raise CertificateError(
+            f"{directory / nodes_with_data[0]} belongs to a cluster whose certificates are gone. "
+            f"Bring back {certs}, or start another cluster with --dir. To take the data over, see "
+            "'Certificates are gone' in docs/failures.md"
+        )
+    provision_cluster(
+        certs, _NODE_NAMES, get_passphrase=console.get_passphrase, report=console.info
+    )
+
+
+def _now_us() -> int:
+    return time.monotonic_ns() // 1_000
+
+
+class LocalCluster:
+    """Starts the nodes, restarts those that crash, and stops them together.
+
+    The constructor locks the directory and creates any missing certificates.
+
+    Args:
+        directory: The absolute path of the directory for certificates and data.
+        peer_port: The first of three consecutive peer ports.
+        client_port: The first of three consecutive client ports.
+        etcd_port: The first etcd port, or 0 for none.
+        context_name: The name under which the connection settings are saved for dkvctl.
+        node_command: The command that starts a node, without the node's options.
+        console: Receives the output.
+
+    Raises:
+        FatalError: Another local cluster uses the directory.
+        CertificateError: The certificates cannot be created.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        peer_port: int,
+        client_port: int,
+        etcd_port: int,
+        context_name: str,
+        node_command: Sequence[str],
+        console: Console,
+    ) -> None:
+        _lock_directory(directory)
+        _ensure_certificates(directory, console)
+        reserved_ports = {
+            first + i for first in (peer_port, client_port) for i in range(len(_NODE_NAMES))
+        }
+        self._etcd = LocalEtcd(directory / "certs", _NODE_NAMES, etcd_port, reserved_ports, console)
+        self._context_name = context_name
+        self._node_command = node_command
+        self._console = console
+        self._exit_code = 0
+        self._directory = directory
+        self._peer_addresses = {
+            name: f"127.0.0.1:{peer_port + i}" for i, name in enumerate(_NODE_NAMES)
+        }
+        self._client_addresses = {
+            name: f"127.0.0.1:{client_port + i}" for i, name in enumerate(_NODE_NAMES)
+        }
+        self._nodes: dict[str, subprocess.Popen[bytes]] = {}
+        # When to start each node next, in monotonic seconds. Removed members have no entry.
+        self._start_at: dict[str, float] = dict.fromkeys(_NODE_NAMES, 0.0)
+        self._is_stopping = False
+        self._reminder = Reminder(_now_us())
+
+    def context(self) -> Context:
+        """Return the admin's connection settings."""
+        certs = self._directory / "certs"
+        cert, key, trust = (str(certs / f) for f in ("admin.cert", "admin.key", "trust"))
+        return Context(self._context_name, tuple(self._client_addresses.values()), cert, key, trust)
+
+    def run(self) -> int:
+        """Run until SIGINT, SIGTERM or a node's fatal error, and return the exit code."""
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(signum, self._handle_signal)
+        is_ready = False
+        is_etcd_ready = False
+        try:
+            while not self._is_stopping:
+                self._supervise()
+                if not is_ready:
+                    is_ready = self._announce_if_ready()
+                if is_ready and not is_etcd_ready:
+                    is_etcd_ready = self._etcd.announce_if_ready(self._connect)
+                time.sleep(0.1)
+        finally:
+            self._stop_nodes()
+        return self._exit_code
+
+    def _handle_signal(self, _signum: int, _frame: object) -> None:
+        if self._is_stopping:  # A second signal skips the graceful shutdown.
+            for node in self._nodes.values():
+                node.kill()
+        self._is_stopping = True
+
+    def _supervise(self) -> None:
+        """Handle nodes that have exited, and start those that are due."""
+        for name, node in list(self._nodes.items()):
+            code = node.poll()
+            if code is None:
+                continue
+            del self._nodes[name]
+            if code == ExitCode.REMOVED:
+                self._console.warn(f"{name} was removed from the cluster; the others go on")
+                del self._start_at[name]
+                continue
+            if code == ExitCode.PORT_TAKEN and self._etcd.disable_if_taken(name):
+                continue
+            if code in _FATAL_EXIT_CODES:
+                message = f"{name} ended with exit code {code}; its last lines say why"
+                self._console.warn(f"{message}. The others are stopped.")
+                self._exit_code = code
+                self._is_stopping = True
+                return
+            self._console.warn(f"{name} died ({_describe_exit(code)}): starting it again")
+            self._start_at[name] = time.monotonic() + _RESTART_DELAY_S
+        for name, start_time in self._start_at.items():
+            if name not in self._nodes and start_time <= time.monotonic():
+                self._nodes[name] = self._start_node(name)
+                if start_time:
+                    self._console.warn(f"{name} runs again, pid {self._nodes[name].pid}")
+
+    def _start_node(self, name: str) -> "subprocess.Popen[bytes]":
+        """Start a node in its own process group.
+
+        Ctrl-C then reaches only this process, which stops the nodes cleanly. `DKV_*` variables are
+        not passed on, because they may be meant for another node.
+        """
+        options = {
+            "name": name,
+            "data-dir": self._directory / name,
+            "listen-peer-address": self._peer_addresses[name],
+            "listen-client-address": self._client_addresses[name],
+            "initial-cluster": ",".join(
+                f"{member}={peer}/{self._client_addresses[member].rpartition(':')[2]}"
+                for member, peer in self._peer_addresses.items()
+            ),
+            "initial-cluster-token": "local",
+            "certs": self._directory / "certs",
+            **self._etcd.options(name),
+        }
+        flags = [f"--{option}={value}" for option, value in options.items()]
+        return subprocess.Popen(
+            [*self._node_command, *flags],
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+            preexec_fn=partial(_die_with_parent, os.getpid()),
+            env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
+        )
+
+    def _connect(self) -> Client:
+        context = self.context()
+        return Client(
+            list(context.endpoints),
+            cert=context.cert,
+            key=context.key,
+            cacert=context.cacert,
+            timeout=0.5,
+        )
+
+    def _announce_if_ready(self) -> bool:
+        """If the cluster serves requests, print usage instructions and return True."""
+        context = self.context()
+        if len(self._nodes) < len(self._start_at):  # A node is waiting to be restarted.
+            return False
+        try:
+            with self._connect() as kv:
+                kv.count(b"")
+        except DkvError as error:
+            self._report_not_ready(error)
+            return False
+        certs = self._directory / "certs"
+        try:
+            write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
+        except DkvError as error:
+            self._console.info(f"The admin's bundle was not written: {error}")
+        options, note = offer_context(context)
+        self._console.info(
+            _format_instructions(self._nodes, self._client_addresses, self._directory, options)
+        )
+        if note:
+            self._console.info(f"{note}\n")
+        return True
+
+    def _report_not_ready(self, error: DkvError) -> None:
+        """Report why the cluster is not ready yet, at increasing intervals."""
+        if not self._is_stopping and self._reminder.is_due(_now_us()):
+            self._console.warn(f"The cluster is not up yet: {error}")
+
+    def _stop_nodes(self) -> None:
+        for node in self._nodes.values():
+            node.terminate()
+        deadline = time.monotonic() + _STOP_TIMEOUT_S
+        for name, node in self._nodes.items():
+            with suppress(subprocess.TimeoutExpired):
+                node.wait(max(deadline - time.monotonic(), 0.1))
+            if node.poll() is None:
+                self._console.warn(f"{name} did not stop within {_STOP_TIMEOUT_S:.0f} s: killed")
+                node.kill()
+                node.wait()
+
+
+def _die_with_parent(parent: int) -> None:
+    """Have Linux kill the calling child process when its parent dies.
+
+    SIGTERM could be lost, because the child still has the parent's signal handler.
+    """
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:  # The parent died before the prctl call.
+        os._exit(1)
+
+
+def _describe_exit(code: int) -> str:
+    return f"signal {-code}" if code < 0 else f"exit code {code}"
+
+
+def _format_instructions(
+    nodes: "dict[str, subprocess.Popen[bytes]]",
+    clients: dict[str, str],
+    directory: Path,
+    options: str,
+) -> str:
+    dkvctl = Path(sys.executable).with_name("dkvctl")
+    command = min(os.path.relpath(dkvctl), str(dkvctl), key=len) + options
+    node_lines = "\n".join(
+        f"  {member}  clients at {clients[member]}  pid {process.pid}"
+        for member, process in nodes.items()
+    )
+    return (
+        f"\nThe cluster is up, with certificates:\n{node_lines}\n\n"
+        f"In another terminal:\n"
+        f"  {command} put greeting hello\n"
+        f"  {command} get greeting\n"
+        f"  {command} status\n"
+        f"  {command} dashboard\n\n"
+        f"Data and certificates: {directory}   Ctrl-C stops the nodes; the data stays.\n"
+    )

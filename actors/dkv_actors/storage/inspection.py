@@ -1,0 +1,139 @@
+"""Examine the data directory of a stopped node without modifying it.
+
+SQLite may write to its WAL even when only reading, so all work is done on a temporary copy.
+"""
+
+import fcntl
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.formatting.json_values import JsonObject
+from dkv.kv.access_summary import access_summary
+from dkv.kv.incarnation import Incarnation
+from dkv.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
+from dkv.kv.store import Store
+from dkv_actors.storage import start_checks
+from dkv_actors.storage.data_dir import open_state
+from dkv_actors.storage.interfaces import HardState
+from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.storage.watermark import FileWatermarkStore
+
+# The state patterns also match state.N.db, which holds a snapshot from the leader.
+_FILE_PATTERNS = ("log.db*", "state*.db", "state*.db-wal", "watermark")
+
+
+@contextmanager
+def copy_data_directory(directory: Path) -> Iterator[Path]:
+    """Yield a temporary copy of a data directory.
+
+    Raises:
+        Misconfigured: The path is not a data directory.
+        FatalError: A running node has locked the directory.
+    """
+    if not (directory / "log.db").exists():
+        raise Misconfigured(f"{directory} is not a data directory: there is no log.db in it")
+    _check_not_in_use(directory)
+    with tempfile.TemporaryDirectory(prefix="dkv-inspect-") as copy:
+        for file in (file for pattern in _FILE_PATTERNS for file in directory.glob(pattern)):
+            shutil.copy2(file, Path(copy) / file.name)
+        yield Path(copy)
+
+
+def _check_not_in_use(directory: Path) -> None:
+    try:
+        lock = os.open(directory / "lock", os.O_RDONLY)
+    except FileNotFoundError:
+        return
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        message = f"{directory} is in use by a running node: ask it with `dkvctl status`"
+        raise FatalError(ExitCode.LOCKED, message) from None
+    finally:
+        os.close(lock)
+
+
+def inspect_directory(directory: Path) -> tuple[JsonObject, FatalError | None]:
+    """Run a node's start-up checks on a copy from `copy_data_directory`.
+
+    Returns:
+        A JSON report of everything that could be read, and the first error, if any.
+    """
+    report: JsonObject = {}
+    try:
+        log_store = SqliteLogStore(directory / "log.db")
+        _fill_report(directory, log_store, report)
+    except FatalError as error:
+        return report, error
+    except SqliteLogStore.errors as error:
+        return report, FatalError(ExitCode.STORAGE_FAULT, f"a file is damaged: {error}")
+    return report, None
+
+
+def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject) -> None:
+    """Fill in `report` step by step, raising `FatalError` at the first problem."""
+    hard_state = _read_hard_state(log_store)
+    report |= {
+        "node": hard_state.name,
+        "disk": f"{hard_state.disk_id:016x}",
+        "format": hard_state.format,
+        "joined": hard_state.joining,
+        "term": hard_state.term,
+        "vote": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
+        "log_base": hard_state.base.index,
+    }
+    watermark_store = FileWatermarkStore(directory / "watermark")
+    watermark = watermark_store.read()
+    report["watermark"] = watermark and {
+        "index": watermark.index,
+        "term": watermark.term,
+        "promised_term": watermark.current_term,
+    }
+    store = open_state(directory, hard_state.disk_id).current
+    meta = store.meta()
+    report |= {
+        "applied": meta.applied_index,
+        "revision": meta.revision,
+        "compacted": meta.compacted_revision,
+        "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
+        **access_summary(dict(store.records()).get(ACCESS_RECORD, b"")),
+    }
+    report |= _describe_cluster(start_checks.verify(log_store, watermark_store, meta), store)
+    if meta.diverged:
+        message = "this replica's state differs from that of the other members: it must be replaced"
+        raise FatalError(ExitCode.DIVERGED, message)
+
+
+def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonObject:
+    """Return the report's fields for the last log entry and the cluster."""
+    incarnation = Incarnation(
+        recovered.seed.cluster_id(), Records(dict(store.records())).get(NONCE_RECORD)
+    )
+    return {
+        "last_entry": {
+            "index": recovered.last.index,
+            "term": recovered.last.term,
+            "checksum": recovered.last.checksum.hex(),
+        },
+        "cluster": incarnation.cluster.hex(),
+        "token": recovered.seed.token,
+        "salt": recovered.seed.salt.hex() or None,
+        "secured": bool(recovered.seed.authority),
+        "members": [
+            {"name": name, "disk": f"{disk_id:016x}" if disk_id else None}
+            for name, disk_id in recovered.start.config_history[-1].members
+        ],
+    }
+
+
+def _read_hard_state(log_store: SqliteLogStore) -> HardState:
+    hard_state = log_store.hard_state()
+    if hard_state is None:
+        message = "the creation of this directory was never finished: it can be emptied"
+        raise FatalError(ExitCode.STORAGE_FAULT, message)
+    return hard_state

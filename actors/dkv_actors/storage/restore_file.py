@@ -1,0 +1,150 @@
+"""Restore a member from a backup file. `dkv_actors.storage.restore` writes the directory."""
+
+import secrets
+import select
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from hashlib import blake2b
+from pathlib import Path
+from random import SystemRandom
+from tempfile import TemporaryFile
+from typing import IO, NamedTuple
+
+from dkv.backup.file_format import BackupReader, BackupSummary, verify_backup
+from dkv.errors import Misconfigured
+from dkv.host.files import inherited_descriptor, input_name, open_input
+from dkv.ids import ClusterSeed, check_name
+from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
+from dkv_actors.storage.restore import clear_if_unused, restore
+
+SALT_BYTES = 16
+
+
+class RestoreResult(NamedTuple):
+    """The outcome of `restore_from_file`.
+
+    Attributes:
+        summary: The backup's summary, with the new cluster's limits.
+        seed: The new cluster's identity.
+        is_new: False if the directory already contained this restore.
+    """
+
+    summary: BackupSummary
+    seed: ClusterSeed
+    is_new: bool
+
+
+def restore_from_file(
+    file: Path,
+    directory: Path,
+    name: str,
+    seed: ClusterSeed,
+    until: datetime | None,
+    limit_overrides: Mapping[str, int],
+) -> RestoreResult:
+    """Verify a backup, then create a data directory from it. This is idempotent.
+
+    Args:
+        file: The backup, which may be a pipe.
+        directory: The data directory to create.
+        name: The member's name.
+        seed: The new cluster's identity.
+        until: The deadline of a conditional restore. If set, the seed's salt is derived from the
+            deadline and the backup. All members then get the same cluster id without
+            communicating, while any other restore gets a different id.
+        limit_overrides: Higher values for fields of `ClusterLimits`.
+
+    Raises:
+        Misconfigured: The backup or a limit is invalid, or the directory contains other data.
+    """
+    with _open_seekable(file) as stream:
+        start = stream.tell()
+        summary = verify_backup(BackupReader(stream, input_name(file)))
+        limits = _override_limits(summary.header.limits, limit_overrides)
+        summary = summary._replace(header=summary.header._replace(limits=limits))
+        if until is not None:
+            source = b"%d " % until.timestamp() + summary.digest
+            seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
+        stream.seek(start)
+        parts = BackupReader(stream, input_name(file)).versions()
+        is_new = restore(directory, name, seed, summary, parts, SystemRandom())
+    return RestoreResult(summary, seed, is_new)
+
+
+def _override_limits(
+    backup_limits: ClusterLimits, limit_overrides: Mapping[str, int]
+) -> ClusterLimits:
+    """Return the backup's limits with the overrides applied. Limits can only be increased."""
+    for limit, size in limit_overrides.items():
+        if size < getattr(backup_limits, limit):
+            raise Misconfigured(
+                f"--{limit.replace('_', '-')} is {size}, but the backup has "
+                f"{getattr(backup_limits, limit)}: a restore only raises limits. Give that much or more"
+            )
+    limits = backup_limits._replace(**limit_overrides)
+    if limit_overrides:
+        check_limits(limits, Timing())
+    return limits
+
+
+@contextmanager
+def _open_seekable(file: Path) -> Iterator[IO[bytes]]:
+    """Open a file so that it can be read twice. A pipe is copied to a temporary file."""
+    with open_input(file) as stream:
+        if stream.seekable():
+            yield stream
+            return
+        with TemporaryFile(prefix="dkv-restore-") as copy:
+            shutil.copyfileobj(stream, copy)
+            copy.seek(0)
+            yield copy
+
+
+def generate_salt() -> bytes:
+    """Generate the random salt that makes the id of a restored cluster unique."""
+    return secrets.token_bytes(SALT_BYTES)
+
+
+def find_skip_reason(
+    name: str, initial_members: tuple[str, ...], directory: Path, until: datetime
+) -> str:
+    """Return why a conditional restore should be skipped, or "" if it should proceed.
+
+    An empty directory may belong to a new cluster or to a member that lost its disk. The operator
+    therefore allows the restore only until a deadline, so a command that is left in a pod template
+    becomes harmless by itself.
+
+    Raises:
+        Misconfigured: The deadline `until` is too far in the future.
+    """
+    if check_name(name, "--name") not in initial_members:
+        return f"{name} is no founder, and gets its data from the cluster"
+    if not clear_if_unused(directory):
+        return f"{directory} has a node's data"
+    remaining = until - datetime.now(UTC)
+    if remaining > timedelta(hours=MAX_RESTORE_AHEAD_HOURS):
+        raise Misconfigured(
+            f"--until is more than {MAX_RESTORE_AHEAD_HOURS} hours ahead: choose an earlier time, "
+            "or check this machine's clock"
+        )
+    return "" if remaining > timedelta(0) else describe_missed_deadline(name, until)
+
+
+def describe_missed_deadline(name: str, until: datetime) -> str:
+    """Return the message for a member whose restore deadline has passed."""
+    return (
+        f"--until {until.isoformat()} has passed. If the cluster still serves, type `dkvctl member "
+        f"replace {name}`. To restore all founders, empty their directories and give a new time"
+    )
+
+
+def wait_for_input(file: Path, until: datetime) -> bool:
+    """Wait until an input such as stdin is readable. Return False if the deadline passes first."""
+    fd = inherited_descriptor(file, 0)
+    if fd is None:
+        return True
+    poller = select.poll()
+    poller.register(fd, select.POLLIN)
+    return bool(poller.poll(max((until - datetime.now(UTC)).total_seconds(), 0) * 1_000))

@@ -1,0 +1,195 @@
+"""Convert the options of `dkv` to the settings of a node."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from dkv.errors import Misconfigured
+from dkv.ids import (
+    WILDCARD_HOSTS,
+    Address,
+    check_name,
+    parse_address,
+    parse_members,
+    split_addresses,
+)
+from dkv.kv.retention import RetentionPolicy
+from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
+from dkv.raft.settings import RaftSettings
+from dkv.security.errors import CertificateError
+from dkv_actors.settings import CertificateFiles, Settings
+from dkv_cli.node.addresses import parse_initial_cluster
+
+if TYPE_CHECKING:
+    from dkv_actors.process.child import ChildSpec
+
+# The option for each field of `CertificateFiles`, in order, and its default file name in --certs.
+CERTIFICATE_OPTIONS = {
+    "peer_cert_file": "{name}.cert",
+    "peer_key_file": "{name}.key",
+    "peer_trusted_ca_file": "trust",
+    "cert_file": "server.cert",
+    "key_file": "server.key",
+    "trusted_ca_file": "trust",
+}
+
+
+def explicit_options(ctx: click.Context) -> set[str]:
+    """Return the names of the options that were set on the command line."""
+    source = click.core.ParameterSource.COMMANDLINE
+    return {name for name in ctx.params if ctx.get_parameter_source(name) is source}
+
+
+def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
+    """Convert click's parameters to node settings.
+
+    Args:
+        params: The option values by name.
+        explicit: The options that were set on the command line, which override conflicting
+            environment variables.
+
+    Raises:
+        Misconfigured: An option is invalid.
+    """
+    name = check_name(params["name"], "--name")
+    listen_peer = parse_address(
+        params["listen_peer_address"], "--listen-peer-address", needs_host=False
+    )
+    listen_client = parse_address(
+        params["listen_client_address"], "--listen-client-address", needs_host=False
+    )
+    timing = Timing(
+        heartbeat_us=params["heartbeat_interval_ms"] * MS,
+        election_us_min=params["election_timeout_ms"] * MS,
+        election_us_max=2 * params["election_timeout_ms"] * MS,
+        step_down_us=params["step_down_timeout_ms"] * MS,
+    )
+    retention = _build_log_retention(params["log_keep_entries"], params["log_keep_mib"])
+    topology = _resolve_topology(params, explicit, listen_peer, listen_client)
+    return Settings(
+        name=name,
+        data_dir=params["data_dir"] or Path(f"{name}.dkv"),
+        listen_peer=listen_peer,
+        listen_client=listen_client,
+        members=topology.members,
+        advertised=topology.advertised,
+        contacts=topology.contacts,
+        joining=topology.joining,
+        token=params["initial_cluster_token"],
+        files=_find_certificate_files(params),
+        limits=build_limits(params),
+        raft=RaftSettings(
+            timing,
+            None if params["log_keep_all"] else retention,
+            max_feature_level=params["feature_level_max"],
+            bootstraps_alone=not topology.joining and set(topology.members) <= {name},
+        ),
+        policy=RetentionPolicy(
+            params["compact_keep_revisions"],
+            int(params["compact_keep_age"] * 1_000),
+            params["quota"],
+        ),
+        slow_request_us=params["slow_request_ms"] * MS,
+        metrics=_parse_metrics_address(params["metrics_address"]),
+    )
+
+
+def build_limits(params: dict[str, Any]) -> ClusterLimits:
+    """Collect the cluster-wide limits from click's parameters."""
+    return ClusterLimits(*(params[field] for field in ClusterLimits._fields))
+
+
+def build_etcd_spec(
+    params: dict[str, Any], explicit: set[str], settings: Settings
+) -> "ChildSpec | None":
+    """Describe the etcd port's child process, or return None if the port is disabled."""
+    if params["listen_etcd"].strip():
+        from dkv_cli.node.etcd_options import build_child_spec
+
+        return build_child_spec(params, settings)
+    for name in sorted(explicit):
+        if "etcd" in name and "listen_etcd" not in explicit:
+            raise Misconfigured(f"--{name.replace('_', '-')} needs --listen-etcd HOST:PORT")
+    return None
+
+
+def _parse_metrics_address(text: str) -> Address | None:
+    text = text.strip()
+    return parse_address(text, "--metrics-address", needs_host=False) if text else None
+
+
+def _build_log_retention(entries: int, mib: int) -> LogRetention:
+    """Build the log retention, scaling down its other thresholds if `entries` is small."""
+    tail = min(RETENTION.tail, entries // 2)
+    step = min(RETENTION.step, max(entries // 8, 1))
+    return LogRetention(tail, entries, step, mib * MIB)
+
+
+class _Topology(NamedTuple):
+    """The fields of `Settings` that describe the other nodes and how to join them."""
+
+    members: dict[str, Address]
+    advertised: dict[str, Address]
+    contacts: tuple[Address, ...]
+    joining: bool
+
+
+def _resolve_topology(
+    params: dict[str, Any], explicit: set[str], peer: Address, client: Address
+) -> _Topology:
+    """Resolve all node addresses. `peer` and `client` are this node's listen addresses."""
+    name = params["name"]
+    pattern = params["host"].strip()
+    members, clients = parse_initial_cluster(
+        params["initial_cluster"], pattern, peer.port, client.port
+    )
+    join_entries = split_addresses(params["join"], "--join")
+    join_addresses = tuple(
+        parse_address(address, "--join") for address in join_entries if address.strip()
+    )
+    if "join" in explicit and "initial_cluster" not in explicit:
+        members = {member: address for member, address in members.items() if member == name}
+    is_unlisted = bool(members) and name not in members
+    if name not in members and (pattern or (is_unlisted and not join_addresses)):
+        host = pattern or ("" if peer.host in WILDCARD_HOSTS else peer.host)
+        own_addresses = parse_initial_cluster(name, host, peer.port, client.port)
+        members = members | own_addresses.peers
+        clients = clients | own_addresses.clients
+    if params["advertise_nodes"].strip():
+        clients |= parse_members(params["advertise_nodes"], "--advertise-nodes")
+    others = [
+        clients.get(member, Address(address.host, client.port))
+        for member, address in members.items()
+        if member != name
+    ]
+    return _Topology(
+        members=members,
+        advertised=clients,
+        contacts=join_addresses or tuple(dict.fromkeys(others)),
+        joining=is_unlisted
+        or bool(join_addresses)
+        or params["initial_cluster_state"] == "existing",
+    )
+
+
+def _find_certificate_files(params: dict[str, Any]) -> CertificateFiles | None:
+    if params["insecure"]:
+        return None
+    directory = params["certs"]
+    missing = [
+        f"--{name.replace('_', '-')}" for name in CERTIFICATE_OPTIONS if params[name] is None
+    ]
+    if missing and directory is None:
+        options = "--certs" if len(missing) == len(CERTIFICATE_OPTIONS) else ", ".join(missing)
+        raise CertificateError(
+            f"{options} missing: a node needs certificates to start. Make them with "
+            "`dkvctl certs`, or give --insecure to run without any security"
+        )
+    name = params["name"]
+    return CertificateFiles(
+        *(
+            params[option] or directory / file.format(name=name)
+            for option, file in CERTIFICATE_OPTIONS.items()
+        )
+    )

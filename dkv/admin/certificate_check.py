@@ -1,0 +1,93 @@
+"""Verify certificate files and bundles (see `dkv.client.bundle`) without contacting a cluster."""
+
+from enum import Enum, auto
+from pathlib import Path
+from typing import NamedTuple
+
+from dkv.client.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
+from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
+from dkv.security.errors import CertificateError
+from dkv.security.files import read_file
+from dkv.security.identity import CURVE_KEY_KIND, load_certificate
+from dkv.security.issuing.revocation_file import read_revocations
+from dkv.security.secrets import derive_curve_pair, is_locked, read_secret
+from dkv.security.trust_file import load_trust
+
+
+class KeyStatus(Enum):
+    """Whether the secret key matches its certificate, or why that could not be checked."""
+
+    MATCHES = auto()
+    ENCRYPTED = auto()
+    MISSING = auto()
+
+
+class VerifiedFile(NamedTuple):
+    """A valid certificate and the status of its secret key."""
+
+    certificate: Certificate
+    key_status: KeyStatus
+
+
+def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
+    """Verify a certificate's signature, validity period and key.
+
+    Revocations are detected only if they are recorded in the directory of `path` or `cacert`.
+
+    Args:
+        path: A certificate file or a bundle.
+        cacert: The trust file. Defaults to the one in the bundle or next to the certificate.
+        now_s: The current Unix time.
+
+    Raises:
+        CertificateError: A check failed.
+    """
+    # A pipe can be read only once, so it is assumed to contain a certificate.
+    if path.is_file() and is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
+        result = _verify_bundle(path, cacert, now_s)
+    else:
+        trust = load_trust(cacert or find_trust_file(path))
+        certificate = load_certificate(path, trust, now_s, ROLES)
+        result = VerifiedFile(certificate, _check_key(path, certificate))
+    for directory in {path.parent, (cacert or path).parent}:
+        file = directory / "revoked"
+        records = read_revocations(directory) if file.is_file() else []
+        if any(record.covers(result.certificate) for record in records):
+            hint = f"`dkvctl certs renew {result.certificate.name}` makes a new key and certificate"
+            raise CertificateError(f"{path} is revoked, as {file} says: {hint}")
+    return result
+
+
+def find_trust_file(path: Path) -> Path:
+    """Return the trust file in the same directory as `path`.
+
+    Raises:
+        CertificateError: There is no such file.
+    """
+    trust_path = path.parent / "trust"
+    if not trust_path.exists():
+        message = f"there is no trust file beside {path}"
+        raise CertificateError(f"{message}: name it with `dkvctl certs verify --cacert FILE`")
+    return trust_path
+
+
+def _verify_bundle(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
+    bundle = load_bundle(path)
+    if cacert:
+        trust = load_trust(cacert)
+        trust.verify_certificate(bundle.certificate.text, str(path), None, CLIENT_ROLES)
+    if is_locked(path):
+        bundle.check(now_s)
+        return VerifiedFile(bundle.certificate, KeyStatus.ENCRYPTED)
+    return VerifiedFile(bundle.identity(now_s).certificate, KeyStatus.MATCHES)
+
+
+def _check_key(path: Path, certificate: Certificate) -> KeyStatus:
+    key = path.with_suffix(".key")
+    if not key.exists():
+        return KeyStatus.MISSING
+    if is_locked(key):
+        return KeyStatus.ENCRYPTED
+    if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
+        raise CertificateError(f"{key} is not the key of {path}: they belong to different pairs")
+    return KeyStatus.MATCHES

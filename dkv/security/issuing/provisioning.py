@@ -1,0 +1,114 @@
+"""Issue and renew dkv's own certificates together with the X.509 ones of the etcd port."""
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dkv.host.clock import now_ms
+from dkv.host.extras import missing_extra
+from dkv.security.certificate import Certificate
+from dkv.security.dates import format_date
+from dkv.security.errors import CertificateError
+from dkv.security.issuing.directory import (
+    ADMIN,
+    CertificateDirectory,
+    GetPassphrase,
+    IssueResult,
+    ensure_cluster_certificates,
+)
+
+if TYPE_CHECKING:
+    from dkv.security.issuing.x509_files import X509Issuer
+
+
+def provision_cluster(
+    path: Path,
+    nodes: Sequence[str],
+    *,
+    etcd: bool = False,
+    get_passphrase: GetPassphrase = lambda _path: None,
+    report: Callable[[str], None] = lambda _line: None,
+) -> None:
+    """Create a cluster's missing certificates and renew the expiring ones.
+
+    Args:
+        path: The CA's directory. It is created if necessary.
+        nodes: The node names.
+        etcd: Whether to include X.509 certificates for the nodes and the admin.
+        get_passphrase: Returns the passphrase of an encrypted key file.
+        report: Receives a description of each change.
+
+    Raises:
+        CertificateError: The files are inconsistent or cannot be written.
+    """
+    with CertificateDirectory(path, now_ms(), get_passphrase, create=True) as directory:
+        for result in ensure_cluster_certificates(directory, nodes):
+            if result.action:
+                report(describe_result(directory, result))
+        if etcd:
+            issuer = create_x509_issuer(directory)
+            status = issuer.ensure_all([ADMIN], nodes, hosts=(), days=None)
+            if issuer.is_changed:
+                report(status)
+
+
+def renew_certificates(
+    directory: CertificateDirectory, names: Sequence[str], days: int | None, *, new_key: bool
+) -> Iterator[str]:
+    """Renew certificates of both kinds, yielding a status line for each.
+
+    Args:
+        directory: The CA's open directory.
+        names: The names to renew. If empty, all expiring certificates are renewed.
+        days: The new lifetime, or None to keep the previous lifetime.
+        new_key: Whether to replace the keys too. X.509 keys are always replaced.
+
+    Raises:
+        CertificateError: A name has no certificate of either kind, or a renewal failed.
+    """
+    if names:
+        certificates = [
+            directory.require_newest(name)
+            for name in names
+            if directory.newest(name) or not directory.has_x509(name)
+        ]
+        has_x509 = any(directory.has_x509(name) for name in names)
+    else:
+        certificates = directory.expiring()
+        has_x509 = (directory.path / "etcd-ca.crt").exists()
+    for certificate in certificates:
+        if new_key:
+            result = directory.rekey(certificate.name)
+        else:
+            result = directory.certify(certificate.name, certificate.role, days, renew=True)
+        yield describe_result(directory, result)
+    if has_x509:
+        yield from create_x509_issuer(directory).renew(names, days)
+
+
+def create_x509_issuer(directory: CertificateDirectory) -> "X509Issuer":
+    """Create an `X509Issuer`, importing the optional and slow `cryptography` package on demand.
+
+    Raises:
+        CertificateError: The package is not installed.
+    """
+    try:
+        from dkv.security.issuing.x509_files import X509Issuer
+    except ImportError as error:
+        message = missing_extra("creating certificates for the etcd port", "etcd")
+        raise CertificateError(message) from error
+    return X509Issuer(directory)
+
+
+def describe_result(directory: CertificateDirectory, result: IssueResult) -> str:
+    """Return a status line with the certificate's path, what was done, and its fields."""
+    path = directory.path / f"{result.certificate.name}.cert"
+    return f"{path}  {result.action or 'unchanged'}: {describe_certificate(result.certificate)}"
+
+
+def describe_certificate(certificate: Certificate) -> str:
+    """Return the certificate's role, name, serial and validity period in one line."""
+    return (
+        f"{certificate.role} {certificate.name}, serial {certificate.serial}, "
+        f"{format_date(certificate.not_before)} to {format_date(certificate.not_after)}"
+    )
