@@ -81,7 +81,8 @@ def _override_limits(
         if size < getattr(backup_limits, limit):
             raise Misconfigured(
                 f"--{limit.replace('_', '-')} is {size}, but the backup has "
-                f"{getattr(backup_limits, limit)}: a restore only raises limits. Give that much or more"
+                f"{getattr(backup_limits, limit)}: a restore only raises limits. "
+                "Give that much or more"
             )
     limits = backup_limits._replace(**limit_overrides)
     if limit_overrides:

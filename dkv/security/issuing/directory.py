@@ -141,9 +141,9 @@ class CertificateDirectory:
             return "completed"
         if any(self.path.glob("*.cert")):
             raise CertificateError(
-                f"{self.path / _TRUST_FILE} is missing or damaged, and so is the authority's key. Bring "
-                "one of them back (every node and client has a copy of `trust`); for a new cluster "
-                "take another folder"
+                f"{self.path / _TRUST_FILE} is missing or damaged, and so is the authority's key. "
+                "Bring one of them back (every node and client has a copy of `trust`); for a new "
+                "cluster take another folder"
             )
         _archive_corrupt_key(path)
         self._authority = create_authority(path, new_passphrase())

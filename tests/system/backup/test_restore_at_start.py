@@ -8,8 +8,8 @@ from pathlib import Path
 from dkv.messages.entries import genesis
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import read_seed
+from tests.support.sample_backup import until_option
 from tests.system.membership.test_shared_configuration import INITIAL_MEMBERS, Alike
-from tests.unit.cli.node.test_restore_if_empty import in_hours
 
 _ALSO_OF_A_RESTORE = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
 
@@ -41,8 +41,8 @@ class Pods(Alike):
 
 
 def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> None:
-    soon = in_hours(1)
-    past = in_hours(-1)
+    soon = until_option(1)
+    past = until_option(-1)
     with Pods(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
@@ -77,7 +77,7 @@ def test_a_node_that_began_to_join_as_dkv_0_3_did_begins_again(tmp_path: Path) -
         pods.save()
         for name in INITIAL_MEMBERS:
             pods.wipe(name)
-        pods.boot(in_hours(1), *INITIAL_MEMBERS)
+        pods.boot(until_option(1), *INITIAL_MEMBERS)
         pods.wait_serving(*INITIAL_MEMBERS)
         pods.start("4")
         pods.wait_unready("4", "dkvctl member add 4")

@@ -22,7 +22,7 @@ from dkv.limits import (
     ETCD_MAX_USER_BYTES,
     MIB,
 )
-from dkv_cli.ctl.commands.certs import complete_certificates
+from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.cluster import EtcdCluster
@@ -347,7 +347,7 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
     options = []
     tls = None
     if has_tls:
-        complete_certificates(certs, ["n1"], etcd=True)
+        provision_cluster(certs, ["n1"], etcd=True)
         options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
         tls = ssl.create_default_context(cafile=certs / "etcd-ca.crt")
     with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster, ExitStack() as stack:

@@ -75,10 +75,10 @@ def test_no_command_is_printed_until_the_port_is_ready(
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         Thread(target=server.serve_forever).start()
         try:
-            assert not etcd.greet(lambda: kv)
+            assert not etcd.announce_if_ready(lambda: kv)
             assert "etcdctl" not in capsys.readouterr().out
             status = 200
-            wait_until(lambda: etcd.greet(lambda: kv), "the commands are printed")
+            wait_until(lambda: etcd.announce_if_ready(lambda: kv), "the commands are printed")
             assert "etcdctl" in capsys.readouterr().out
         finally:
             server.shutdown()
@@ -100,5 +100,5 @@ def test_a_node_gives_up_a_port_that_was_taken_later(tmp_path: Path) -> None:
     first, second = free_ports(2)
     etcd = LocalEtcd(tmp_path / "certs", ("n1", "n2"), first, set())
     with socket.create_server(("127.0.0.1", first)):
-        assert [etcd.give_up(name) for name in ("n1", "n2", "n1")] == [True, False, False]
+        assert [etcd.disable_if_taken(name) for name in ("n1", "n2", "n1")] == [True, False, False]
     assert (etcd.options("n1"), etcd.options("n2")["listen-etcd"]) == ({}, f"127.0.0.1:{second}")

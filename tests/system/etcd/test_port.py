@@ -14,7 +14,7 @@ import pytest
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import HANDLERS
-from dkv_cli.ctl.commands.certs import complete_certificates
+from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
@@ -170,7 +170,7 @@ def test_curl_puts_a_large_value(
 def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
-    complete_certificates(certs, ["n1"], etcd=True)
+    provision_cluster(certs, ["n1"], etcd=True)
     with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster:
         cluster.start()
         cluster.wait_ports(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv_cli.ctl.commands.certs import complete_certificates
+from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.system.compose.project import Missing, run
@@ -26,7 +26,7 @@ class Store(EtcdCluster):
     def __init__(self, directory: Path, network: str) -> None:
         self.certs = directory / "certs"
         super().__init__(directory, secure=True, options=[f"--certs={self.certs}"])
-        complete_certificates(self.certs, self.names, etcd=True)
+        provision_cluster(self.certs, self.names, etcd=True)
         self._enter = ["nsenter", f"--net={network}", *WITHOUT_CAPABILITIES]
 
     def launcher(self, name: str) -> list[str]:

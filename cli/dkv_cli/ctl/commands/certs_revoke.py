@@ -209,7 +209,7 @@ def _node_instructions(name: str, directory: Path) -> str:
 def _missing_authority_warning(name: str, keys: list[bytes]) -> str:
     consequence = "would be refused" if keys else "would let the old key in again"
     return (
-        f"warning: the authority's folder is not here, and a renewal there {consequence}. Repeat this "
-        f"command there; if that machine cannot reach the cluster, type `dkvctl certs renew "
-        f"--new-key {name}` there instead."
+        f"warning: the authority's folder is not here, and a renewal there {consequence}. "
+        "Repeat this command there; if that machine cannot reach the cluster, type "
+        f"`dkvctl certs renew --new-key {name}` there instead."
     )

@@ -1,4 +1,4 @@
-"""What a new node learns from the response to `join`, and keeps for its next start."""
+"""Tests for the membership that a new node learns from the join response."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from dkv.limits import SECOND
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from dkv.raft.configuration import initial_configuration
 from dkv_actors.assembly import lacks_own_entry
-from dkv_actors.process.join_client import configuration_in
+from dkv_actors.process.join_client import parse_join_response
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 from tests.support.operator import certificate_of, key_of, serial_of
@@ -17,40 +17,45 @@ from tests.support.stores import MemoryLogStore
 from tests.support.world import World
 
 
-@pytest.mark.parametrize("is_leader_of_0_4", [False, True])
-def test_the_members_in_the_response_overrule_old_certificates_also_after_a_restart(
-    tmp_path: Path, is_leader_of_0_4: bool
+@pytest.mark.parametrize("leader_runs_0_4", [False, True])
+def test_join_response_overrides_stale_certificates_after_restart(
+    tmp_path: Path, leader_runs_0_4: bool
 ) -> None:
     world = World(seed=1, names=("n1",))
     world.serve()
     response = world.join("n2", "n1", learner=True)
-    if is_leader_of_0_4:
+    if leader_runs_0_4:
         del response["configuration"]
     settings = Settings("n2", tmp_path)
     members = MemberAddresses(settings, is_member=False)
-    members.adopt(configuration_in(response, {"n1": key_of("n1")}))
+    members.adopt(parse_join_response(response, {"n1": key_of("n1")}))
     members.save()
     members.close()
     restarted = MemberAddresses(settings, is_member=True)
     restarted.close()
 
-    outdated = PeerList(
+    stale_peers = PeerList(
         members=(
             MemberAddress("n1", "n1:2380", key_of("n1", -1), ""),
             MemberAddress("n9", "n9:2380", key_of("n9"), ""),
         ),
         certificates=(MemberCertificate("n1", certificate_of("n1", -1)),),
     )
-    replayed = initial_configuration(("n1", "n9"))
+    initial_config = initial_configuration(("n1", "n9"))
     disk = world.nodes["n2"].raft.disk_id
-    book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.join_config)
-    assert not book.is_bootstrapping(replayed)
-    assert book.effective_config(replayed).members == world.nodes["n1"].raft.config.members
-    assert book.names(replayed) == ("n1", "n2")
-    assert book.lookup_key("n1") == key_of("n1")
+    address_book = AddressBook(
+        "n2", disk, initial_config, stale_peers, serial_of, restarted.join_config
+    )
+    assert not address_book.is_bootstrapping(initial_config)
+    assert (
+        address_book.effective_config(initial_config).members
+        == world.nodes["n1"].raft.config.members
+    )
+    assert address_book.names(initial_config) == ("n1", "n2")
+    assert address_book.lookup_key("n1") == key_of("n1")
 
 
-def test_a_log_tells_whether_it_has_reached_the_entry_that_added_its_node() -> None:
+def test_lacks_own_entry_until_membership_change_is_replicated() -> None:
     world = World(seed=1, names=("n1",))
     world.serve()
     world.join("n2", "n1")

@@ -1,68 +1,33 @@
-"""`dkvctl certs`: from an empty folder to certificates that nodes and clients accept."""
+"""Tests for issuing, renewing and verifying certificates with `dkvctl certs`."""
 
 import stat
 import time
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
-from click.testing import CliRunner
 
-from dkv.security.certificate import Certificate
 from dkv.security.files import read_file
 from dkv.security.identity import load_identity
 from dkv.security.trust_file import load_trust
-from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
-
-
-class Said(NamedTuple):
-    code: int
-    out: str
-    err: str
-
-
-class CertificateDirectory:
-    """A folder of certificates on which `dkvctl certs` is run."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    def run(self, verb: str, *words: str, typed: str = "") -> Said:
-        place = [] if verb in ("show", "verify") else [f"--dir={self.path}"]
-        result = CliRunner().invoke(cli, ["certs", verb, *words, *place], input=typed)
-        assert result.exception is None or isinstance(result.exception, SystemExit)
-        return Said(result.exit_code, result.stdout, result.stderr)
-
-    def make(self, verb: str, *words: str) -> None:
-        said = self.run(verb, *words)
-        assert said.code == Exit.DONE, said.err
-
-    def file(self, name: str) -> str:
-        return str(self.path / name)
-
-    def content(self) -> dict[str, bytes]:
-        return {p.name: p.read_bytes() for p in self.path.iterdir()}
-
-    def servers(self) -> tuple[Certificate, ...]:
-        return load_trust(self.path / "trust").servers(int(time.time()))
+from tests.support.certs_cli import CertsCli
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> CertificateDirectory:
-    made = CertificateDirectory(tmp_path / "certs")
-    made.make("init")
-    return made
+def certs(tmp_path: Path) -> CertsCli:
+    certs = CertsCli(tmp_path / "certs")
+    certs.run_ok("init")
+    return certs
 
 
-def test_new_certificates_are_loaded_by_a_node_and_by_a_client(
-    directory: CertificateDirectory,
+def test_issued_certificates_can_be_loaded(
+    certs: CertsCli,
 ) -> None:
-    directory.make("server")
-    directory.make("node", "n1", "n2")
-    directory.make("client", "anna", "--role=admin")
+    certs.run_ok("server")
+    certs.run_ok("node", "n1", "n2")
+    certs.run_ok("client", "anna", "--role=admin")
     now_s = int(time.time())
-    path = directory.path
+    path = certs.path
     for name, role in (("n1", "node"), ("n2", "node"), ("server", "server"), ("anna", "admin")):
         files = (path / f"{name}.cert", path / f"{name}.key", path / "trust")
         identity = load_identity(*files, now_s, roles=(role,))
@@ -70,173 +35,170 @@ def test_new_certificates_are_loaded_by_a_node_and_by_a_client(
         assert len(identity.trust.servers(now_s)) == 1
 
 
-def test_secrets_are_readable_by_their_owner_alone_and_the_rest_by_all(
-    directory: CertificateDirectory,
+def test_keys_are_private_and_certificates_are_world_readable(
+    certs: CertsCli,
 ) -> None:
-    directory.make("node", "n1")
-    modes = {p.name: stat.S_IMODE(p.stat().st_mode) for p in directory.path.iterdir()}
+    certs.run_ok("node", "n1")
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in certs.path.iterdir()}
     assert modes == {"authority.key": 0o600, "n1.key": 0o600, "n1.cert": 0o644, "trust": 0o644}
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("args", "code", "message"),
     [
         (("init",), Exit.DONE, "unchanged"),
         (("node", "n1"), Exit.DONE, "unchanged"),
         (("client", "n1"), Exit.USAGE, "exists already, and belongs to the node n1"),
     ],
 )
-def test_a_repeated_command_changes_nothing(
-    directory: CertificateDirectory, words: tuple[str, ...], code: Exit, said: str
+def test_repeated_command_changes_nothing(
+    certs: CertsCli, args: tuple[str, ...], code: Exit, message: str
 ) -> None:
-    directory.make("node", "n1")
-    before = directory.content()
-    again = directory.run(*words)
-    assert (again.code, said in again.out + again.err) == (code, True)
-    assert directory.content() == before
+    certs.run_ok("node", "n1")
+    before = certs.read_files()
+    result = certs.run(*args)
+    assert result.code == code
+    assert message in result.stdout + result.stderr
+    assert certs.read_files() == before
 
 
-def test_an_authority_whose_key_is_kept_elsewhere_is_not_made_anew(
-    directory: CertificateDirectory,
+def test_init_does_not_recreate_ca_whose_key_is_stored_elsewhere(
+    certs: CertsCli,
 ) -> None:
-    (directory.path / "authority.key").rename(directory.path.parent / "safe")
-    before = directory.content()
-    directory.make("init")
-    assert directory.content() == before
+    (certs.path / "authority.key").rename(certs.path.parent / "safe")
+    before = certs.read_files()
+    certs.run_ok("init")
+    assert certs.read_files() == before
 
 
-def test_one_command_makes_everything_for_a_cluster(tmp_path: Path) -> None:
-    directory = CertificateDirectory(tmp_path / "certs")
-    directory.make("cluster", "n1", "n2")
+def test_cluster_command_issues_all_certificates(tmp_path: Path) -> None:
+    certs = CertsCli(tmp_path / "certs")
+    certs.run_ok("cluster", "n1", "n2")
     names = {"authority", "server", "n1", "n2", "admin"}
-    assert {p.stem for p in directory.path.glob("*.key")} == names
-    assert {p.stem for p in directory.path.glob("*.cert")} == names - {"authority"}
-    assert len(directory.servers()) == 1
+    assert {path.stem for path in certs.path.glob("*.key")} == names
+    assert {path.stem for path in certs.path.glob("*.cert")} == names - {"authority"}
+    assert len(certs.servers()) == 1
 
 
-def test_a_new_server_key_is_added_to_the_trust_file_next_to_the_old_one(
-    directory: CertificateDirectory,
+def test_server_key_rotation_keeps_previous_key_trusted(
+    certs: CertsCli,
 ) -> None:
-    directory.make("server")
-    (first,) = directory.servers()
-    directory.make("renew", "--new-key", "server")
-    second, old = directory.servers()
+    certs.run_ok("server")
+    (first,) = certs.servers()
+    certs.run_ok("renew", "--new-key", "server")
+    second, old = certs.servers()
     assert old == first
     assert second.serial > first.serial
-    kept = load_trust(directory.path / "trust").verify_certificate(
-        read_file(directory.path / f"server-{first.serial}.cert"), "", int(time.time()), ("server",)
+    archived = load_trust(certs.path / "trust").verify_certificate(
+        read_file(certs.path / f"server-{first.serial}.cert"), "", int(time.time()), ("server",)
     )
-    assert kept == first
-    directory.make("renew", "--new-key", "server")
-    assert [c.serial for c in directory.servers()][1:] == [second.serial], "two are kept"
+    assert archived == first
+    certs.run_ok("renew", "--new-key", "server")
+    assert [c.serial for c in certs.servers()][1:] == [second.serial], "only two keys are trusted"
 
 
-def test_renew_covers_certificates_that_end_soon_and_those_that_are_named(
-    directory: CertificateDirectory,
+def test_renew_skips_fresh_certificates_unless_named(
+    certs: CertsCli,
 ) -> None:
-    directory.make("node", "n1", "n2")
-    before = directory.content()
-    directory.make("renew")
-    assert directory.content() == before
-    directory.make("renew", "n2")
-    changed = {name for name, data in directory.content().items() if data != before[name]}
+    certs.run_ok("node", "n1", "n2")
+    before = certs.read_files()
+    certs.run_ok("renew")
+    assert certs.read_files() == before
+    certs.run_ok("renew", "n2")
+    changed = {name for name, data in certs.read_files().items() if data != before[name]}
     assert changed == {"n2.cert"}
-    assert directory.run("renew", "n3").code == Exit.USAGE
-    assert directory.run("renew", "--new-key").code == Exit.USAGE
+    assert certs.run("renew", "n3").code == Exit.USAGE
+    assert certs.run("renew", "--new-key").code == Exit.USAGE
 
 
-def test_certificates_need_an_authority_first(tmp_path: Path) -> None:
-    said = CertificateDirectory(tmp_path / "none").run("node", "n1")
-    assert said.code == Exit.USAGE
-    assert "certs init" in said.err
+def test_issuing_requires_a_ca(tmp_path: Path) -> None:
+    result = CertsCli(tmp_path / "none").run("node", "n1")
+    assert result.code == Exit.USAGE
+    assert "certs init" in result.stderr
 
 
-def test_a_trust_file_of_another_authority_is_noticed(
-    directory: CertificateDirectory, tmp_path: Path
-) -> None:
-    other = CertificateDirectory(tmp_path / "other")
-    other.make("init")
-    (directory.path / "trust").write_bytes((other.path / "trust").read_bytes())
-    said = directory.run("node", "n1")
-    assert said.code == Exit.USAGE
-    assert "another authority" in said.err
-    assert not (directory.path / "n1.cert").exists()
+def test_trust_file_of_another_ca_is_rejected(certs: CertsCli, tmp_path: Path) -> None:
+    other = CertsCli(tmp_path / "other")
+    other.run_ok("init")
+    (certs.path / "trust").write_bytes((other.path / "trust").read_bytes())
+    result = certs.run("node", "n1")
+    assert result.code == Exit.USAGE
+    assert "another authority" in result.stderr
+    assert not (certs.path / "n1.cert").exists()
 
 
 @pytest.mark.parametrize("name", ["../n1", "a/b", "", "n 1", "n1\x1b[2J"])
-def test_an_invalid_name_leaves_no_file(directory: CertificateDirectory, name: str) -> None:
-    before = sorted(directory.path.parent.rglob("*"))
-    assert directory.run("node", name).code == Exit.USAGE
-    assert sorted(directory.path.parent.rglob("*")) == before
+def test_invalid_name_creates_no_file(certs: CertsCli, name: str) -> None:
+    before = sorted(certs.path.parent.rglob("*"))
+    assert certs.run("node", name).code == Exit.USAGE
+    assert sorted(certs.path.parent.rglob("*")) == before
 
 
-def test_a_locked_authority_asks_for_its_passphrase(tmp_path: Path) -> None:
-    directory = CertificateDirectory(tmp_path / "certs")
-    assert directory.run("init", "--lock", typed="correct\ncorrect\n").code == Exit.DONE
-    said = directory.run("node", "n1", typed="wrong\n")
-    assert said.code == Exit.USAGE
-    assert "passphrase does not open it" in said.err
-    assert directory.run("node", "n1", typed="correct\n").code == Exit.DONE
+def test_encrypted_ca_key_prompts_for_passphrase(tmp_path: Path) -> None:
+    certs = CertsCli(tmp_path / "certs")
+    assert certs.run("init", "--lock", stdin="correct\ncorrect\n").code == Exit.DONE
+    result = certs.run("node", "n1", stdin="wrong\n")
+    assert result.code == Exit.USAGE
+    assert "passphrase does not open it" in result.stderr
+    assert certs.run("node", "n1", stdin="correct\n").code == Exit.DONE
 
 
-def test_a_locked_key_of_a_client_is_said_to_be_locked(directory: CertificateDirectory) -> None:
-    assert directory.run("client", "anna", "--lock", typed="a\na\n").code == Exit.DONE
-    said = directory.run("verify", directory.file("anna.cert"))
-    assert "its key is locked" in said.out
+def test_verify_reports_encrypted_key(certs: CertsCli) -> None:
+    assert certs.run("client", "anna", "--lock", stdin="a\na\n").code == Exit.DONE
+    result = certs.run("verify", certs.file("anna.cert"))
+    assert "its key is locked" in result.stdout
 
 
-def test_show_says_what_is_in_certificates_and_trust_files(directory: CertificateDirectory) -> None:
-    directory.make("server")
-    directory.make("client", "anna", "--role=reader", "--days=9")
-    said = directory.run("show", directory.file("anna.cert"), directory.file("trust"))
-    assert said.code == Exit.DONE
-    assert "reader anna" in said.out
-    assert "trust file" in said.out
-    assert "server server" in said.out
+def test_show_describes_certificates_and_trust_files(certs: CertsCli) -> None:
+    certs.run_ok("server")
+    certs.run_ok("client", "anna", "--role=reader", "--days=9")
+    result = certs.run("show", certs.file("anna.cert"), certs.file("trust"))
+    assert result.code == Exit.DONE
+    assert "reader anna" in result.stdout
+    assert "trust file" in result.stdout
+    assert "server server" in result.stdout
 
 
-def test_verify_says_that_a_certificate_is_good_and_its_key_fits(
-    directory: CertificateDirectory,
+def test_verify_accepts_valid_certificate_and_key(
+    certs: CertsCli,
 ) -> None:
-    directory.make("node", "n1")
-    said = directory.run("verify", directory.file("n1.cert"))
-    assert (said.code, said.err) == (Exit.DONE, "")
-    assert "good, node n1" in said.out
-    assert "its key fits" in said.out
+    certs.run_ok("node", "n1")
+    result = certs.run("verify", certs.file("n1.cert"))
+    assert (result.code, result.stderr) == (Exit.DONE, "")
+    assert "good, node n1" in result.stdout
+    assert "its key fits" in result.stdout
 
 
-def test_verify_ignores_a_folder_that_is_named_revoked(directory: CertificateDirectory) -> None:
-    directory.make("node", "n1")
-    (directory.path / "revoked").mkdir()
-    directory.make("verify", directory.file("n1.cert"))
+def test_verify_ignores_directory_named_revoked(certs: CertsCli) -> None:
+    certs.run_ok("node", "n1")
+    (certs.path / "revoked").mkdir()
+    certs.run_ok("verify", certs.file("n1.cert"))
 
 
-def test_verify_warns_of_an_end_within_thirty_days(directory: CertificateDirectory) -> None:
-    directory.make("node", "n1", "--days=29")
-    said = directory.run("verify", directory.file("n1.cert"))
-    assert said.code == Exit.DONE
-    assert "warning" in said.err
-    assert "in 29 days" in said.err or "in 28 days" in said.err
+def test_verify_warns_of_expiry_within_30_days(certs: CertsCli) -> None:
+    certs.run_ok("node", "n1", "--days=29")
+    result = certs.run("verify", certs.file("n1.cert"))
+    assert result.code == Exit.DONE
+    assert "warning" in result.stderr
+    assert "in 29 days" in result.stderr or "in 28 days" in result.stderr
 
 
-def test_verify_refuses_a_foreign_key_and_a_foreign_authority(
-    directory: CertificateDirectory, tmp_path: Path
-) -> None:
-    directory.make("node", "n1", "n2")
-    (directory.path / "n1.key").write_bytes((directory.path / "n2.key").read_bytes())
-    said = directory.run("verify", directory.file("n1.cert"))
-    assert said.code == Exit.USAGE
-    assert "different pairs" in said.err
-    other = CertificateDirectory(tmp_path / "other")
-    other.make("init")
-    said = directory.run("verify", directory.file("n2.cert"), f"--cacert={other.file('trust')}")
-    assert said.code == Exit.USAGE
-    assert "not signed by this cluster's authority" in said.err
+def test_verify_rejects_wrong_key_and_wrong_ca(certs: CertsCli, tmp_path: Path) -> None:
+    certs.run_ok("node", "n1", "n2")
+    (certs.path / "n1.key").write_bytes((certs.path / "n2.key").read_bytes())
+    result = certs.run("verify", certs.file("n1.cert"))
+    assert result.code == Exit.USAGE
+    assert "different pairs" in result.stderr
+    other = CertsCli(tmp_path / "other")
+    other.run_ok("init")
+    result = certs.run("verify", certs.file("n2.cert"), f"--cacert={other.file('trust')}")
+    assert result.code == Exit.USAGE
+    assert "not signed by this cluster's authority" in result.stderr
 
 
-def test_a_damaged_file_is_one_sentence(directory: CertificateDirectory) -> None:
-    (directory.path / "bad.cert").write_bytes(b"\xff\xfe")
-    for verb in ("show", "verify"):
-        said = directory.run(verb, directory.file("bad.cert"))
-        assert said.code == Exit.USAGE
-        assert len(said.err.strip().splitlines()) == 1
+def test_corrupt_file_gives_one_line_error(certs: CertsCli) -> None:
+    (certs.path / "bad.cert").write_bytes(b"\xff\xfe")
+    for subcommand in ("show", "verify"):
+        result = certs.run(subcommand, certs.file("bad.cert"))
+        assert result.code == Exit.USAGE
+        assert len(result.stderr.strip().splitlines()) == 1

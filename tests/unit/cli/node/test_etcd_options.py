@@ -1,4 +1,4 @@
-"""What `--listen-etcd` and its companions tell the child, and what they refuse."""
+"""Tests for `--listen-etcd` and the related options of `dkv`."""
 
 import sys
 from pathlib import Path
@@ -11,7 +11,8 @@ from dkv.ids import Address
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
 from dkv_actors.settings import Settings
-from dkv_cli.node.main import _etcd, _settings, _typed, dkv
+from dkv_cli.node.main import dkv
+from dkv_cli.node.settings import build_etcd_spec, build_settings, explicit_options
 from tests.support.processes.cluster import make_certificates
 
 FILES = ("n1.etcd.crt", "n1.etcd.key", "etcd-ca.crt")
@@ -19,8 +20,8 @@ MUTUAL_TLS = "--etcd-cert=a.crt --etcd-key=a.key --etcd-client-ca=ca.crt"
 
 
 @pytest.fixture(autouse=True)
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`certs` has the files of the etcd port, `bare` lacks them."""
+def certificate_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Create `certs` with X.509 files for the etcd port, and `bare` without them."""
     monkeypatch.chdir(tmp_path)
     for name in ("certs", "bare"):
         make_certificates(tmp_path / name, ["n1"])
@@ -28,23 +29,23 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).touch()
 
 
-def planned(typed: str) -> tuple[ChildSpec | None, Settings]:
-    context = dkv.make_context("dkv", typed.split(), auto_envvar_prefix="DKV")
-    settings = _settings(context.params, _typed(context))
-    return _etcd(context.params, _typed(context), settings), settings
+def parse_options(args: str) -> tuple[ChildSpec | None, Settings]:
+    context = dkv.make_context("dkv", args.split(), auto_envvar_prefix="DKV")
+    settings = build_settings(context.params, explicit_options(context))
+    return build_etcd_spec(context.params, explicit_options(context), settings), settings
 
 
-def told(typed: str) -> PortSettings:
-    plan, settings = planned(typed)
-    assert plan is not None
-    found = PortSettings.from_line(plan.encode_config(NodeCredentials(settings)))
-    assert ("anybody" in plan.warning) is found.is_open
-    assert (found.keys is None) is (settings.files is None)
-    return found
+def parse_port_settings(args: str) -> PortSettings:
+    child_spec, settings = parse_options(args)
+    assert child_spec is not None
+    port_settings = PortSettings.from_line(child_spec.encode_config(NodeCredentials(settings)))
+    assert ("anybody" in child_spec.warning) is port_settings.is_open
+    assert (port_settings.keys is None) is (settings.files is None)
+    return port_settings
 
 
 @pytest.mark.parametrize(
-    ("typed", "files", "is_open"),
+    ("args", "files", "is_open"),
     [
         ("--certs=certs", FILES, False),
         ("--certs=certs --etcd-cert=a.crt --etcd-key=a.key", ("a.crt", "a.key", FILES[2]), False),
@@ -59,30 +60,40 @@ def told(typed: str) -> PortSettings:
         ("--insecure", ("", "", ""), True),
     ],
 )
-def test_only_an_option_opens_the_port_or_takes_its_tls_away(
-    typed: str, files: tuple[str, ...], is_open: bool
+def test_authentication_and_tls_are_on_unless_disabled(
+    args: str, files: tuple[str, ...], is_open: bool
 ) -> None:
-    found = told(f"--listen-etcd=:1 {typed}")
-    assert tuple(Path(path).name for path in (found.cert, found.key, found.client_ca)) == files
-    assert found.is_open is is_open
+    port_settings = parse_port_settings(f"--listen-etcd=:1 {args}")
+    assert (
+        tuple(
+            Path(path).name
+            for path in (port_settings.cert, port_settings.key, port_settings.client_ca)
+        )
+        == files
+    )
+    assert port_settings.is_open is is_open
 
 
 @pytest.mark.parametrize(
     ("listen", "endpoint"), [(":7", "127.0.0.1:7"), ("[::1]:7", "[::1]:7"), ("a:7", "a:7")]
 )
-def test_variables_say_the_same_as_options(
+def test_environment_variables_configure_port(
     monkeypatch: pytest.MonkeyPatch, listen: str, endpoint: str
 ) -> None:
     monkeypatch.setenv("DKV_LISTEN_ETCD", "b:1")
     monkeypatch.setenv("DKV_ADVERTISE_ETCD", "n1=https://[::1]:1/, n2=")
-    found = told(f"--insecure --listen-client-address={listen}")
-    assert (found.node, found.endpoint, found.listen) == ("n1", endpoint, Address("b", 1))
-    assert found.advertised == {"n1": "https://[::1]:1", "n2": ""}
-    assert planned("--insecure --listen-etcd=")[0] is None
+    port_settings = parse_port_settings(f"--insecure --listen-client-address={listen}")
+    assert (port_settings.node, port_settings.endpoint, port_settings.listen) == (
+        "n1",
+        endpoint,
+        Address("b", 1),
+    )
+    assert port_settings.advertised == {"n1": "https://[::1]:1", "n2": ""}
+    assert parse_options("--insecure --listen-etcd=")[0] is None
 
 
 @pytest.mark.parametrize(
-    ("typed", "complaint"),
+    ("args", "message"),
     [
         ("--certs=bare", "bare/n1.etcd.crt does not exist. Make .*certs etcd --node n1.*etcd-open"),
         ("--certs=certs --etcd-cert=a.crt", "need each other"),
@@ -100,17 +111,17 @@ def test_variables_say_the_same_as_options(
         ("--insecure --advertise-etcd=n1=http://a", "host:port"),
     ],
 )
-def test_a_port_that_could_not_work_is_refused_with_advice(typed: str, complaint: str) -> None:
-    with pytest.raises(DkvError, match=complaint):
-        planned(f"--listen-etcd=:1 {typed}")
+def test_invalid_options_are_rejected(args: str, message: str) -> None:
+    with pytest.raises(DkvError, match=message):
+        parse_options(f"--listen-etcd=:1 {args}")
 
 
-def test_a_typed_companion_needs_the_port() -> None:
+def test_etcd_option_requires_listen_etcd() -> None:
     with pytest.raises(DkvError, match="--etcd-open needs --listen-etcd"):
-        planned("--insecure --etcd-open")
+        parse_options("--insecure --etcd-open")
 
 
-def test_a_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "grpclib", None)  # Python's way to say that it is missing
+def test_missing_library_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "grpclib", None)  # Makes the module appear missing.
     with pytest.raises(DkvError, match=r"pip install '\.\[etcd\]'"):
-        planned("--insecure --listen-etcd=:1")
+        parse_options("--insecure --listen-etcd=:1")

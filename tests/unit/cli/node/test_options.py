@@ -1,4 +1,4 @@
-"""Options and variables of `dkv` and what they mean together."""
+"""Tests for converting the options and environment variables of `dkv` to node settings."""
 
 from pathlib import Path
 
@@ -7,66 +7,70 @@ import pytest
 from dkv.errors import Misconfigured
 from dkv.ids import Address
 from dkv_actors.settings import Settings, check_settings
-from dkv_cli.node.main import _settings, _typed, dkv
+from dkv_cli.node.main import dkv
+from dkv_cli.node.settings import build_settings, explicit_options
 
-OLD = "n1=10.0.0.1:2380,n2=10.0.0.2:2380"
+MEMBERS = "n1=10.0.0.1:2380,n2=10.0.0.2:2380"
 
 
-def settings(monkeypatch: pytest.MonkeyPatch, *typed: str, **variables: str) -> Settings:
+def parse_settings(monkeypatch: pytest.MonkeyPatch, *args: str, **variables: str) -> Settings:
     for name, value in variables.items():
         monkeypatch.setenv(f"DKV_{name.upper()}", value)
-    context = dkv.make_context("dkv", ["--insecure", *typed], auto_envvar_prefix="DKV")
-    made = _settings(context.params, _typed(context))
-    check_settings(made)
-    return made
+    context = dkv.make_context("dkv", ["--insecure", *args], auto_envvar_prefix="DKV")
+    settings = build_settings(context.params, explicit_options(context))
+    check_settings(settings)
+    return settings
 
 
-def test_a_typed_join_wins_over_addresses_in_a_variable(
+def test_join_option_overrides_addresses_from_environment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told = settings(monkeypatch, "--join=10.1.0.2:3000", initial_cluster=OLD, advertise_nodes=OLD)
-    assert told.members == {
-        "n1": Address("10.0.0.1", 2380)
-    }  # only its own address: the cluster knows the others
-    assert told.contacts == (Address("10.1.0.2", 3000),)
+    settings = parse_settings(
+        monkeypatch, "--join=10.1.0.2:3000", initial_cluster=MEMBERS, advertise_nodes=MEMBERS
+    )
+    # The node keeps only its own address, and learns the others from the cluster.
+    assert settings.members == {"n1": Address("10.0.0.1", 2380)}
+    assert settings.contacts == (Address("10.1.0.2", 3000),)
 
 
-@pytest.mark.parametrize("where", ["typed", "variable"])
-def test_addresses_from_the_same_source_as_join_are_kept(
-    monkeypatch: pytest.MonkeyPatch, where: str
+@pytest.mark.parametrize("source", ["command line", "variable"])
+def test_addresses_from_same_source_as_join_are_kept(
+    monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
-    if where == "typed":
-        told = settings(monkeypatch, f"--initial-cluster={OLD}", "--join=10.1.0.2:3000")
+    if source == "command line":
+        settings = parse_settings(
+            monkeypatch, f"--initial-cluster={MEMBERS}", "--join=10.1.0.2:3000"
+        )
     else:
-        told = settings(monkeypatch, initial_cluster=OLD, join="10.1.0.2:3000")
-    assert set(told.members) == {"n1", "n2"}
+        settings = parse_settings(monkeypatch, initial_cluster=MEMBERS, join="10.1.0.2:3000")
+    assert set(settings.members) == {"n1", "n2"}
 
 
 @pytest.mark.parametrize(
-    ("typed", "peer", "client", "contact"),
+    ("args", "peer", "client", "contact"),
     [
         ("n1,n2", "n1:2380", "n1:3000", "n2:3000"),
         ("n1,n2 --host={name}.x --listen-client-address=:7", "n1.x:2380", "n1.x:7", "n2.x:7"),
         ("n1=a,n2=[::2] --listen-peer-address=:7", "a:7", "a:3000", "[::2]:3000"),
         ("n1=a:1/2,n2=a:3/4", "a:1", "a:2", "a:4"),
-        ("n1=a:1,n2=b:1", "a:1", "None", "b:3000"),  # as in 0.3, clients are told nothing
+        ("n1=a:1,n2=b:1", "a:1", "None", "b:3000"),  # No client address is advertised.
         ("n1,n2 --advertise-nodes=n1=c:1,n2=c:2", "n1:2380", "c:1", "c:2"),
         ("n2", "n1:2380", "n1:3000", "n2:3000"),
         ("n2=b --host=::1", "[::1]:2380", "[::1]:3000", "b:3000"),
         ("n2=b --listen-peer-address=a:1", "a:1", "a:3000", "b:3000"),
     ],
 )
-def test_a_node_finds_its_addresses_and_whom_to_ask(
-    monkeypatch: pytest.MonkeyPatch, typed: str, peer: str, client: str, contact: str
+def test_addresses_are_derived_from_initial_cluster(
+    monkeypatch: pytest.MonkeyPatch, args: str, peer: str, client: str, contact: str
 ) -> None:
-    told = settings(monkeypatch, "--initial-cluster", *typed.split())
-    assert (str(told.members["n1"]), str(told.advertised.get("n1"))) == (peer, client)
-    assert [str(address) for address in told.contacts] == [contact]
-    assert told.joining is not typed.startswith("n1")
+    settings = parse_settings(monkeypatch, "--initial-cluster", *args.split())
+    assert (str(settings.members["n1"]), str(settings.advertised.get("n1"))) == (peer, client)
+    assert [str(address) for address in settings.contacts] == [contact]
+    assert settings.joining is not args.startswith("n1")
 
 
 @pytest.mark.parametrize(
-    ("typed", "complaint"),
+    ("args", "message"),
     [
         ("n1,n2 --host=x", "two members have the same address"),
         ("n1,n2 --host={nmae}.x", "--host"),
@@ -75,27 +79,27 @@ def test_a_node_finds_its_addresses_and_whom_to_ask(
         ("n1,,n2", "node name"),
     ],
 )
-def test_unusable_founders_are_refused(
-    monkeypatch: pytest.MonkeyPatch, typed: str, complaint: str
+def test_invalid_initial_cluster_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, args: str, message: str
 ) -> None:
-    with pytest.raises(Misconfigured, match=complaint):
-        settings(monkeypatch, "--initial-cluster", *typed.split())
+    with pytest.raises(Misconfigured, match=message):
+        parse_settings(monkeypatch, "--initial-cluster", *args.split())
 
 
-def test_a_single_file_overrides_its_part_of_the_folder() -> None:
+def test_file_option_overrides_certs_directory() -> None:
     context = dkv.make_context("dkv", ["--name=a", "--certs=c", "--peer-key-file=k"])
     files = ("c/a.cert", "k", "c/trust", "c/server.cert", "c/server.key", "c/trust")
-    assert _settings(context.params, set()).files == tuple(map(Path, files))
+    assert build_settings(context.params, set()).files == tuple(map(Path, files))
 
 
-def test_no_option_has_the_name_of_a_variable_that_kubernetes_sets() -> None:
+def test_options_do_not_clash_with_kubernetes_variables() -> None:
     """A Service called dkv puts DKV_PORT… and DKV_SERVICE_… into every pod."""
     names = [str(option.name) for option in dkv.params]
     assert not [name for name in names if name.split("_")[0] in ("port", "service", "peers")]
 
 
 @pytest.mark.parametrize(
-    ("typed", "bootstraps_alone"),
+    ("args", "bootstraps_alone"),
     [
         ("", True),
         ("--host=a", True),
@@ -106,7 +110,7 @@ def test_no_option_has_the_name_of_a_variable_that_kubernetes_sets() -> None:
         ("--join=a:1", False),
     ],
 )
-def test_the_options_tell_whether_an_empty_node_would_bootstrap_alone(
-    monkeypatch: pytest.MonkeyPatch, typed: str, bootstraps_alone: bool
+def test_options_determine_single_node_bootstrap(
+    monkeypatch: pytest.MonkeyPatch, args: str, bootstraps_alone: bool
 ) -> None:
-    assert settings(monkeypatch, *typed.split()).raft.bootstraps_alone is bootstraps_alone
+    assert parse_settings(monkeypatch, *args.split()).raft.bootstraps_alone is bootstraps_alone

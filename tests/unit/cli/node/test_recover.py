@@ -1,4 +1,4 @@
-"""`dkv recover`: which directory reaches furthest, what the others would lose, and the result."""
+"""Tests for `dkv recover`, which salvages data after a permanent loss of quorum."""
 
 import fcntl
 import hashlib
@@ -28,46 +28,51 @@ from dkv.messages.entries import (
 )
 from dkv.packing import pack
 from dkv.protocol.schema import RawOp
-from dkv_actors.storage import interfaces as ports
-from dkv_actors.storage import start_checks
+from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.inspection import copy_data_directory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.quorum_loss import Loss, compute_loss, most_up_to_date, replay_directory
 from dkv_cli.ctl.main import cli
-from dkv_cli.node.inspect import copy_of, inspect
-from dkv_cli.node.recover import recover, words_of
+from dkv_cli.node.inspect import inspect
+from dkv_cli.node.recover import describe_loss, recover
 from dkv_cli.node.restore import restore
-from tests.unit.actors.storage.test_restore import reader
+from tests.support.sample_backup import open_backup
 
 LIMITS = ClusterLimits()
-FOUNDING = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
+SEED = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
 
 
 class Log(NamedTuple):
-    """A log with one put per entry, each in the given term.
+    """The content of a test log, after its genesis entry.
 
-    A 0 deletes the first key, in the term before.
-
-    `committed` is the last entry known committed, `applied` the last one applied.
+    Attributes:
+        terms: The term of each entry. Each entry puts a key, except that 0 stands for deleting the
+            first key in the previous entry's term.
+        committed: The last index that is known to be committed.
+        applied: The last applied index.
+        token: The initial cluster token.
+        nonce: If set, a BOOTSTRAPPED entry with this part of the cluster id follows the puts.
+        admin_ops: Operations for a final entry.
     """
 
     terms: tuple[int, ...]
     committed: int
     applied: int
     token: str = "token"
-    nonce: bytes = b""  # of an OPENED after the puts
-    last: tuple[RawOp, ...] = ()  # an admin's operations after that
+    nonce: bytes = b""
+    admin_ops: tuple[RawOp, ...] = ()
 
     def entries(self) -> list[Entry]:
-        found = [genesis(FOUNDING._replace(token=self.token), LIMITS)]
+        entries = [genesis(SEED._replace(token=self.token), LIMITS)]
         for number, term in enumerate(self.terms, 2):
             op = ("put", b"k%d" % number, b"%d" % term) if term else ("delete", b"k2")
             payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, (op,)),))
-            found.append(
+            entries.append(
                 create_entry(
-                    found[-1].checksum,
+                    entries[-1].checksum,
                     index=number,
-                    term=term or found[-1].term,
+                    term=term or entries[-1].term,
                     kind=EntryKind.COMMANDS,
                     cluster_time_ms=number,
                     wall_ms=1_000 + number,
@@ -75,76 +80,86 @@ class Log(NamedTuple):
                 )
             )
         if self.nonce:
-            found.append(
+            entries.append(
                 create_entry(
-                    found[-1].checksum,
-                    index=len(found) + 1,
-                    term=found[-1].term,
+                    entries[-1].checksum,
+                    index=len(entries) + 1,
+                    term=entries[-1].term,
                     kind=EntryKind.BOOTSTRAPPED,
                     cluster_time_ms=9,
                     wall_ms=9,
                     payload=pack_bootstrapped(3, self.nonce),
                 )
             )
-        if self.last:
-            request = pack(("admin", 0, 0, 0, 0, self.last, NO_CERTIFICATE[1:]))
+        if self.admin_ops:
+            request = pack(("admin", 0, 0, 0, 0, self.admin_ops, NO_CERTIFICATE[1:]))
             payload = pack_batch("n1", 1, 1, (request,))
-            found.append(
+            entries.append(
                 create_entry(
-                    found[-1].checksum,
-                    index=len(found) + 1,
-                    term=found[-1].term,
+                    entries[-1].checksum,
+                    index=len(entries) + 1,
+                    term=entries[-1].term,
                     kind=EntryKind.COMMANDS,
                     cluster_time_ms=9,
                     wall_ms=9,
                     payload=payload,
                 )
             )
-        return found
+        return entries
 
 
 SHORT = Log((1, 1, 1), committed=3, applied=3)
 LONG = Log((1, 1, 1, 2, 0), committed=3, applied=2)
-STALE = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # longer, of an earlier term
+STALE = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # Longer, but in an older term.
 
 
-def make(directory: Path, log: Log) -> Path:
+def create_directory(directory: Path, log: Log) -> Path:
     data_directory = DataDirectory(directory)
     log_store = data_directory.log_store()
     watermark_store = data_directory.watermark_store()
-    table = data_directory.state_store(7)
+    state_store = data_directory.state_store(7)
     entries = log.entries()
-    first = entries[0]
-    hard = HardState(
-        DIRECTORY_FORMAT, directory.name, 7, False, first.payload, first.checksum, term=9
+    genesis_entry = entries[0]
+    hard_state = HardState(
+        DIRECTORY_FORMAT,
+        directory.name,
+        7,
+        False,
+        genesis_entry.payload,
+        genesis_entry.checksum,
+        term=9,
     )
-    start_checks.create(log_store, watermark_store, hard, first)
+    start_checks.create(log_store, watermark_store, hard_state, genesis_entry)
     log_store.replace(0, entries[1:])
     log_store.commit()
-    seen = entries[log.committed - 1]
-    watermark_store.write(ports.Watermark(seen.index, seen.term, seen.checksum, 9, 0))
-    state = State(table, LIMITS)
+    last_committed = entries[log.committed - 1]
+    watermark_store.write(
+        interfaces.Watermark(
+            last_committed.index, last_committed.term, last_committed.checksum, 9, 0
+        )
+    )
+    state = State(state_store, LIMITS)
     for entry in entries[: log.applied]:
         Applier(state).apply(entry)
     state.commit()
-    for each in (log_store, watermark_store, table, data_directory):
-        each.close()
+    for resource in (log_store, watermark_store, state_store, data_directory):
+        resource.close()
     return directory
 
 
-def run(*words: object) -> Result:
-    return CliRunner().invoke(recover, [str(word) for word in words])
+def run_recover(*args: object) -> Result:
+    return CliRunner().invoke(recover, [str(arg) for arg in args])
 
 
-def content(directory: Path) -> dict[str, bytes]:
+def hash_files(directory: Path) -> dict[str, bytes]:
     return {p.name: hashlib.sha256(p.read_bytes()).digest() for p in directory.iterdir()}
 
 
-def lost(directory: Path, chosen: Log, best: Log) -> Loss:
+def measure_loss(directory: Path, chosen: Log, best: Log) -> Loss:
     survivors = []
     for name, log in (("a", chosen), ("b", best)):
         with (
-            copy_of(make(directory / name, log)) as copy,
+            copy_data_directory(create_directory(directory / name, log)) as copy,
             replay_directory(copy) as (survivor, _state),
         ):
             survivors.append(survivor)
@@ -152,87 +167,120 @@ def lost(directory: Path, chosen: Log, best: Log) -> Loss:
     return compute_loss(*survivors)
 
 
-def test_the_longest_log_of_the_last_term_is_the_furthest(tmp_path: Path) -> None:
-    assert lost(tmp_path / "1", SHORT, LONG) == Loss(4, 2, 2, 0)
-    assert lost(tmp_path / "2", STALE, LONG) == Loss(4, 2, 2, 4)
-    assert lost(tmp_path / "3", SHORT, STALE) == Loss(4, 4, 4, 0)
+def test_logs_are_compared_by_term_then_length(tmp_path: Path) -> None:
+    assert measure_loss(tmp_path / "1", SHORT, LONG) == Loss(
+        common_index=4, entries=2, revisions=2, divergent_entries=0
+    )
+    assert measure_loss(tmp_path / "2", STALE, LONG) == Loss(
+        common_index=4, entries=2, revisions=2, divergent_entries=4
+    )
+    assert measure_loss(tmp_path / "3", SHORT, STALE) == Loss(
+        common_index=4, entries=4, revisions=4, divergent_entries=0
+    )
 
 
-def test_a_log_trimmed_beyond_anothers_end_is_compared_by_commit_index(
+def test_logs_without_overlap_are_compared_by_commit_index(
     tmp_path: Path,
 ) -> None:
-    with copy_of(make(tmp_path / "a", SHORT)) as copy, replay_directory(copy) as (short, _state):
+    with (
+        copy_data_directory(create_directory(tmp_path / "a", SHORT)) as copy,
+        replay_directory(copy) as (short, _state),
+    ):
         pass
-    with copy_of(make(tmp_path / "b", LONG)) as copy, replay_directory(copy) as (long, _state):
+    with (
+        copy_data_directory(create_directory(tmp_path / "b", LONG)) as copy,
+        replay_directory(copy) as (long, _state),
+    ):
         pass
-    cut = long._replace(checksums={6: long.checksums[6]})
-    assert compute_loss(short, cut) == Loss(3, 3, 3, 1)
+    trimmed = long._replace(checksums={6: long.checksums[6]})
+    assert compute_loss(short, trimmed) == Loss(
+        common_index=3, entries=3, revisions=3, divergent_entries=1
+    )
 
 
-def test_the_loss_is_described_in_words() -> None:
-    assert words_of(Loss(4, 0, 0, 0)) == "nothing that another directory here holds"
-    assert words_of(Loss(4, 2, 1, 0)) == "2 entries after entry 4, 1 revision"
-    assert "3 of its own entries" in words_of(Loss(4, 2, 1, 3))
+def test_describe_loss() -> None:
+    assert (
+        describe_loss(Loss(common_index=4, entries=0, revisions=0, divergent_entries=0))
+        == "nothing that another directory here holds"
+    )
+    assert (
+        describe_loss(Loss(common_index=4, entries=2, revisions=1, divergent_entries=0))
+        == "2 entries after entry 4, 1 revision"
+    )
+    assert "3 of its own entries" in describe_loss(
+        Loss(common_index=4, entries=2, revisions=1, divergent_entries=3)
+    )
 
 
-def test_directories_are_compared_and_left_as_they_are(tmp_path: Path) -> None:
-    a = make(tmp_path / "a", SHORT)
-    b = make(tmp_path / "b", LONG)
-    before = content(a), content(b)
-    result = run(a, b)
+def test_comparison_does_not_modify_directories(tmp_path: Path) -> None:
+    dir_a = create_directory(tmp_path / "a", SHORT)
+    dir_b = create_directory(tmp_path / "b", LONG)
+    before = hash_files(dir_a), hash_files(dir_b)
+    result = run_recover(dir_a, dir_b)
     assert result.exit_code == 0, result.output
-    said = [" ".join(line.split()) for line in result.output.splitlines()]
-    assert f"The newest data: {b}" in said
-    assert "last entry index 6, term 2" in said
-    assert "watermark entry 3 was committed" in said
-    assert "not known committed 3 entries at the end" in said
-    assert "would lose 2 entries after entry 4, 2 revisions" in said
-    assert "would lose nothing that another directory here holds" in said
-    assert (content(a), content(b)) == before
+    lines = [" ".join(line.split()) for line in result.output.splitlines()]
+    assert f"The newest data: {dir_b}" in lines
+    assert "last entry index 6, term 2" in lines
+    assert "watermark entry 3 was committed" in lines
+    assert "not known committed 3 entries at the end" in lines
+    assert "would lose 2 entries after entry 4, 2 revisions" in lines
+    assert "would lose nothing that another directory here holds" in lines
+    assert (hash_files(dir_a), hash_files(dir_b)) == before
 
 
-def test_the_backup_has_every_entry_of_the_log(tmp_path: Path) -> None:
-    a = make(tmp_path / "a", SHORT)
-    b = make(tmp_path / "b", LONG)
+def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
+    dir_a = create_directory(tmp_path / "a", SHORT)
+    dir_b = create_directory(tmp_path / "b", LONG)
     file = tmp_path / "f"
-    result = run(a, b, "--save", file)
+    result = run_recover(dir_a, dir_b, "--save", file)
     assert result.exit_code == 0, result.output
     assert "This includes 3 entries at the end of its log" in result.output
-    found = verify_backup(reader(file.read_bytes()))
-    assert (found.header.index, found.header.term) == (6, 2)
-    assert (found.header.revision, found.keys) == (5, 3)
-    assert found.header.cluster == FOUNDING.cluster_id()
-    assert isinstance(run(a, b, "--save", file).exception, Misconfigured)
-    chosen = run(a, b, "--from", a, "--save", tmp_path / "g")
-    assert chosen.exit_code == 0, chosen.output
-    assert verify_backup(reader((tmp_path / "g").read_bytes())).keys == 3
+    summary = verify_backup(open_backup(file.read_bytes()))
+    assert (summary.header.index, summary.header.term) == (6, 2)
+    assert (summary.header.revision, summary.keys) == (5, 3)
+    assert summary.header.cluster == SEED.cluster_id()
+    assert isinstance(run_recover(dir_a, dir_b, "--save", file).exception, Misconfigured)
+    result = run_recover(dir_a, dir_b, "--from", dir_a, "--save", tmp_path / "g")
+    assert result.exit_code == 0, result.output
+    assert verify_backup(open_backup((tmp_path / "g").read_bytes())).keys == 3
 
 
-def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
-    b = make(tmp_path / "b", LONG)
+def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
+    dir_b = create_directory(tmp_path / "b", LONG)
     file = tmp_path / "f"
     (tmp_path / "n1").mkdir()
-    told = ("--initial-cluster", "n1=h:1,n2=h:2", "--initial-cluster-token", "token", "--insecure")
-    result = run(b, "--save", file, "--make", tmp_path / "n1", "--name", "n1", *told)
+    cluster_options = (
+        "--initial-cluster",
+        "n1=h:1,n2=h:2",
+        "--initial-cluster-token",
+        "token",
+        "--insecure",
+    )
+    result = run_recover(
+        dir_b, "--save", file, "--make", tmp_path / "n1", "--name", "n1", *cluster_options
+    )
     assert result.exit_code == 0, result.output
     salt = result.output.split("--salt ")[1].split()[0]
     assert f"For n2: dkv restore {file} with --salt {salt}" in result.output
-    words = [file, "--name", "n2", "--data-dir", tmp_path / "n2", "--salt", salt, *told]
-    second = CliRunner().invoke(restore, [str(word) for word in words])
+    args = [file, "--name", "n2", "--data-dir", tmp_path / "n2", "--salt", salt, *cluster_options]
+    second = CliRunner().invoke(restore, [str(arg) for arg in args])
     assert second.exit_code == 0, second.output
     bases = set()
     clusters = set()
     for name in ("n1", "n2"):
-        with copy_of(tmp_path / name) as copy, replay_directory(copy) as (survivor, state):
+        with (
+            copy_data_directory(tmp_path / name) as copy,
+            replay_directory(copy) as (survivor, state),
+        ):
             bases.add(survivor.last)
             clusters.add(survivor.cluster)
             assert (survivor.keys, state.applied_index, survivor.hard_state.base.index) == (3, 6, 6)
     assert len(bases) == len(clusters) == 1
-    assert clusters != {FOUNDING.cluster_id()}
+    assert clusters != {SEED.cluster_id()}
 
 
 @pytest.mark.parametrize(
-    ("more", "words"),
+    ("extra_args", "message"),
     [
         (["--make", "x"], "--make needs --name and --initial-cluster"),
         (["--make", "x", "--name", "n1", "--initial-cluster", "n1=h:1"], "without certificates"),
@@ -243,101 +291,109 @@ def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
         (["--from", "elsewhere"], "it must be one of the DIR"),
     ],
 )
-def test_contradictory_options_are_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: list[str], words: str
+def test_contradictory_options_are_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, extra_args: list[str], message: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    result = run(make(tmp_path / "a", SHORT), *more)
+    result = run_recover(create_directory(tmp_path / "a", SHORT), *extra_args)
     assert isinstance(result.exception, Misconfigured)
-    assert words in str(result.exception)
+    assert message in str(result.exception)
     assert [path.name for path in tmp_path.iterdir()] == ["a"]
 
 
-def test_directories_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
-    result = run(make(tmp_path / "a", SHORT), make(tmp_path / "b", SHORT._replace(token="another")))
+def test_directories_of_different_clusters_are_rejected(tmp_path: Path) -> None:
+    result = run_recover(
+        create_directory(tmp_path / "a", SHORT),
+        create_directory(tmp_path / "b", SHORT._replace(token="another")),
+    )
     assert "to different clusters" in str(result.exception)
 
 
-def test_a_directory_of_the_cluster_before_a_wipe_is_not_compared(tmp_path: Path) -> None:
-    old, new, late = (
-        make(tmp_path / name, SHORT._replace(nonce=nonce))
+def test_directories_of_recreated_cluster_are_rejected(tmp_path: Path) -> None:
+    old, new, lagging = (
+        create_directory(tmp_path / name, SHORT._replace(nonce=nonce))
         for name, nonce in (("a", b"earlier."), ("b", b"present."), ("c", b""))
     )
-    assert "to different clusters" in str(run(old, new).exception)
-    assert run(new, late).exit_code == 0  # its log ends before OPENED
+    assert "to different clusters" in str(run_recover(old, new).exception)
+    assert run_recover(new, lagging).exit_code == 0  # A log without a nonce matches either cluster.
 
 
 @pytest.mark.parametrize(("committed", "gaps"), [(4, (Gap(4, 7),)), (8, ())])
-def test_revisions_that_another_leader_may_have_used_become_a_gap(
+def test_uncommitted_revisions_are_recorded_as_gap(
     tmp_path: Path, committed: int, gaps: tuple[Gap, ...]
 ) -> None:
     file = tmp_path / "backup"
-    run(make(tmp_path / "a", STALE._replace(committed=committed)), "--save", file)
-    contents = verify_backup(reader(file.read_bytes()))
-    assert contents.keys == 7
-    assert contents.gaps == gaps
+    run_recover(
+        create_directory(tmp_path / "a", STALE._replace(committed=committed)), "--save", file
+    )
+    summary = verify_backup(open_backup(file.read_bytes()))
+    assert summary.keys == 7
+    assert summary.gaps == gaps
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    a = make(tmp_path / "a", SHORT)
-    with (a / "lock").open("rb") as lock:
+def test_locked_directory_is_rejected(tmp_path: Path) -> None:
+    dir_a = create_directory(tmp_path / "a", SHORT)
+    with (dir_a / "lock").open("rb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        result = run(make(tmp_path / "b", LONG), a)
+        result = run_recover(create_directory(tmp_path / "b", LONG), dir_a)
     assert isinstance(result.exception, FatalError)
     assert result.exception.exit_code is ExitCode.LOCKED
-    assert str(a) in str(result.exception)
+    assert str(dir_a) in str(result.exception)
 
 
 @pytest.mark.parametrize("name", ["log.db", "state.db", "watermark"])
-def test_a_damaged_directory_is_named_and_never_chosen(tmp_path: Path, name: str) -> None:
-    """No other directory is chosen either, except on request: the damaged one may be further."""
-    a = make(tmp_path / "a", SHORT)
-    b = make(tmp_path / "b", LONG)
+def test_corrupt_directory_is_reported_and_never_chosen(tmp_path: Path, name: str) -> None:
+    """The corrupt directory may have had newer data, so using another one requires --from."""
+    dir_a = create_directory(tmp_path / "a", SHORT)
+    dir_b = create_directory(tmp_path / "b", LONG)
     file = tmp_path / "f"
-    found = bytearray((b / name).read_bytes())
-    found[:] = bytes(len(found)) if name == "watermark" else found.replace(b"k2", b"k0")
-    (b / name).write_bytes(found)
-    assert f"The newest data: {a}" in run(a, b).output
-    for more in ([], ["--from", b]):
-        result = run(a, b, *more, "--save", file)
+    data = bytearray((dir_b / name).read_bytes())
+    data[:] = bytes(len(data)) if name == "watermark" else data.replace(b"k2", b"k0")
+    (dir_b / name).write_bytes(data)
+    assert f"The newest data: {dir_a}" in run_recover(dir_a, dir_b).output
+    for extra_args in ([], ["--from", dir_b]):
+        result = run_recover(dir_a, dir_b, *extra_args, "--save", file)
         assert isinstance(result.exception, FatalError), result.output
-        assert f"{b} cannot be used" in str(result.exception)
+        assert f"{dir_b} cannot be used" in str(result.exception)
         assert not file.exists()
-    assert isinstance(run(b).exception, FatalError)
-    result = run(a, b, "--from", a, "--save", file)
+    assert isinstance(run_recover(dir_b).exception, FatalError)
+    result = run_recover(dir_a, dir_b, "--from", dir_a, "--save", file)
     assert result.exit_code == 0, result.output
-    assert verify_backup(reader(file.read_bytes())).keys == 3
+    assert verify_backup(open_backup(file.read_bytes())).keys == 3
 
 
-def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path) -> None:
+def test_joining_node_without_data_cannot_be_recovered(tmp_path: Path) -> None:
     data_directory = DataDirectory(tmp_path / "a")
     log_store = data_directory.log_store()
     watermark_store = data_directory.watermark_store()
-    table = data_directory.state_store(7)
-    first = genesis(FOUNDING, LIMITS)
+    state_store = data_directory.state_store(7)
+    genesis_entry = genesis(SEED, LIMITS)
     watermark_store.write(start_checks.EMPTY_WATERMARK)
-    log_store.create(HardState(DIRECTORY_FORMAT, "n4", 7, True, first.payload, first.checksum), ())
-    for each in (log_store, watermark_store, table, data_directory):
-        each.close()
-    b = make(tmp_path / "b", SHORT)
-    assert f"The newest data: {b}" in run(tmp_path / "a", b).output
-    result = run(tmp_path / "a", "--save", tmp_path / "f")
+    log_store.create(
+        HardState(DIRECTORY_FORMAT, "n4", 7, True, genesis_entry.payload, genesis_entry.checksum),
+        (),
+    )
+    for resource in (log_store, watermark_store, state_store, data_directory):
+        resource.close()
+    dir_b = create_directory(tmp_path / "b", SHORT)
+    assert f"The newest data: {dir_b}" in run_recover(tmp_path / "a", dir_b).output
+    result = run_recover(tmp_path / "a", "--save", tmp_path / "f")
     assert "not received any data yet" in str(result.exception)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
 
 
-def test_grants_that_only_the_log_has_are_recovered(tmp_path: Path) -> None:
+def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
     ops = ("access_grant", "web", b"a/"), ("access_revoke", "old", 5, 9), ("access_require", True)
     old = tmp_path / "old"
     new = tmp_path / "new"
     file = tmp_path / "a.dkv"
-    make(old, SHORT._replace(nonce=b"n" * 8, last=ops))
-    names = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
+    create_directory(old, SHORT._replace(nonce=b"n" * 8, admin_ops=ops))
+    cluster_options = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
     assert (
         "access      1 grant, 1 revocation"
-        in run(old, "--save", file, "--make", new, *names).output
+        in run_recover(old, "--save", file, "--make", new, *cluster_options).output
     )
     assert file.read_bytes().startswith(b"dkv-backup 4\n")
-    for command, words in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):
-        found = json.loads(CliRunner().invoke(command, [*words, "-o", "json"]).stdout)
-        assert (found["grants"], found["grants_required"], found["revocations"]) == (1, True, 1)
+    for command, args in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):
+        report = json.loads(CliRunner().invoke(command, [*args, "-o", "json"]).stdout)
+        assert (report["grants"], report["grants_required"], report["revocations"]) == (1, True, 1)

@@ -1,9 +1,8 @@
-"""`dkv restore --if-empty` runs before every start of a pod, and restores only when it should."""
+"""Tests for `dkv restore --if-empty`, which runs before every start of a pod."""
 
 import os
 import shutil
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -13,32 +12,37 @@ from dkv.backup.file_format import BackupError
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
-from dkv.messages.entries import Entry, read_genesis
+from dkv.messages.entries import read_genesis
 from dkv_actors.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.node.restore import restore
 from tests.support.processes.cluster import make_certificates
 from tests.support.replica import Replica
-from tests.unit.actors.storage.test_restore import LIMITS, disk_of, make, saved
+from tests.support.sample_backup import (
+    LIMITS,
+    back_up,
+    read_disk_id,
+    read_genesis_entry,
+    restore_sample,
+    until_option,
+)
 
 
-def backup(value: bytes) -> bytes:
-    made = Replica(LIMITS)
-    made.put(b"k", value)
-    return saved(made)
+def build_backup(value: bytes) -> bytes:
+    replica = Replica(LIMITS)
+    replica.put(b"k", value)
+    return back_up(replica)
 
 
-def in_hours(hours: float) -> str:
-    return f"--until={datetime.now(UTC) + timedelta(hours=hours):%Y-%m-%dT%H:%M:%SZ}"
+ONE_KEY_BACKUP = build_backup(b"v")
+SOON = until_option(12)
+PAST = until_option(-1)
+INVALID_BACKUP = b"no backup"
 
 
-DATA = backup(b"v")
-SOON = in_hours(12)
-PAST = in_hours(-1)
-UNREAD = b"no backup"
-
-
-def run(directory: Path, *words: str, data: bytes = DATA, file: str = "", **variables: str) -> str:
-    """Run the command with the variables of the pod that is named like the folder."""
+def run_restore(
+    directory: Path, *args: str, data: bytes = ONE_KEY_BACKUP, file: str = "", **variables: str
+) -> str:
+    """Run the command with a pod's environment. The directory's name is the node's name."""
     env = {
         "DKV_NAME": directory.name,
         "DKV_DATA_DIR": str(directory),
@@ -46,126 +50,123 @@ def run(directory: Path, *words: str, data: bytes = DATA, file: str = "", **vari
         "DKV_HOST": "{name}.dkv-peers",
         **(variables or {"DKV_INSECURE": "1"}),
     }
-    stored = directory.with_name("backup.dkv")
-    stored.parent.mkdir(exist_ok=True)
-    stored.write_bytes(data)
-    arguments = [file or str(stored), "--if-empty", *words]
-    done = CliRunner().invoke(restore, arguments, env=env, catch_exceptions=False)
-    assert done.exit_code == 0, done.output
-    return done.output
+    backup_path = directory.with_name("backup.dkv")
+    backup_path.parent.mkdir(exist_ok=True)
+    backup_path.write_bytes(data)
+    arguments = [file or str(backup_path), "--if-empty", *args]
+    result = CliRunner().invoke(restore, arguments, env=env, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
 
 
-def seed_in(directory: Path) -> ClusterSeed:
-    with (
-        closing(DataDirectory(directory)) as data_directory,
-        closing(data_directory.log_store()) as log,
-    ):
-        hard = log.hard_state()
-    assert hard is not None
-    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_checksum))[0]
+def read_seed(directory: Path) -> ClusterSeed:
+    seed, _limits = read_genesis(read_genesis_entry(directory))
+    return seed
 
 
-def test_founders_make_one_cluster_only_of_the_same_backup_and_time(tmp_path: Path) -> None:
+def test_cluster_id_depends_on_backup_and_deadline(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ())
     cases = {
-        "a/dkv-0": (SOON, DATA),
-        "a/dkv-1": (SOON, DATA),
-        "b/dkv-1": (SOON, backup(b"w")),
-        "c/dkv-1": (in_hours(2), DATA),
+        "a/dkv-0": (SOON, ONE_KEY_BACKUP),
+        "a/dkv-1": (SOON, ONE_KEY_BACKUP),
+        "b/dkv-1": (SOON, build_backup(b"w")),
+        "c/dkv-1": (until_option(2), ONE_KEY_BACKUP),
     }
     for directory, (until, data) in cases.items():
-        run(tmp_path / directory, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
-    first, second, *others = (seed_in(tmp_path / directory) for directory in cases)
+        run_restore(tmp_path / directory, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
+    first, second, *others = (read_seed(tmp_path / directory) for directory in cases)
     assert first == second
     assert first.authority
     assert first.names == ("dkv-0", "dkv-1", "dkv-2")
     assert len({seed.cluster_id() for seed in (first, *others)}) == 3
 
 
-def test_a_node_keeps_its_data_and_a_newcomer_gets_none(tmp_path: Path) -> None:
+def test_restore_skips_existing_data_and_non_initial_members(tmp_path: Path) -> None:
     directory = tmp_path / "dkv-0"
-    run(directory, SOON)
-    disk = disk_of(directory)
-    for until in (SOON, PAST, in_hours(1_000)):
-        assert "has a node's data" in run(directory, until, data=UNREAD)
-    assert disk_of(directory) == disk
-    assert "no founder" in run(tmp_path / "dkv-3", SOON, data=UNREAD)
+    run_restore(directory, SOON)
+    disk_id = read_disk_id(directory)
+    for until in (SOON, PAST, until_option(1_000)):
+        assert "has a node's data" in run_restore(directory, until, data=INVALID_BACKUP)
+    assert read_disk_id(directory) == disk_id
+    assert "no founder" in run_restore(tmp_path / "dkv-3", SOON, data=INVALID_BACKUP)
     assert not (tmp_path / "dkv-3").exists()
 
 
-@pytest.mark.parametrize("left", ["log.db", "state.db", "watermark"])
-def test_the_rest_of_a_node_is_never_replaced(tmp_path: Path, left: str) -> None:
+@pytest.mark.parametrize("remaining_file", ["log.db", "state.db", "watermark"])
+def test_partial_node_data_is_never_replaced(tmp_path: Path, remaining_file: str) -> None:
     directory = tmp_path / "dkv-0"
-    run(directory, SOON)
+    run_restore(directory, SOON)
     for path in list_node_files(directory):
-        if path.name != left:
+        if path.name != remaining_file:
             path.unlink()
-    assert "has a node's data" in run(directory, SOON)
-    assert (directory / left).exists()
+    assert "has a node's data" in run_restore(directory, SOON)
+    assert (directory / remaining_file).exists()
 
 
-def test_a_disk_that_is_lost_later_is_restored_only_with_a_new_time(tmp_path: Path) -> None:
+def test_lost_disk_is_restored_only_with_new_deadline(tmp_path: Path) -> None:
     directory = tmp_path / "dkv-1"
-    assert "`dkvctl member replace dkv-1`" in run(directory, PAST)
+    assert "`dkvctl member replace dkv-1`" in run_restore(directory, PAST)
     assert not directory.exists()
-    with closing(DataDirectory(directory)) as data_directory:  # the node starts, and waits to join
+    with closing(DataDirectory(directory)) as data_directory:  # As a node that waits to join.
         data_directory.log_store().close()
         data_directory.watermark_store().close()
-    assert "1 key" in run(directory, SOON)
+    assert "1 key" in run_restore(directory, SOON)
 
 
-def test_a_cut_stream_leaves_nothing_and_a_killed_restore_counts_for_nothing(
+def test_truncated_or_interrupted_restore_counts_as_empty(
     tmp_path: Path,
 ) -> None:
     directory = tmp_path / "dkv-0"
-    for cut in (b"", DATA[:-1]):
+    for truncated in (b"", ONE_KEY_BACKUP[:-1]):
         with pytest.raises(BackupError):
-            run(directory, SOON, data=cut)
+            run_restore(directory, SOON, data=truncated)
         assert not directory.exists()
-    run(tmp_path / "dkv-1", SOON)
+    run_restore(tmp_path / "dkv-1", SOON)
     directory.mkdir()
-    for until, told in ((PAST, "has passed"), (SOON, "1 key")):
+    for until, output in ((PAST, "has passed"), (SOON, "1 key")):
         shutil.copy(tmp_path / "dkv-1" / "state.db", directory)
         (directory / "unfinished").touch()
-        assert told in run(directory, until)
+        assert output in run_restore(directory, until)
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         ((), "need each other"),
-        ((in_hours(MAX_RESTORE_AHEAD_HOURS + 12),), "hours ahead"),
+        ((until_option(MAX_RESTORE_AHEAD_HOURS + 12),), "hours ahead"),
         ((SOON, "--salt=" + "0" * 32), "excludes --salt"),
     ],
     ids=["no time", "a distant time", "a salt"],
 )
-def test_the_permission_must_end_soon(tmp_path: Path, words: tuple[str], message: str) -> None:
+def test_invalid_deadline_options_are_rejected(
+    tmp_path: Path, args: tuple[str], message: str
+) -> None:
     with pytest.raises(Misconfigured, match=message):
-        run(tmp_path / "dkv-0", *words)
+        run_restore(tmp_path / "dkv-0", *args)
     assert not (tmp_path / "dkv-0").exists()
 
 
-@pytest.mark.parametrize("lost", ["nothing", "log.db", "watermark"])
-def test_the_mark_of_a_killed_restore_does_not_cost_a_node_its_data(
-    tmp_path: Path, lost: str
+@pytest.mark.parametrize("missing_file", ["nothing", "log.db", "watermark"])
+def test_stale_unfinished_marker_does_not_delete_node_data(
+    tmp_path: Path, missing_file: str
 ) -> None:
-    """A node starts beside the mark, if the restore wrote nothing else or the rest was deleted."""
+    """A node can start and store data in a directory that has only the `unfinished` marker."""
     directory = tmp_path / "dkv-0"
-    run(directory, SOON)
+    run_restore(directory, SOON)
     (directory / "unfinished").touch()
-    (directory / lost).unlink(missing_ok=True)
+    (directory / missing_file).unlink(missing_ok=True)
     state = (directory / "state.db").read_bytes()
-    assert "has a node's data" in run(directory, SOON)
+    assert "has a node's data" in run_restore(directory, SOON)
     with pytest.raises(Misconfigured, match="is a node's data directory already"):
-        make(directory)
+        restore_sample(directory)
     assert (directory / "state.db").read_bytes() == state
 
 
-def test_the_wait_for_the_backup_ends_with_the_permission(tmp_path: Path) -> None:
-    """Otherwise a founder that has lost its disk would never start, and could not be replaced."""
+def test_waiting_for_backup_stops_at_deadline(tmp_path: Path) -> None:
+    """Otherwise a member that lost its disk would never start, and could not be replaced."""
     directory = tmp_path / "dkv-0"
-    silent, sender = os.pipe()
-    with open(silent), open(sender, "w"):
-        told = run(directory, in_hours(2 / 3600), file=f"/dev/fd/{silent}")
-    assert "`dkvctl member replace dkv-0`" in told
+    read_fd, write_fd = os.pipe()
+    with open(read_fd), open(write_fd, "w"):
+        output = run_restore(directory, until_option(2 / 3600), file=f"/dev/fd/{read_fd}")
+    assert "`dkvctl member replace dkv-0`" in output
     assert not directory.exists()

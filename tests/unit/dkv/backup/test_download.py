@@ -1,21 +1,27 @@
-"""The progress bar of `dkvctl snapshot save`."""
+"""Tests for progress reporting while a backup is downloaded."""
 
 from unittest.mock import Mock
 
+from dkv.backup.download import fetch_versions
+from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv_cli.ctl.commands.snapshot import _parts
 
 
-def test_progress_does_not_count_the_revisions_that_a_restore_has_skipped() -> None:
-    jump = 10**14
-    origin = {"cluster": b"", "index": 1, "revision": jump + 60, "compacted": 0}
-    origin["gaps"] = [(41, jump)]
+def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
+    gap_end = 10**14
+    metadata = {"cluster": b"", "index": 1, "revision": gap_end + 60, "compacted": 0}
+    metadata["gaps"] = [(41, gap_end)]
+    version = (0,) * len(Version.__struct_fields__)
     first, *rest = [
-        {"of": origin, "versions": [()], "next": revision * MAX_SUB_REVISIONS}
-        for revision in (20, jump + 10, jump + 60)
+        {"of": metadata, "versions": [version], "next": revision * MAX_SUB_REVISIONS}
+        for revision in (20, gap_end + 10, gap_end + 60)
     ]
     kv = Mock()
     kv.snapshot_part.side_effect = [*rest, {"versions": []}]
-    bar = Mock()
-    list(_parts(kv, first, bar))
-    assert [call.args[1:] for call in bar.show.call_args_list] == [(20, 100), (50, 100), (100, 100)]
+    on_progress = Mock()
+    list(fetch_versions(kv, first, on_progress))
+    assert [call.args[1:] for call in on_progress.call_args_list] == [
+        (20, 100),
+        (50, 100),
+        (100, 100),
+    ]

@@ -1,6 +1,7 @@
-"""A backup file: what was written comes back, and any damage is refused."""
+"""Tests for writing backup files and detecting corruption in them."""
 
 import io
+import math
 from collections.abc import Callable
 
 import pytest
@@ -24,178 +25,188 @@ from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack
 from tests.support.replica import Replica
 
+FIRST_LINE_BYTES = len(b"dkv-backup 2\n")
 CLUSTER = bytes(range(16))
 
 
-def replica() -> Replica:
-    """Keys that were put, put again, deleted, and put after that.
-
-    One value is not text, and two versions are in one revision.
-    """
-    made = Replica()
-    made.state.incarnation = Incarnation(CLUSTER)
-    made.tick = 70
-    made.session()
+def build_replica() -> Replica:
+    """Build a store with overwritten, deleted, recreated and binary keys, and a range delete."""
+    replica = Replica()
+    replica.state.incarnation = Incarnation(CLUSTER)
+    replica.tick = 70
+    replica.session()
     for key in (b"a", b"b", b"c", b"\xff"):
-        made.put(key, b"of " + key)
-    made.put(b"a", b"\xff\0")
-    made.do("delete_range", start=b"b", end=b"d")
-    made.tick = 71
-    made.put(b"b", b"again")
-    return made
+        replica.put(key, b"of " + key)
+    replica.put(b"a", b"\xff\0")
+    replica.do("delete_range", start=b"b", end=b"d")
+    replica.tick = 71
+    replica.put(b"b", b"again")
+    return replica
 
 
-def origin(made: Replica) -> BackupHeader:
-    return parse_header(backup_metadata(made.state), wall=1_700_000_000_000)
+def build_header(replica: Replica) -> BackupHeader:
+    return parse_header(backup_metadata(replica.state), wall=1_700_000_000_000)
 
 
-def saved(parts: int = 3) -> bytes:
-    """A small file with its versions in several records."""
-    made = replica()
-    versions = made.state.store.scan(0, through=2**62)
-    size = -(-len(versions) // parts)
+def build_backup(parts: int = 3) -> bytes:
+    """Build a small backup whose versions span several records."""
+    replica = build_replica()
+    versions = replica.state.store.scan(0, through=2**62)
+    size = math.ceil(len(versions) / parts)
     groups = [versions[first : first + size] for first in range(0, len(versions), size)]
-    return b"".join(pack_backup(origin(made), groups))
+    return b"".join(pack_backup(build_header(replica), groups))
 
 
-def read(data: bytes) -> BackupSummary:
+def verify(data: bytes) -> BackupSummary:
     return verify_backup(BackupReader(io.BytesIO(data), "a.dkv"))
 
 
-SAVED = saved()
+BACKUP = build_backup()
 
 
-def test_a_saved_backup_can_be_read() -> None:
-    found = read(SAVED)
-    made = replica()
-    assert found.header == origin(made)
-    assert (found.header.cluster, found.header.sessions) == (CLUSTER, 1)
-    assert (found.header.index, found.header.revision) == (8, 7)
-    assert (found.versions, found.keys, found.cluster_time_ms, found.size) == (8, 3, 71, len(SAVED))
-    reader = BackupReader(io.BytesIO(SAVED), "a.dkv")
+def test_backup_round_trip() -> None:
+    summary = verify(BACKUP)
+    replica = build_replica()
+    assert summary.header == build_header(replica)
+    assert (summary.header.cluster, summary.header.sessions) == (CLUSTER, 1)
+    assert (summary.header.index, summary.header.revision) == (8, 7)
+    assert (summary.versions, summary.keys, summary.cluster_time_ms, summary.size) == (
+        8,
+        3,
+        71,
+        len(BACKUP),
+    )
+    reader = BackupReader(io.BytesIO(BACKUP), "a.dkv")
     versions = [v for part in reader.versions() for v in part]
-    assert versions == made.state.store.scan(0, through=2**62)
-    assert reader.digest == found.digest
-    assert sum(v.id for v in versions) == found.header.row_sum == found.row_sum
+    assert versions == replica.state.store.scan(0, through=2**62)
+    assert reader.digest == summary.digest
+    assert sum(v.id for v in versions) == summary.header.row_sum == summary.row_sum
 
 
-def test_an_empty_store_is_saved_too() -> None:
-    made = Replica()
+def test_empty_store_round_trip() -> None:
+    replica = Replica()
     file = io.BytesIO()
-    made.session()
-    save_backup(file, origin(made), ())
-    found = read(file.getvalue())
-    assert (found.versions, found.keys, found.header.revision) == (0, 0, 0)
+    replica.session()
+    save_backup(file, build_header(replica), ())
+    summary = verify(file.getvalue())
+    assert (summary.versions, summary.keys, summary.header.revision) == (0, 0, 0)
 
 
-def test_every_flipped_bit_is_refused() -> None:
-    """The error names the file and, except in the first line and at the end, the place."""
-    for place in range(len(SAVED)):
+def test_any_bit_flip_is_detected() -> None:
+    """The error names the file and, beyond the first line, the offset."""
+    for offset in range(len(BACKUP)):
         for bit in range(8):
-            damaged = bytearray(SAVED)
-            damaged[place] ^= 1 << bit
+            corrupt = bytearray(BACKUP)
+            corrupt[offset] ^= 1 << bit
             with pytest.raises(BackupError, match=r"a\.dkv") as caught:
-                read(bytes(damaged))
-            assert place < 13 or "at byte " in str(caught.value), (place, str(caught.value))
+                verify(bytes(corrupt))
+            assert offset < FIRST_LINE_BYTES or "at byte " in str(caught.value), (
+                offset,
+                str(caught.value),
+            )
 
 
-def test_the_error_says_where_the_file_is_damaged() -> None:
-    starts = [13]
-    while starts[-1] < len(SAVED):
-        size = int.from_bytes(SAVED[starts[-1] + 1 : starts[-1] + 5])
+def test_error_reports_offset_of_corrupt_record() -> None:
+    starts = [FIRST_LINE_BYTES]
+    while starts[-1] < len(BACKUP):
+        size = int.from_bytes(BACKUP[starts[-1] + 1 : starts[-1] + 5])
         starts.append(starts[-1] + 5 + size + 4)
-    assert len(starts) == 6  # head, three of versions, end
+    assert len(starts) == 6  # The header, three batches, the trailer, and the end of the file.
     for start in starts[:-1]:
-        damaged = bytearray(SAVED)
-        damaged[start + 9] ^= 4
+        corrupt = bytearray(BACKUP)
+        corrupt[start + 9] ^= 4
         with pytest.raises(BackupError, match=f"damaged in the record at byte {start}"):
-            read(bytes(damaged))
+            verify(bytes(corrupt))
 
 
-def test_a_shortened_file_is_refused() -> None:
-    for size in range(len(SAVED)):
+def test_truncated_file_is_rejected() -> None:
+    for size in range(len(BACKUP)):
         with pytest.raises(BackupError, match=r"cut short|not a dkv backup"):
-            read(SAVED[:size])
+            verify(BACKUP[:size])
 
 
-@pytest.mark.parametrize("more", [b"\0", b"\n", SAVED])
-def test_a_file_with_more_after_its_end_is_refused(more: bytes) -> None:
-    with pytest.raises(BackupError, match=f"follows its end, at byte {len(SAVED)}"):
-        read(SAVED + more)
+@pytest.mark.parametrize("suffix", [b"\0", b"\n", BACKUP])
+def test_trailing_data_is_rejected(suffix: bytes) -> None:
+    with pytest.raises(BackupError, match=f"follows its end, at byte {len(BACKUP)}"):
+        verify(BACKUP + suffix)
 
 
 @pytest.mark.parametrize("data", [b"", b"\n", b"dkv", bytes(500), b"SQLite format 3\0" * 9])
-def test_a_file_that_is_no_backup_is_called_so(data: bytes) -> None:
+def test_non_backup_file_is_rejected(data: bytes) -> None:
     with pytest.raises(BackupError, match=r"a\.dkv is not a dkv backup"):
-        read(data)
+        verify(data)
 
 
-def test_a_malformed_record_of_grants_is_refused() -> None:
+def test_malformed_access_rules_are_rejected() -> None:
     for access in (b"\xc1", pack(7), pack({"names": [1]}), "text"):
-        head = origin(replica())._replace(access=access)  # type: ignore[arg-type]
+        header = build_header(build_replica())._replace(access=access)  # type: ignore[arg-type]
         with pytest.raises(BackupError, match="its head cannot be read"):
-            read(b"".join(pack_backup(head, ())))
+            verify(b"".join(pack_backup(header, ())))
 
 
-def test_a_newer_format_is_called_so() -> None:
-    newer = SAVED.replace(b"dkv-backup 2\n", b"dkv-backup 5\n")
+def test_newer_format_is_rejected() -> None:
+    newer = BACKUP.replace(b"dkv-backup 2\n", b"dkv-backup 5\n")
     with pytest.raises(BackupError, match=r"has format 5, and this version of dkv reads up to 4"):
-        read(newer)
+        verify(newer)
 
 
-def records() -> list[bytes]:
-    """The first line, then each record."""
-    found = [SAVED[:13]]
-    place = 13
-    while place < len(SAVED):
-        size = 9 + int.from_bytes(SAVED[place + 1 : place + 5])
-        found.append(SAVED[place : place + size])
-        place += size
-    return found
+def split_records() -> list[bytes]:
+    """Split the backup into its first line and its records."""
+    chunks = [BACKUP[:FIRST_LINE_BYTES]]
+    offset = FIRST_LINE_BYTES
+    while offset < len(BACKUP):
+        size = 9 + int.from_bytes(BACKUP[offset + 1 : offset + 5])
+        chunks.append(BACKUP[offset : offset + size])
+        offset += size
+    return chunks
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        lambda r: [*r[:2], *r[3:]],
-        lambda r: [*r[:3], *r[4:]],
-        lambda r: [r[0], r[1], r[3], r[2], *r[4:]],
-        lambda r: [*r[:3], r[2], *r[3:]],
-        lambda r: [*r[:2], r[1], *r[2:]],
-        lambda r: [r[0], *r[2:]],
+        lambda records: [*records[:2], *records[3:]],
+        lambda records: [*records[:3], *records[4:]],
+        lambda records: [records[0], records[1], records[3], records[2], *records[4:]],
+        lambda records: [*records[:3], records[2], *records[3:]],
+        lambda records: [*records[:2], records[1], *records[2:]],
+        lambda records: [records[0], *records[2:]],
     ],
 )
-def test_a_missing_moved_or_repeated_record_is_found(
+def test_missing_reordered_or_repeated_record_is_detected(
     change: Callable[[list[bytes]], list[bytes]],
 ) -> None:
     with pytest.raises(BackupError):
-        read(b"".join(change(records())))
+        verify(b"".join(change(split_records())))
 
 
-def test_an_exchanged_head_is_found_by_the_state_hash() -> None:
-    """All checksums of the head are right, and so are the versions."""
-    start, head, _end = pack_backup(origin(replica())._replace(state_hash=1), ())
+def test_replaced_header_is_detected() -> None:
+    """Every record has a valid CRC, so only the trailer's hash reveals the change."""
+    start, header, _end = pack_backup(build_header(build_replica())._replace(state_hash=1), ())
     with pytest.raises(BackupError, match="its hash does not match its content"):
-        read(start + head + b"".join(records()[2:]))
+        verify(start + header + b"".join(split_records()[2:]))
 
 
-def test_versions_that_do_not_belong_to_the_entry_are_refused() -> None:
-    made = replica()
-    pieces = pack_backup(origin(made), [made.state.store.scan(0, through=2**62)[:-1]])
+def test_missing_version_is_detected() -> None:
+    replica = build_replica()
+    chunks = pack_backup(build_header(replica), [replica.state.store.scan(0, through=2**62)[:-1]])
     with pytest.raises(BackupError, match="not those that the store had at entry 8"):
-        read(b"".join(pieces))
+        verify(b"".join(chunks))
 
 
-def forged(change: Callable[[list[Version]], list[Version]], head: dict[str, object]) -> bytes:
-    """A file with right checksums and false content. (`row_sum` is made to fit.)"""
-    made = replica()
-    versions = change(made.state.store.scan(0, through=2**62))
+def forge_backup(
+    change: Callable[[list[Version]], list[Version]], header: dict[str, object]
+) -> bytes:
+    """Build a backup with modified versions or header fields, but valid checksums."""
+    replica = build_replica()
+    versions = change(replica.state.store.scan(0, through=2**62))
     row_sum = sum(v.id for v in versions)
-    return b"".join(pack_backup(origin(made)._replace(**{"row_sum": row_sum, **head}), [versions]))
+    return b"".join(
+        pack_backup(build_header(replica)._replace(**{"row_sum": row_sum, **header}), [versions])
+    )
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         (lambda v: [v[1], v[0], *v[2:]], "out of order"),
         (lambda v: v[1:], "does not follow"),
@@ -203,45 +214,49 @@ def forged(change: Callable[[list[Version]], list[Version]], head: dict[str, obj
             lambda v: [*v[:3], replace(v[3], previous_id=4096), *v[4:]],
             "does not follow",
         ),
-        (lambda v: [defstruct("OnlyId", ["id"])(each.id) for each in v], "cannot be read"),
+        (lambda v: [defstruct("OnlyId", ["id"])(version.id) for version in v], "cannot be read"),
         (lambda v: [*v, Version(2**50, *["x"] * 9)], "cannot be those of a store"),
         (lambda v: [*v, Version(2**50, [], *range(8))], "cannot be those of a store"),
     ],
 )
-def test_impossible_versions_are_refused_although_their_checksums_fit(
-    change: Callable[[list[Version]], list[Version]], words: str
+def test_inconsistent_versions_are_rejected_despite_valid_checksums(
+    change: Callable[[list[Version]], list[Version]], message: str
 ) -> None:
-    with pytest.raises(BackupError, match=words):
-        read(forged(change, {}))
+    with pytest.raises(BackupError, match=message):
+        verify(forge_backup(change, {}))
 
 
-def test_versions_beyond_its_revision_are_refused() -> None:
+def test_versions_beyond_header_revision_are_rejected() -> None:
     with pytest.raises(BackupError, match="beyond its revision, 6"):
-        read(forged(lambda v: v, {"revision": 6}))
+        verify(forge_backup(lambda v: v, {"revision": 6}))
 
 
 @pytest.mark.parametrize(
-    "head", [{"index": "x"}, {"cluster": 7}, {"limits": ClusterLimits(), "term": None}]
+    "header", [{"index": "x"}, {"cluster": 7}, {"limits": ClusterLimits(), "term": None}]
 )
-def test_an_impossible_head_is_refused(head: dict[str, object]) -> None:
+def test_malformed_header_is_rejected(header: dict[str, object]) -> None:
     with pytest.raises(BackupError, match="its head cannot be read"):
-        read(forged(lambda v: v, head))
+        verify(forge_backup(lambda v: v, header))
 
 
-def test_a_backup_with_leased_keys_is_refused_if_its_writer_did_not_know_leases() -> None:
-    class OldOrigin(BackupHeader):
+def test_leased_keys_require_leases_field_in_header() -> None:
+    class HeaderWithoutLeases(BackupHeader):
         def pack(self) -> bytes:
             return pack({k: v for k, v in unpack(super().pack()).items() if k != "leases"})
 
-    made = replica()
-    versions = [replace(v, lease=7) for v in made.state.store.scan(0)]
-    assert save_backup(io.BytesIO(), origin(made), [versions]).orphans == (b"a", b"b", b"\xff")
+    replica = build_replica()
+    versions = [replace(v, lease=7) for v in replica.state.store.scan(0)]
+    assert save_backup(io.BytesIO(), build_header(replica), [versions]).orphans == (
+        b"a",
+        b"b",
+        b"\xff",
+    )
     with pytest.raises(BackupError, match="it lacks the leases of its keys"):
-        save_backup(io.BytesIO(), OldOrigin(*origin(made)), [versions])
+        save_backup(io.BytesIO(), HeaderWithoutLeases(*build_header(replica)), [versions])
 
 
-def test_a_save_that_lacks_a_version_fails() -> None:
-    made = replica()
-    versions = made.state.store.scan(0, through=2**62)[:-1]
+def test_save_fails_if_a_version_is_missing() -> None:
+    replica = build_replica()
+    versions = replica.state.store.scan(0, through=2**62)[:-1]
     with pytest.raises(BackupError, match="some are missing or changed"):
-        save_backup(io.BytesIO(), origin(made), [versions])
+        save_backup(io.BytesIO(), build_header(replica), [versions])
