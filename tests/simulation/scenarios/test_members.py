@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, EvictedError, ExitCode, FatalError
@@ -13,6 +14,7 @@ from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
     Heartbeat,
+    MemberAddress,
     Removed,
     RequestVote,
     TimeoutNow,
@@ -491,10 +493,13 @@ def test_a_member_with_a_new_address_announces_it_to_all() -> None:
     moved = next(n for n in world.names if n != leader)
     plan = world.nodes[moved].plan
     peer_list = tuple(
-        (n, "elsewhere:1" if n == moved else p, k, c) for n, p, k, c in plan.peer_list.members
+        MemberAddress(n, "elsewhere:1" if n == moved else p, k, c)
+        for n, p, k, c in plan.peer_list.members
     )
     world.crash(moved)
-    world.start_node(moved, plan._replace(peer_list=plan.peer_list._replace(members=peer_list)))
+    world.start_node(
+        moved, plan._replace(peer_list=structs.replace(plan.peer_list, members=peer_list))
+    )
 
     def known(name: str) -> str:
         return world.nodes[name].address_book.lookup(moved)[1]
@@ -511,11 +516,12 @@ def start_elsewhere(world: World, name: str, peer: str) -> None:
     """Start it with this as its own address, whether it can be reached there or not."""
     node = world.nodes[name]
     members = tuple(
-        (n, peer if n == name else p, k, c) for n, p, k, c in node.plan.peer_list.members
+        MemberAddress(n, peer if n == name else p, k, c)
+        for n, p, k, c in node.plan.peer_list.members
     )
     world.crash(name)
     world.start_node(
-        name, node.plan._replace(peer_list=node.plan.peer_list._replace(members=members))
+        name, node.plan._replace(peer_list=structs.replace(node.plan.peer_list, members=members))
     )
 
 

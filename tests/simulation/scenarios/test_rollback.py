@@ -319,7 +319,7 @@ def test_a_state_newer_than_its_log_is_refused() -> None:
 def test_a_state_of_another_directory_is_refused() -> None:
     found = scene(14)
     assert found.latest.meta is not None
-    found.latest.meta = found.latest.meta._replace(disk=found.latest.meta.disk_id + 1)
+    found.latest.meta = found.latest.meta._replace(disk_id=found.latest.meta.disk_id + 1)
     assert "different data directories" in refused_with(found, found.latest)
 
 

@@ -16,7 +16,7 @@ from dkv.counters import Counters
 from dkv.kv.retention import RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.store import Meta
-from dkv.kv.version import pack_versions, unpack_versions, version_bytes
+from dkv.kv.version import Version, pack_versions, unpack_versions, version_bytes
 from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
@@ -123,7 +123,9 @@ def put(key: bytes, value: bytes, **more: Any) -> RawOp:
 
 
 def live_bytes(values: dict[bytes, bytes]) -> int:
-    return sum(version_bytes((0, key, value)) for key, value in values.items())
+    return sum(
+        version_bytes(Version(0, key, value, 0, 0, 0, "", 0, 0)) for key, value in values.items()
+    )
 
 
 def space_follows_live_data(seed: int) -> None:

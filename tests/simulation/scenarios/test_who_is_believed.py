@@ -386,7 +386,7 @@ def test_claims_about_members_are_not_passed_on() -> None:
     known = node.address_book
     assert "thief" in str(known.peer_list(node.raft.config))
     peer_list = node.actors.gateway._local_requests.peer_list  # type: ignore[union-attr]
-    assert "thief" not in str((known.introduce(node.raft.config), peer_list))
+    assert "thief" not in str((known.make_introduction(node.raft.config), peer_list))
     world.heal()
     world.run_until(lambda: world.is_serving(alone))
     world.run(SECOND)

@@ -185,7 +185,7 @@ def read(directory: Path) -> dict[str, Any]:
         "limits": found.limits._asdict(),
         "members": [list(member) for member in now.members],
         "voters": list(now.voters),
-        "formed": [now.formed_index, now.formed_checksum.hex(), now.opened_index],
+        "formed": [now.formed_index, now.formed_checksum.hex(), now.bootstrapped_index],
         "applied": [
             meta.applied_index,
             meta.revision,

@@ -130,7 +130,7 @@ def test_the_address_book_is_for_nodes_and_admins(role: str, given: bool) -> Non
 # -- what the leader is asked ---------------------------------------------------------------------
 def test_a_node_joins_with_the_key_and_certificate_of_its_connection() -> None:
     asked = question(front("node"), operation("join", name="n4", disk=7, peer_address="h:1"))
-    assert (asked.op, asked.name, asked.key) == ("join", "n4", b"curve")
+    assert (asked.op, asked.principal, asked.key) == ("join", "n4", b"curve")
     assert asked.certificate == b"n4:node:k"
     where = {"peer_address": "h:1", "client_address": ""}
     assert asked.fields == {"name": "n4", "disk": 7, "level": 1, **where}
@@ -139,7 +139,7 @@ def test_a_node_joins_with_the_key_and_certificate_of_its_connection() -> None:
 def test_an_update_carries_the_key_of_the_certificate_that_it_names() -> None:
     made = front("admin", "ann")
     asked = question(made, operation("member_update", name="n2", certificate=b"text"))
-    assert (asked.name, asked.key, asked.certificate) == ("ann", b"n2", b"text")
+    assert (asked.principal, asked.key, asked.certificate) == ("ann", b"n2", b"text")
 
 
 def test_a_damaged_certificate_is_refused_before_the_leader_is_asked() -> None:

@@ -269,7 +269,7 @@ def test_a_sound_log_is_accepted(file: Path) -> None:
     log_store = damage(file, "UPDATE entries SET payload = payload")
     found = start_checks.verify(log_store, watermark_store, Meta(7))
     assert found.last == entry_position(LOG[4])
-    assert found.start.config_history[-1].opened_index == 3
+    assert found.start.config_history[-1].bootstrapped_index == 3
     log_store.close()
 
 
