@@ -4,7 +4,6 @@ from dkv.cluster.address_book import AddressBook
 from dkv.kv import access
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
-from dkv.kv.txn import TxnEvaluator
 from dkv.protocol.txn import TxnBody
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
@@ -36,7 +35,15 @@ RIGHTS = (
         "move_takes_a_foreign_lease",
         "A move attaches new keys to a lease of another name.",
         check_move_of_leased_key,
-        (Edit(TxnEvaluator, "_copy", "if lease and ", "if False and "),),
+        # A move authorizes each lease by checking a put with an empty value.
+        (
+            Edit(
+                State,
+                "check_access",
+                "self.leases.by_id",
+                '{} if getattr(op, "value", None) == b"" else self.leases.by_id',
+            ),
+        ),
     ),
     Mutant(
         "revoked_key_with_a_new_certificate",
