@@ -91,7 +91,7 @@ def lie(cluster: Cluster, name: str, envelope: Envelope, *disks: int) -> None:
         with Thief(cluster, name, node, envelope) as thief:
             for msg in lies(before[node]["term"]):
                 for disk in disks:
-                    thief.post(msg, disk=disk)
+                    thief.post(msg, disk_id=disk)
                     expected += 1
             all_are_dropped = partial(lambda node, count: dropped(node) >= count, node, expected)
             wait_until(all_are_dropped, f"{node} has dropped every lie")

@@ -100,7 +100,7 @@ plug.sendall(b"\\0\\1x" * 30_000)
 plug.close()
 while len(connections) > 1:
     time.sleep(0.01)
-while not connections.is_barred("insecure"):
+while not connections.is_blocked("insecure"):
     port.drain(Budget(100, 1 << 20))
     assert port.socket.poll(0)
 assert bystander.recv(1) == b"", "it has the same key"

@@ -228,7 +228,7 @@ def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
         site.steal(site.target) as thief,
         site.counted(site.target, "consensus", "peer_is_no_member"),
     ):
-        thief.post(lie, name=leader, disk=disk)
+        thief.post(lie, name=leader, disk_id=disk)
 
 
 def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site: Site) -> None:
@@ -236,7 +236,7 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
     sound = AppendEntries(term, 2, term, bytes(8), (), 0, 0, 0)
     lies: list[dict[str, Any]] = [
         {"prev_index": -1},
-        {"commit": 2**63},
+        {"commit_index": 2**63},
         {"term": "7"},
         {"entries": ((term, 1, 0, 0),)},
         {"entries": None},
