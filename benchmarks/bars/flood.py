@@ -25,7 +25,7 @@ import zmq
 from benchmarks.bars.measuring import load
 from dkv.client import AsyncClient, RequestError
 from dkv.protocol.ops import operation
-from tests.support.processes.attackers import Caller, code_of
+from tests.support.processes.attackers import ProtocolClient, reply_code
 from tests.support.processes.cluster import Cluster
 
 _VALUE = b"v" * 256
@@ -40,7 +40,7 @@ def flood(directory: Path, node: str, port: int, rate: float, seconds: float, re
     where: Any = SimpleNamespace(directory=directory, clients={node: port})
     op = operation("get", key=b"f") if reads else operation("put", key=b"f", value=_VALUE)
     outcomes: dict[str, int] = {"sent": 0, "not taken": 0}
-    with Caller(where, node, "writer", options=[(zmq.SNDHWM, 1_000)]) as caller:
+    with ProtocolClient(where, node, "writer", options=[(zmq.SNDHWM, 1_000)]) as caller:
         began = time.monotonic()
         while (passed := time.monotonic() - began) < seconds:
             due = int(rate * passed) - outcomes["sent"] - outcomes["not taken"]
@@ -54,19 +54,19 @@ def flood(directory: Path, node: str, port: int, rate: float, seconds: float, re
     print(json.dumps(outcomes))
 
 
-def _hear(caller: Caller, outcomes: dict[str, int]) -> None:
+def _hear(caller: ProtocolClient, outcomes: dict[str, int]) -> None:
     """Count the operations that were answered."""
     caller.socket.poll(1)
-    while caller.has_heard():
-        reply = caller.hear()
-        what = code_of(reply)
+    while caller.has_reply():
+        reply = caller.receive()
+        what = reply_code(reply)
         outcomes[what] = outcomes.get(what, 0) + (len(reply.results) or _TOGETHER)
 
 
 def start_flood(
     cluster: Cluster, node: str, rate: float, seconds: float, reads: bool
 ) -> "subprocess.Popen[str]":
-    given = (cluster.directory, node, cluster.clients[node], rate, seconds, int(reads))
+    given = (cluster.directory, node, cluster.client_ports[node], rate, seconds, int(reads))
     command = [sys.executable, "-m", "benchmarks.bars.flood", "--flood", *map(str, given)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 

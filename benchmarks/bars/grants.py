@@ -41,7 +41,7 @@ async def send_grants(cluster: Cluster, op: str) -> None:
 
 
 async def is_restricted(cluster: Cluster) -> bool:
-    async with cluster.async_client(who=_CALLER) as client:
+    async with cluster.async_client(principal=_CALLER) as client:
         try:
             await client.get(b"elsewhere")
         except RequestError:
@@ -66,7 +66,10 @@ async def cost_us(
 
 
 async def compare(plain: Cluster, ruled: Cluster, rounds: int, seconds: float) -> None:
-    async with plain.async_client(who=_CALLER) as one, ruled.async_client(who=_CALLER) as other:
+    async with (
+        plain.async_client(principal=_CALLER) as one,
+        ruled.async_client(principal=_CALLER) as other,
+    ):
         sides = (plain, one), (ruled, other)
         for _cluster, client in sides:
             await asyncio.gather(*[put(client, number) for number in range(len(_KEYS))])

@@ -20,9 +20,9 @@ from pathlib import Path
 
 from dkv.client import Client
 from dkv.release import CURRENT_RELEASE
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.releases import ROOT, Mixed, lay_out
+from tests.support.processes.membership import Operator
+from tests.support.processes.releases import ROOT, MixedVersionCluster, extract_commit
 from tests.support.waiting import wait_until
 
 # How many keys each load adds between two steps, by its kinds of work.
@@ -51,20 +51,20 @@ def let_work(kv: Client) -> None:
         wait_until(lambda prefix=prefix, goal=goal: kv.count(prefix) >= goal, f"keys in {prefix}")
 
 
-def upgrade(cluster: Mixed, kv: Client) -> None:
+def upgrade(cluster: MixedVersionCluster, kv: Client) -> None:
     operator = Operator(cluster)
     let_work(kv)
     for name in cluster.names:
         assert cluster.stop(name) == {name: 0}
         let_work(kv)
-        cluster.old -= {name}
+        cluster.old_nodes -= {name}
         cluster.start(name)
         cluster.wait_serving(name)
         for leader in cluster.names:
             while cluster.leader() != leader:
                 operator.transfer(leader)
             let_work(kv)
-        versions = {member: told["version"] for member, told in operator.survey().items()}
+        versions = {member: told["version"] for member, told in operator.members().items()}
         print(f"{name} is upgraded, and each node has led: {versions}", flush=True)
     wait_until(
         lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level, "the level rises"
@@ -96,15 +96,18 @@ def judge(cluster: Cluster, kv: Client, *loads: subprocess.Popen[bytes]) -> str:
 
 
 def run(commit: str) -> None:
-    with tempfile.TemporaryDirectory() as directory, Mixed(Path(directory) / "nodes") as cluster:
-        cluster.earlier = lay_out(commit, Path(directory) / "earlier")
-        cluster.old = frozenset(cluster.names)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        MixedVersionCluster(Path(directory) / "nodes") as cluster,
+    ):
+        cluster.old_source = extract_commit(commit, Path(directory) / "earlier")
+        cluster.old_nodes = frozenset(cluster.names)
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv:
             kv.put("turns", "0")
             before = kv.execute("member_list")["level"]
-            with load(cluster, "old", cluster.earlier) as old, load(cluster, "new", ROOT) as new:
+            with load(cluster, "old", cluster.old_source) as old, load(cluster, "new", ROOT) as new:
                 upgrade(cluster, kv)
                 figures = judge(cluster, kv, old, new)
         print(f"Upgraded from level {before} to {CURRENT_RELEASE.level}: {figures}.")

@@ -97,7 +97,7 @@ class Dkv:
             self.cluster.wait_serving()
             self.cluster.leader()
         except (DkvError, AssertionError) as error:
-            last = {n: self.cluster.lines(n).splitlines()[-3:] for n in self.cluster.names}
+            last = {n: self.cluster.read_log(n).splitlines()[-3:] for n in self.cluster.names}
             self.close()
             raise NotStarted(f"dkv does not serve ({error}). Last lines: {last}") from error
 

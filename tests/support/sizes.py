@@ -8,7 +8,7 @@ import pytest
 IS_LONG = bool(os.environ.get("DKV_LONG"))  # a test that reads this is marked `scalable`
 
 
-def portions(quick: int, slow: int, long: int) -> list[Any]:
+def seed_ranges(quick: int, slow: int, long: int) -> list[Any]:
     """Return parameters for a test: three ranges of seeds, from 1 on, that end at these seeds.
 
     `make test` runs the first, `make test-system` the second, `make test-long` the third.

@@ -11,10 +11,12 @@ from cryptography.x509.oid import NameOID
 _PEM = serialization.Encoding.PEM
 
 
-class OtherAuthority:
+class ExternalAuthority:
     """Writes FOLDER/NAME.crt. With a `parent`, it is an intermediate authority."""
 
-    def __init__(self, directory: Path, name: str, parent: "OtherAuthority | None" = None) -> None:
+    def __init__(
+        self, directory: Path, name: str, parent: "ExternalAuthority | None" = None
+    ) -> None:
         self._directory = directory
         self._name = _name(name)
         self._key = ec.generate_private_key(ec.SECP384R1())
@@ -23,7 +25,7 @@ class OtherAuthority:
         self.file = directory / f"{name}.crt"
         self.file.write_bytes(own)
 
-    def pair(self, name: str, *, is_rsa: bool = False, valid_s: int = 3_600) -> tuple[Path, Path]:
+    def issue(self, name: str, *, is_rsa: bool = False, valid_s: int = 3_600) -> tuple[Path, Path]:
         """Return the files of a certificate with its chain, and of its key."""
         key = (
             rsa.generate_private_key(65_537, 2_048)

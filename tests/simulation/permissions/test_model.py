@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 
 from tests.simulation.permissions.play import missing, play
-from tests.support.sizes import portions
+from tests.support.sizes import seed_ranges
 
 
-@pytest.mark.parametrize("seeds", portions(3, 20, 300))
+@pytest.mark.parametrize("seeds", seed_ranges(3, 20, 300))
 def test_every_answer_is_the_models(seeds: range) -> None:
     counts = sum(map(play, seeds), Counter[str]())
     assert counts["put ok"]

@@ -20,7 +20,7 @@ from tests.support.model.drawing import KEYS, PREFIXES
 from tests.support.model.drawing import ROOT as TOP
 from tests.support.model.rights import Person
 from tests.support.outcome import Outcome, outcomes
-from tests.support.sizes import portions
+from tests.support.sizes import seed_ranges
 
 SPY = Person("spy")
 _GAPS = [
@@ -100,7 +100,7 @@ def nothing_leaks(seed: int) -> None:
     assert one.judge.model.past != other.judge.model.past, "the histories do not differ"
 
 
-@pytest.mark.parametrize("seeds", portions(2, 10, 200))
+@pytest.mark.parametrize("seeds", seed_ranges(2, 10, 200))
 def test_hidden_keys_change_no_answer(seeds: range) -> None:
     for seed in seeds:
         nothing_leaks(seed)

@@ -20,7 +20,7 @@ from tests.simulation.random.pool import cores
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import Make, differs
-from tests.support.sizes import portions
+from tests.support.sizes import seed_ranges
 from tests.support.stores import MemoryLogStore, MemoryStateStore
 
 LENGTH = 100
@@ -40,7 +40,7 @@ def test_the_number_of_steps_is_large_enough() -> None:
 
 
 @pytest.mark.parametrize("pair", [LogPair, StatePair], ids=["log and watermark", "state"])
-@pytest.mark.parametrize("seeds", portions(quick=48, slow=SEEDS, long=4_000))
+@pytest.mark.parametrize("seeds", seed_ranges(quick=48, slow=SEEDS, long=4_000))
 def test_a_store_in_memory_behaves_as_the_real_one(
     pair: type[LogPair | StatePair], seeds: range
 ) -> None:

@@ -19,7 +19,7 @@ from tests.storage.contract.steps import directory
 from tests.storage.corruption.damage import damage
 from tests.storage.corruption.opening import REFUSED, REFUSED_BY_MATCH, STARTED, Wrong, verdict
 from tests.storage.corruption.origin import KINDS, Files, Origin, make
-from tests.support.sizes import portions
+from tests.support.sizes import seed_ranges
 
 LIVES = 8  # per kind
 CONTROLS = 100
@@ -43,7 +43,7 @@ def variant(origins: list[Origin], number: int) -> tuple[Origin, str, Files]:
     return origin, *damage(origin, dice)
 
 
-@pytest.mark.parametrize("numbers", portions(quick=400, slow=3_000, long=20_000))
+@pytest.mark.parametrize("numbers", seed_ranges(quick=400, slow=3_000, long=20_000))
 def test_a_damaged_directory_starts_with_everything_or_is_refused(
     place: Path, origins: list[Origin], numbers: range
 ) -> None:

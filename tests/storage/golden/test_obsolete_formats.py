@@ -10,20 +10,25 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.storage.golden import RELEASES, life
-from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.support.processes.releases import (
+    COMMIT_0_4_0,
+    MixedVersionCluster,
+    extract_commit,
+    has_commit,
+)
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git lacks dkv 0.4.0")
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Mixed]:
-    with Mixed(tmp_path, size=1, secure=False) as cluster:
-        cluster.earlier = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0")
+def cluster(tmp_path: Path) -> Iterator[MixedVersionCluster]:
+    with MixedVersionCluster(tmp_path, size=1, secure=False) as cluster:
+        cluster.old_source = extract_commit(COMMIT_0_4_0, tmp_path / "0.4.0")
         yield cluster
 
 
-def restore(cluster: Mixed, backup: Path) -> subprocess.CompletedProcess[str]:
+def restore(cluster: MixedVersionCluster, backup: Path) -> subprocess.CompletedProcess[str]:
     options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
     flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
     command = [*cluster.launcher("n1"), "restore", str(backup), *flags]
@@ -34,24 +39,26 @@ def data_files(directory: Path) -> list[bytes]:
     return [(directory / name).read_bytes() for name in ("log.db", "state.db", "watermark")]
 
 
-def raise_level_with_0_4(cluster: Mixed) -> None:
-    cluster.old = frozenset(cluster.names)
+def raise_level_with_0_4(cluster: MixedVersionCluster) -> None:
+    cluster.old_nodes = frozenset(cluster.names)
     cluster.start()
     with cluster.client() as kv:
         wait_until(lambda: kv.execute("member_list")["level"] == 3, "level 3")
     cluster.wait_serving()
     assert set(cluster.stop().values()) == {0}
-    cluster.old = frozenset()
+    cluster.old_nodes = frozenset()
 
 
-def test_backup_format_1_is_refused_until_0_4_converts_it(cluster: Mixed, tmp_path: Path) -> None:
+def test_backup_format_1_is_refused_until_0_4_converts_it(
+    cluster: MixedVersionCluster, tmp_path: Path
+) -> None:
     backup = RELEASES / "0.1" / "backup.dkv"
     refused = restore(cluster, backup)
     assert refused.returncode == ExitCode.MISCONFIGURED
     assert "restore it with dkv 0.4" in refused.stderr
     assert not cluster.data_dir("n1").exists()
 
-    cluster.old = frozenset(cluster.names)
+    cluster.old_nodes = frozenset(cluster.names)
     restore(cluster, backup).check_returncode()
     cluster.start()
     cluster.wait_serving()
@@ -59,7 +66,7 @@ def test_backup_format_1_is_refused_until_0_4_converts_it(cluster: Mixed, tmp_pa
     cluster.kill("n1")
     shutil.rmtree(cluster.data_dir("n1"))
 
-    cluster.old = frozenset()
+    cluster.old_nodes = frozenset()
     restore(cluster, tmp_path / "new.dkv").check_returncode()
     cluster.start()
     with cluster.client() as kv:
@@ -69,13 +76,15 @@ def test_backup_format_1_is_refused_until_0_4_converts_it(cluster: Mixed, tmp_pa
         assert {item.key: item.value for item in kv.list()} == restored
 
 
-def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(cluster: Mixed) -> None:
+def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
+    cluster: MixedVersionCluster,
+) -> None:
     directory = cluster.data_dir("n1")
     life.unpack(RELEASES / "0.3" / "directory.tar.gz", directory)
     before = data_files(directory)
     cluster.start()
     assert cluster.wait("n1") == ExitCode.WRONG_DIRECTORY
-    assert "Run dkv 0.4" in cluster.lines("n1")
+    assert "Run dkv 0.4" in cluster.read_log("n1")
     assert data_files(directory) == before
 
     raise_level_with_0_4(cluster)
@@ -89,20 +98,20 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(cluster: Mixed)
         assert kv.put(b"new", b"v").revision == facts["revision"] + 1
 
 
-def test_a_new_member_never_replays_entries_of_level_2(cluster: Mixed) -> None:
+def test_a_new_member_never_replays_entries_of_level_2(cluster: MixedVersionCluster) -> None:
     def add_member(name: str) -> None:
-        cluster.newcomer(name)
+        cluster.prepare_join(name)
         with cluster.client("n1") as kv:
             kv.execute("member_add", name=name, learner=True)
         cluster.start(name)
 
-    cluster.old = frozenset(cluster.names)
+    cluster.old_nodes = frozenset(cluster.names)
     cluster.start(feature_level_max="2")
     with cluster.client() as kv:
         kv.put(b"key", b"value")
     add_member("n2")
     assert cluster.wait("n2") == ExitCode.WRONG_DIRECTORY
-    assert "Run dkv 0.4" in cluster.lines("n2")
+    assert "Run dkv 0.4" in cluster.read_log("n2")
 
     cluster.stop("n1")
     raise_level_with_0_4(cluster)

@@ -40,7 +40,7 @@ _CITIES = ("zürich", "lyon", "porto", "graz", "oslo")
 def work(cluster: Cluster, ended: Event) -> None:
     """Write like an application: orders, stock, settings."""
     dice = Random(7)
-    with cluster.client(who="writer") as kv, cluster.client(who="admin") as operator:
+    with cluster.client(principal="writer") as kv, cluster.client(principal="admin") as operator:
         while not ended.wait(dice.uniform(0.01, 0.12)):
             try:
                 order = f"orders/2026/{dice.randint(1000, 9999)}"
@@ -57,7 +57,9 @@ def work(cluster: Cluster, ended: Event) -> None:
 
 def hold(cluster: Cluster, stack: ExitStack) -> None:
     """Hold a lock with two waiters, lead an election, and register a service."""
-    kv, operator = (stack.enter_context(cluster.client(who=who)) for who in ("writer", "admin"))
+    kv, operator = (
+        stack.enter_context(cluster.client(principal=who)) for who in ("writer", "admin")
+    )
     stack.enter_context(operator.lock("backup", ttl=30))
     stack.enter_context(kv.election("scheduler").lead("10.0.0.7:80"))
     for waiter in (kv, operator):
@@ -69,7 +71,7 @@ def hold(cluster: Cluster, stack: ExitStack) -> None:
 def furnish(cluster: Cluster) -> None:
     """Write settings with a history, and give out rights."""
     settings = {"listen": ":8443", "workers": 4, "timeouts": {"read": "5s", "write": "10s"}}
-    with cluster.client() as kv, cluster.client(who="writer") as deploy:
+    with cluster.client() as kv, cluster.client(principal="writer") as deploy:
         for name in ("db/host", "db/port", "web/flags/beta", "web/routes/api", "web/banner"):
             kv.put(f"config/{name}", "on")
         kv.put("config/web/session.key", Random(1).randbytes(96))

@@ -60,7 +60,7 @@ class EtcdCluster(Cluster):
         deadline = time.monotonic() + self.wait_timeout_s
         for name in names or self.names:
             while not self._is_healthy(name, options):
-                assert time.monotonic() < deadline, self.lines(name)[-2_000:]
+                assert time.monotonic() < deadline, self.read_log(name)[-2_000:]
                 time.sleep(0.05)
 
     def _is_healthy(self, name: str, options: dict[str, Any]) -> bool:

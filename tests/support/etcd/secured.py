@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dkv_cli.ctl.main import cli
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
-from tests.support.x509_authority import OtherAuthority
+from tests.support.x509_authority import ExternalAuthority
 
 
 class CertFiles(NamedTuple):
@@ -27,7 +27,7 @@ class SecuredEtcdCluster(EtcdCluster):
         self.certs = directory / "certs"
         self.ctl(f"certs etcd --dir {self.certs} --node " + " --node ".join(self.names))
         self.ca = self.certs / "etcd-ca.crt"
-        self.other = OtherAuthority(directory, "other")
+        self.other = ExternalAuthority(directory, "other")
         (directory / "both.crt").write_bytes(self.ca.read_bytes() + self.other.file.read_bytes())
 
     def flags(self, name: str, **changes: str) -> list[str]:

@@ -39,14 +39,14 @@ _VERDICTS = (
 )
 
 
-def pair_of(cluster: Cluster, who: str) -> CurvePair:
+def read_key_pair(cluster: Cluster, who: str) -> CurvePair:
     """A key pair from the cluster's folder of certificates."""
     return derive_curve_pair(
         read_secret(cluster.directory / "certs" / f"{who}.key", CURVE_KEY_KIND)
     )
 
 
-def text_of(cluster: Cluster, who: str) -> bytes:
+def read_certificate_file(cluster: Cluster, who: str) -> bytes:
     return (cluster.directory / "certs" / f"{who}.cert").read_bytes()
 
 
@@ -74,14 +74,14 @@ class Dealer:
         self._monitor.close(0)
         self._context.destroy(0)
 
-    def event(self) -> int:
+    def next_event(self) -> int:
         """Wait for the next handshake or the end of a connection."""
         assert self._monitor.poll(int(WAIT_TIMEOUT_S * 1_000)), "nothing happened to the connection"
         return int(recv_monitor_message(self._monitor)["event"])
 
-    def is_let_in(self) -> bool:
+    def handshake_succeeds(self) -> bool:
         """Whether the first handshake succeeds."""
-        event = self.event()
+        event = self.next_event()
         return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
 
     def disconnects_before_response(self) -> bool:
@@ -92,15 +92,15 @@ class Dealer:
             )
             if not self._monitor.poll(0):
                 return False
-            if self.event() == zmq.EVENT_DISCONNECTED:
+            if self.next_event() == zmq.EVENT_DISCONNECTED:
                 return True
 
-    def wait_for_the_end(self) -> None:
-        while self.event() != zmq.EVENT_DISCONNECTED:
+    def wait_for_disconnect(self) -> None:
+        while self.next_event() != zmq.EVENT_DISCONNECTED:
             pass
 
 
-def curve(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
+def curve_options(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
     """The socket options of a Curve client."""
     return [
         (zmq.CURVE_PUBLICKEY, z85.encode(pair.public)),
@@ -110,29 +110,29 @@ def curve(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
 
 
 # -- at the client port --------------------------------------------------------------------------
-class Caller(Dealer):
+class ProtocolClient(Dealer):
     """Speaks the client protocol by hand, with a key pair of the cluster (`who`) or another one."""
 
     def __init__(
         self,
         cluster: Cluster,
         node: str,
-        who: str = "",
+        principal: str = "",
         pair: CurvePair | None = None,
         options: Iterable[tuple[int, Any]] = (),
     ) -> None:
-        pair = pair or (pair_of(cluster, who) if who else generate_curve_pair())
-        keys = curve(pair, pair_of(cluster, "server").public)
-        super().__init__(cluster.clients[node], [*keys, *options])
+        pair = pair or (read_key_pair(cluster, principal) if principal else generate_curve_pair())
+        keys = curve_options(pair, read_key_pair(cluster, "server").public)
+        super().__init__(cluster.client_ports[node], [*keys, *options])
         self._ids = itertools.count(1)
         self._heard: deque[Reply] = deque()
-        if who:
-            assert code_of(self.present(text_of(cluster, who))) == "ok"
+        if principal:
+            assert reply_code(self.present(read_certificate_file(cluster, principal))) == "ok"
 
-    def __enter__(self) -> "Caller":
+    def __enter__(self) -> "ProtocolClient":
         return self
 
-    def say(self, *frames: bytes) -> None:
+    def send_frames(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
 
     def send(
@@ -140,58 +140,58 @@ class Caller(Dealer):
     ) -> int:
         """Send a message with these operations, and return its id."""
         number = next(self._ids)
-        self.say(pack_message(number, ops, *sequences, ttl_ms or DEFAULT_REQUEST_TTL_MS))
+        self.send_frames(pack_message(number, ops, *sequences, ttl_ms or DEFAULT_REQUEST_TTL_MS))
         return number
 
-    def hear(self) -> Reply:
+    def receive(self) -> Reply:
         """The next reply."""
         while not self._heard:
             assert self.socket.poll(int(WAIT_TIMEOUT_S * 1_000)), "no reply"
             self._heard += read_replies(self.socket.recv())
         return self._heard.popleft()
 
-    def has_heard(self) -> bool:
+    def has_reply(self) -> bool:
         """Whether a reply is there."""
         return bool(self._heard or self.socket.poll(0))
 
-    def ask(
+    def request(
         self, name: str, /, sequences: tuple[int, int, int] = NO_SESSION, **arguments: Any
     ) -> Reply:
         """Send one operation and return its reply. Any other reply is an error."""
         number = self.send(operation(name, **arguments), sequences=sequences)
-        reply = self.hear()
+        reply = self.receive()
         assert reply.id == number
         return reply
 
     def present(self, text: bytes) -> Reply:
-        return self.ask("present", certificate=text)
+        return self.request("present", certificate=text)
 
 
-def code_of(reply: Reply) -> str:
+def reply_code(reply: Reply) -> str:
     """The code of the reply's first error, else "ok"."""
     return str(reply.errors[0]["code"]) if reply.errors else "ok"
 
 
 # -- at the peer port ----------------------------------------------------------------------------
-class Thief(Dealer):
+class PeerImpersonator(Dealer):
     """Has a member's key, and sends any letters to another member. `envelope` is a true one."""
 
     def __init__(self, cluster: Cluster, name: str, target: str, envelope: Envelope) -> None:
-        keys = curve(pair_of(cluster, name), pair_of(cluster, target).public)
-        super().__init__(cluster.peers[target], keys)
+        keys = curve_options(read_key_pair(cluster, name), read_key_pair(cluster, target).public)
+        super().__init__(cluster.peer_ports[target], keys)
         self.envelope = envelope
 
-    def __enter__(self) -> "Thief":
+    def __enter__(self) -> "PeerImpersonator":
         return self
 
-    def post(self, *letters: Any, **changes: Any) -> None:
-        self.say(encode_frame(replace(self.envelope, **changes), letters))
+    def send(self, *letters: Any, **changes: Any) -> None:
+        self.send_frames(encode_frame(replace(self.envelope, **changes), letters))
 
-    def say(self, *frames: bytes) -> None:
+    def send_frames(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
 
 
-def overhear(cluster: Cluster, name: str) -> Envelope:
+def capture_envelope(cluster: Cluster, name: str) -> Envelope:
     """The envelope of the leader's letters to `name`.
 
     The node is stopped, a socket of the test takes its port and receives a letter, and the node is
@@ -202,8 +202,8 @@ def overhear(cluster: Cluster, name: str) -> Envelope:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     port = context.socket(zmq.ROUTER)
     port.set(zmq.CURVE_SERVER, 1)
-    port.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(cluster, name).secret))
-    port.bind(f"tcp://127.0.0.1:{cluster.peers[name]}")
+    port.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(cluster, name).secret))
+    port.bind(f"tcp://127.0.0.1:{cluster.peer_ports[name]}")
     assert port.poll(int(WAIT_TIMEOUT_S * 1_000)), "nobody writes to it"
     envelope, _letters = decode_frame(port.recv_multipart()[-1])
     context.destroy(0)
@@ -212,7 +212,7 @@ def overhear(cluster: Cluster, name: str) -> Envelope:
     return envelope
 
 
-def envelope_of(cluster: Cluster, name: str, overheard: Envelope) -> Envelope:
+def forge_envelope(cluster: Cluster, name: str, overheard: Envelope) -> Envelope:
     """The envelope that `name` itself would write now."""
     with cluster.client(name) as kv:
         facts = kv.status()["consensus"]
@@ -233,7 +233,7 @@ def greeting(mechanism: bytes, version: bytes = b"\3\1") -> bytes:
 
 
 @contextmanager
-def plugs(ports: Iterable[int], count: int = 1) -> Iterator[list[socket.socket]]:
+def tcp_connections(ports: Iterable[int], count: int = 1) -> Iterator[list[socket.socket]]:
     """Bare TCP connections, `count` to each port."""
     opened = [
         socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)

@@ -59,8 +59,8 @@ class Cluster:
         self.names = [f"n{i + 1}" for i in range(size)]
         self.hosts = dict.fromkeys(self.names, "127.0.0.1")
         ports = free_ports(2 * size)
-        self.peers = dict(zip(self.names, ports[:size], strict=True))
-        self.clients = dict(zip(self.names, ports[size:], strict=True))
+        self.peer_ports = dict(zip(self.names, ports[:size], strict=True))
+        self.client_ports = dict(zip(self.names, ports[size:], strict=True))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.options = list(options)
         self.joined: set[str] = set()  # nodes that were added later
@@ -80,7 +80,9 @@ class Cluster:
     ) -> None:
         for name, process in list(self.processes.items()):
             if process.poll() is not None:  # pytest shows this if the test has failed
-                print(f"{name} had ended with {process.returncode}:\n{self.lines(name)[-2_000:]}")
+                print(
+                    f"{name} had ended with {process.returncode}:\n{self.read_log(name)[-2_000:]}"
+                )
             self.kill(name)
 
     # -- processes -------------------------------------------------------------------------------
@@ -89,10 +91,10 @@ class Cluster:
         options = {
             "name": name,
             "data-dir": str(self.data_dir(name)),
-            "listen-peer-address": f"{self.hosts[name]}:{self.peers[name]}",
-            "listen-client-address": f"{self.hosts[name]}:{self.clients[name]}",
-            "initial-cluster": self._pairs(self.peers),
-            "advertise-nodes": self._pairs(self.clients),
+            "listen-peer-address": f"{self.hosts[name]}:{self.peer_ports[name]}",
+            "listen-client-address": f"{self.hosts[name]}:{self.client_ports[name]}",
+            "initial-cluster": self._pairs(self.peer_ports),
+            "advertise-nodes": self._pairs(self.client_ports),
         }
         if self.secure:
             options |= {
@@ -104,14 +106,14 @@ class Cluster:
                 "trusted-ca-file": str(certs / "trust"),
             }
         if name in self.joined:
-            others = [n for n in self.clients if n != name and n in self.processes]
+            others = [n for n in self.client_ports if n != name and n in self.processes]
             options |= {"initial-cluster": "", "advertise-nodes": ""}
             options["join"] = ",".join(self.endpoints(*others))
         options |= {key.replace("_", "-"): value for key, value in changes.items()}
         insecure = [] if self.secure else ["--insecure"]
         return [*(f"--{k}={v}" for k, v in options.items()), *insecure, *self.options]
 
-    def newcomer(self, name: str) -> None:
+    def prepare_join(self, name: str) -> None:
         """Prepare a node that is no member yet and not started.
 
         A known name gets an empty disk again.
@@ -119,16 +121,16 @@ class Cluster:
         if name not in self.names:
             self.names.append(name)
             self.hosts[name] = "127.0.0.1"
-            self.peers[name], self.clients[name] = free_ports(2)
+            self.peer_ports[name], self.client_ports[name] = free_ports(2)
             if self.secure:
                 issue(self.authority, self.directory / "certs", name, "node")
         self.joined.add(name)
 
-    def renumber(self) -> None:
+    def reassign_ports(self) -> None:
         """Give every node new ports for its next start."""
         ports = free_ports(2 * len(self.names))
-        self.peers = dict(zip(self.names, ports[::2], strict=True))
-        self.clients = dict(zip(self.names, ports[1::2], strict=True))
+        self.peer_ports = dict(zip(self.names, ports[::2], strict=True))
+        self.client_ports = dict(zip(self.names, ports[1::2], strict=True))
 
     def data_dir(self, name: str) -> Path:
         return self.directory / name
@@ -145,7 +147,7 @@ class Cluster:
 
     def start(self, *names: str, **changes: str) -> None:
         for name in names or self.names:
-            with self.lines_file(name).open("ab") as lines:
+            with self.log_path(name).open("ab") as lines:
                 self.processes[name] = subprocess.Popen(
                     [*self.launcher(name), *self.flags(name, **changes)],
                     stdin=subprocess.DEVNULL,
@@ -180,36 +182,36 @@ class Cluster:
     def signal(self, name: str, number: int) -> None:
         self.processes[name].send_signal(number)
 
-    def lines_file(self, name: str) -> Path:
+    def log_path(self, name: str) -> Path:
         return self.directory / f"{name}.out"
 
-    def lines(self, name: str) -> str:
-        return self.lines_file(name).read_text()
+    def read_log(self, name: str) -> str:
+        return self.log_path(name).read_text()
 
     # -- clients ---------------------------------------------------------------------------------
-    def client_options(self, who: str = "admin") -> dict[str, Any]:
+    def client_options(self, principal: str = "admin") -> dict[str, Any]:
         if not self.secure:
             return {"insecure": True}
         certs = self.directory / "certs"
-        cert = certs / f"{who}.cert"
-        key = certs / f"{who}.key"
+        cert = certs / f"{principal}.cert"
+        key = certs / f"{principal}.key"
         trust = certs / "trust"
         return {"cert": cert, "key": key, "cacert": trust}
 
     def endpoints(self, *names: str) -> list[str]:
-        return [f"{self.hosts[name]}:{self.clients[name]}" for name in names or self.names]
+        return [f"{self.hosts[name]}:{self.client_ports[name]}" for name in names or self.names]
 
-    def client(self, *names: str, who: str = "admin", **options: Any) -> Client:
+    def client(self, *names: str, principal: str = "admin", **options: Any) -> Client:
         """A client that knows these nodes (default: all).
 
         If `names` are given, it uses no others.
         """
         options = {"pin": bool(names), "timeout": self.wait_timeout_s, **options}
-        return Client(self.endpoints(*names), **{**self.client_options(who), **options})
+        return Client(self.endpoints(*names), **{**self.client_options(principal), **options})
 
-    def async_client(self, *names: str, who: str = "admin", **options: Any) -> AsyncClient:
+    def async_client(self, *names: str, principal: str = "admin", **options: Any) -> AsyncClient:
         options = {"pin": bool(names), "timeout": self.wait_timeout_s, **options}
-        return AsyncClient(self.endpoints(*names), **{**self.client_options(who), **options})
+        return AsyncClient(self.endpoints(*names), **{**self.client_options(principal), **options})
 
     # -- waiting ---------------------------------------------------------------------------------
     def wait_serving(self, *names: str) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from tests.support.processes.network import do
+from tests.support.processes.network import run_privileged
 
 _PAGE_BYTES = 4096
 _WRITTEN_BYTES = 80  # in a slot of the watermark file
@@ -17,20 +17,20 @@ STORES = ("log.db", "state.db", "watermark")
 
 class Disk:
     def __init__(self, place: Path, mib: int) -> None:
-        self.place = place
+        self.mount_point = place
         self.data = place / "data"
         place.mkdir(parents=True)
-        do("mount", "-t", "tmpfs", "-o", f"size={mib}m", "none", str(place))
+        run_privileged("mount", "-t", "tmpfs", "-o", f"size={mib}m", "none", str(place))
 
     @property
     def size(self) -> int:
-        disk = os.statvfs(self.place)
+        disk = os.statvfs(self.mount_point)
         return disk.f_blocks * disk.f_frsize
 
     # -- full ------------------------------------------------------------------------------------
     def fill(self, leave: int) -> None:
         """Fill the disk up to `leave` bytes, while the node may write too."""
-        handle = os.open(self.place / "taken", os.O_RDWR | os.O_CREAT, 0o600)
+        handle = os.open(self.mount_point / "taken", os.O_RDWR | os.O_CREAT, 0o600)
         try:
             while (room := self._room() - leave) > 0:
                 with suppress(OSError):  # the node was faster
@@ -39,14 +39,14 @@ class Disk:
             os.close(handle)
 
     def _room(self) -> int:
-        disk = os.statvfs(self.place)
+        disk = os.statvfs(self.mount_point)
         return disk.f_bavail * disk.f_frsize
 
     def free(self) -> None:
-        (self.place / "taken").unlink(missing_ok=True)
+        (self.mount_point / "taken").unlink(missing_ok=True)
 
     # -- damaged ---------------------------------------------------------------------------------
-    def damage(self, store: str, rng: Random) -> str:
+    def corrupt(self, store: str, rng: Random) -> str:
         """Flip bits in one of a store's files, or clear a page of it.
 
         Returns what was done, in words.

@@ -4,7 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def bytes_in(directory: Path, pattern: str = "*") -> int:
+def total_file_size(directory: Path, pattern: str = "*") -> int:
     """Return the size of all files that match. One that disappears meanwhile counts as empty."""
     size = 0
     for file in directory.glob(pattern):

@@ -26,7 +26,7 @@ _UNSHARE = (
 )
 
 
-def why_not() -> str:
+def sandbox_skip_reason() -> str:
     """What is missing for an enclosure, in words; empty if nothing is."""
     if os.geteuid() != 0:
         return "real chaos needs root: namespaces, mounts and iptables"
@@ -43,7 +43,7 @@ def _can_enter() -> bool:
         return subprocess.run([*_UNSHARE, "sh", "-c", script], capture_output=True).returncode == 0
 
 
-def run_in_enclosure(module: str, *words: str, **how: Any) -> subprocess.CompletedProcess[Any]:
+def run_in_sandbox(module: str, *words: str, **how: Any) -> subprocess.CompletedProcess[Any]:
     """Run a module of this project in an enclosure. `how` goes to `subprocess.run`.
 
     The module has root's capabilities. It must start its nodes without them.

@@ -1,8 +1,8 @@
 """Runs programs of users as processes of their own, with a time limit.
 
 A program is Python text. It may use `client(**options)` and `async_client(**options)` for one node
-without security, `ENDPOINT`, `NODE` (the pid of the node), and `files()`: how many descriptors and
-threads the program has. `returns_to(before)` waits until `files()` is that again.
+without security, `ENDPOINT`, `NODE` (the pid of the node), and `resource_counts()`: how many descriptors and
+threads the program has. `resources_return_to(before)` waits until `resource_counts()` is that again.
 `pause_node()` sends SIGSTOP, and waits until every thread of the node has stopped.
 """
 
@@ -23,14 +23,14 @@ def client(**options):
     return Client(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
 def async_client(**options):
     return AsyncClient(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
-def files():
+def resource_counts():
     return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
-def returns_to(before):
+def resources_return_to(before):
     give_up = time.monotonic() + 15
-    while files() != before and time.monotonic() < give_up:
+    while resource_counts() != before and time.monotonic() < give_up:
         gc.collect()
         time.sleep(0.01)
-    return files() == before
+    return resource_counts() == before
 def pause_node():
     os.kill(NODE, signal.SIGSTOP)
     for thread in os.listdir(f"/proc/{NODE}/task"):
@@ -55,7 +55,9 @@ class Programs:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def run(self, text: str, *options: str, first: str = "", limit_s: float = 60.0) -> list[str]:
+    def run(
+        self, text: str, *options: str, before_imports: str = "", timeout_s: float = 60.0
+    ) -> list[str]:
         """Run a program. `first` runs before anything is imported.
 
         Returns the lines that it prints. It must exit with 0 and print no error.
@@ -63,11 +65,11 @@ class Programs:
         (endpoint,) = self._cluster.endpoints()
         node = str(self._cluster.processes["n1"].pid)
         done = subprocess.run(
-            [sys.executable, *options, "-c", first + _BEFORE + text],
+            [sys.executable, *options, "-c", before_imports + _BEFORE + text],
             env={**os.environ, "ENDPOINT": endpoint, "NODE": node, "PYTHONPATH": str(_ROOT)},
             capture_output=True,
             text=True,
-            timeout=limit_s,
+            timeout=timeout_s,
         )
         assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
         return done.stdout.splitlines()

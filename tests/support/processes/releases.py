@@ -10,18 +10,18 @@ ROOT = Path(__file__).resolve().parents[3]
 COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
-class Mixed(Cluster):
+class MixedVersionCluster(Cluster):
     """A cluster in which the nodes `old` run the code in `earlier`, until that is None. Each node
     starts with the `variables` (NAME=VALUE) in its environment."""
 
-    earlier: Path | None = None
-    old = frozenset[str]()
+    old_source: Path | None = None
+    old_nodes = frozenset[str]()
     variables: tuple[str, ...] = ()
 
     def node_command(self, name: str) -> list[str]:
         command = super().node_command(name)
-        if name in self.old and self.earlier is not None:
-            command = node_command_for(self.earlier)
+        if name in self.old_nodes and self.old_source is not None:
+            command = node_command_for(self.old_source)
         return ["env", *self.variables, *command]
 
 
@@ -45,7 +45,7 @@ def has_commit(commit: str) -> bool:
         return False
 
 
-def lay_out(commit: str, directory: Path, *more: str) -> Path:
+def extract_commit(commit: str, directory: Path, *more: str) -> Path:
     """Extract the source of a commit, and the paths `more`, into a new folder."""
     directory.mkdir()
     archive = subprocess.run(

@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.support.waiting import WAIT_TIMEOUT_S
 
-Done = subprocess.CompletedProcess[bytes]
+CommandResult = subprocess.CompletedProcess[bytes]
 
 
 class Shell:
@@ -36,14 +36,16 @@ class Shell:
             command, cwd=self.directory, env=self.environment | (env or {}), **(streams | how)
         )
 
-    def run(self, program: str, *words: str, given: bytes | None = None, **how: Any) -> Done:
+    def run(
+        self, program: str, *words: str, input_data: bytes | None = None, **how: Any
+    ) -> CommandResult:
         """Run a program to its end. `given` is its standard input, through a pipe."""
-        if given is not None:
+        if input_data is not None:
             how["stdin"] = subprocess.PIPE
         with self.start(program, *words, **how) as process:
-            out, err = process.communicate(given, timeout=2 * WAIT_TIMEOUT_S)
+            out, err = process.communicate(input_data, timeout=2 * WAIT_TIMEOUT_S)
         assert b"Traceback" not in (err or b""), err.decode()
-        return Done(words, process.returncode, out, err)
+        return CommandResult(words, process.returncode, out, err)
 
-    def ctl(self, *words: str, **how: Any) -> Done:
+    def ctl(self, *words: str, **how: Any) -> CommandResult:
         return self.run("dkvctl", *self.options, *words, **how)

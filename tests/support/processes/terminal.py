@@ -32,7 +32,7 @@ class Terminal(ExitStack):
             "DKVCTL_TIMEOUT": "60",
         }
 
-    def type_until(self, beginning: str | None = None) -> None:
+    def run_until(self, beginning: str | None = None) -> None:
         """Type the commands before the one that begins so, or all that are left."""
         while self.steps and not (beginning and self.steps[0][0].startswith(beginning)):
             command, shown = self.steps.pop(0)

@@ -87,7 +87,7 @@ def test_a_node_whose_files_are_taken_away_stops_and_loses_nothing(
                 kv.put(b"99", b"more than the disk will hold")
                 raise AssertionError("acknowledged after the files were gone")
     assert node.wait("n1") == ExitCode.FILES_CHANGED
-    assert "while the node ran" in node.lines("n1").splitlines()[-1]
+    assert "while the node ran" in node.read_log("n1").splitlines()[-1]
     mend(directory)
     node.start()
     assert [key for key in keys_of(node) if key != b"99"] == acknowledged
@@ -102,7 +102,7 @@ def test_a_damaged_file_of_local_settings_is_set_aside(node: Cluster) -> None:
     node.start()
     node.wait_serving()
     wait_until(
-        lambda: "is called local_settings.db.damaged now" in node.lines("n1"), "it is logged"
+        lambda: "is called local_settings.db.damaged now" in node.read_log("n1"), "it is logged"
     )
     node.signal("n1", signal.SIGTERM)
     assert node.wait("n1") == 0

@@ -13,13 +13,13 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.net.descriptors import raise_limit
 from tests.support.processes.attackers import (
-    Caller,
     Dealer,
-    code_of,
-    curve,
+    ProtocolClient,
+    curve_options,
     greeting,
-    pair_of,
-    plugs,
+    read_key_pair,
+    reply_code,
+    tcp_connections,
 )
 from tests.support.processes.cluster import Cluster, issue
 
@@ -71,9 +71,9 @@ def test_requests_that_come_faster_than_they_are_read_fill_no_memory(node: Node)
     """A reader's puts are refused, which takes longer than to send them. Others are served."""
     puts = (operation("put", key=b"k", value=bytes(2 * KIB)),) * 125
     frame = pack_message(1, puts)
-    with Caller(node.cluster, "n1", "reader", options=_NO_BOUND) as flood:
+    with ProtocolClient(node.cluster, "n1", "reader", options=_NO_BOUND) as flood:
         for _ in range(_SENT_MIB * MIB // len(frame)):
-            flood.say(frame)
+            flood.send_frames(frame)
         with node.cluster.client() as kv:
             for _ in range(20):
                 kv.put(b"k", b"w")
@@ -89,19 +89,19 @@ def test_a_small_message_does_not_wait_for_the_large_ones_of_all_others(
     frame = pack_message(1, (op,) * 1_024)
     with ExitStack() as stack:
         modest, *bulk = (
-            stack.enter_context(Caller(node.cluster, "n1", "reader")) for _ in range(41)
+            stack.enter_context(ProtocolClient(node.cluster, "n1", "reader")) for _ in range(41)
         )
         for caller in bulk * 40:
-            caller.say(frame)
+            caller.send_frames(frame)
         answered = []
         for _ in range(8):
-            assert code_of(modest.ask("get", key=b"k")) == "ok"
+            assert reply_code(modest.request("get", key=b"k")) == "ok"
             answered.append(sum(map(_count_frames, bulk)))
         assert sum(answered) < len(bulk) * 39, "the flood has ended too early"
         assert sorted(answered)[2] < len(bulk) // 2, answered
 
 
-def _count_frames(caller: Caller) -> int:
+def _count_frames(caller: ProtocolClient) -> int:
     count = 0
     while caller.socket.poll(0):
         count += bool(caller.socket.recv())
@@ -109,11 +109,11 @@ def _count_frames(caller: Caller) -> int:
 
 
 def test_small_messages_do_not_overtake_large_ones_of_their_connection(node: Node) -> None:
-    with Caller(node.cluster, "n1", "writer") as client:
+    with ProtocolClient(node.cluster, "n1", "writer") as client:
         for number in range(200):
             size = 0 if number % 2 else 16 * KIB
             client.send(operation("put", key=b"k", value=bytes(size)))
-        replies = sorted((client.hear() for _ in range(200)), key=lambda reply: reply.id)
+        replies = sorted((client.receive() for _ in range(200)), key=lambda reply: reply.id)
         revisions = [reply.revision for reply in replies]
         assert revisions == sorted(set(revisions))
 
@@ -121,20 +121,20 @@ def test_small_messages_do_not_overtake_large_ones_of_their_connection(node: Nod
 def test_all_that_a_client_may_send_at_once_is_done(node: Node) -> None:
     put = operation("put", key=b"k", value=bytes(MIB - KIB))
     count = CLIENT_WINDOW_BYTES // MIB
-    with Caller(node.cluster, "n1", "writer") as client:
+    with ProtocolClient(node.cluster, "n1", "writer") as client:
         for _ in range(count):
             client.send(put, ttl_ms=60_000)
-        assert {code_of(client.hear()) for _ in range(count)} == {"ok"}
+        assert {reply_code(client.receive()) for _ in range(count)} == {"ok"}
 
 
 def test_a_client_beyond_its_window_is_told_busy(node: Node) -> None:
     """It sends less than would end it. A reader's puts take long, and are never `busy` by
     themselves."""
     frame = pack_message(1, (operation("put", key=b"k", value=bytes(230)),) * 1_024)
-    with Caller(node.cluster, "n1", "reader", options=_NO_BOUND) as client:
+    with ProtocolClient(node.cluster, "n1", "reader", options=_NO_BOUND) as client:
         for _ in range(40 * MIB // len(frame)):
-            client.say(frame)
-        while code_of(client.hear()) != "busy":
+            client.send_frames(frame)
+        while reply_code(client.receive()) != "busy":
             pass
 
 
@@ -143,7 +143,8 @@ def test_many_strangers_share_one_bound(node: Node) -> None:
     parts = _unfinished(MAX_UNREAD_BYTES_PER_CONNECTION // MIB - 4)
     with ExitStack() as stack:
         strangers = [
-            stack.enter_context(Caller(node.cluster, "n1", options=_NO_BOUND)) for _ in range(8)
+            stack.enter_context(ProtocolClient(node.cluster, "n1", options=_NO_BOUND))
+            for _ in range(8)
         ]
         for stranger in strangers:
             stranger.socket.send_multipart(parts, copy=False)
@@ -162,7 +163,7 @@ def test_thousands_of_unfinished_handshakes_do_not_add_up(node: Node) -> None:
     head = greeting(b"CURVE") + b"\6" + (4 * MIB).to_bytes(8, "big")  # of a command of this size
     part = bytes(MIB // 2)
     for _wave in range(3):
-        with plugs([node.cluster.clients["n1"]], 2_000) as strangers:
+        with tcp_connections([node.cluster.client_ports["n1"]], 2_000) as strangers:
             for data in (head, part, part, part):
                 for stranger in strangers:
                     stranger.setblocking(False)
@@ -172,31 +173,31 @@ def test_thousands_of_unfinished_handshakes_do_not_add_up(node: Node) -> None:
 
 
 def test_a_client_that_never_ends_a_message_is_ended(node: Node) -> None:
-    with Caller(node.cluster, "n1", "reader", options=_NO_BOUND) as reader:
+    with ProtocolClient(node.cluster, "n1", "reader", options=_NO_BOUND) as reader:
         reader.socket.send_multipart(_unfinished(_SENT_MIB), copy=False)
-        reader.wait_for_the_end()
+        reader.wait_for_disconnect()
         assert node.growth_mib < _ALLOWED_MIB
 
 
 def test_a_stranger_that_never_ends_a_message_is_ended(node: Node) -> None:
-    with Caller(node.cluster, "n1", options=_NO_BOUND) as stranger:
-        assert stranger.is_let_in()
-        stranger.say(*_unfinished(_SENT_MIB))
-        stranger.wait_for_the_end()
+    with ProtocolClient(node.cluster, "n1", options=_NO_BOUND) as stranger:
+        assert stranger.handshake_succeeds()
+        stranger.send_frames(*_unfinished(_SENT_MIB))
+        stranger.wait_for_disconnect()
         assert node.growth_mib < _ALLOWED_MIB
 
 
 def test_the_key_of_no_member_fills_no_memory_at_the_peer_port(node: Node) -> None:
     cluster = node.cluster
-    keys = curve(pair_of(cluster, "former"), pair_of(cluster, "n1").public)
-    with Dealer(cluster.peers["n1"], [*keys, *_NO_BOUND]) as former:
-        assert former.is_let_in()
+    keys = curve_options(read_key_pair(cluster, "former"), read_key_pair(cluster, "n1").public)
+    with Dealer(cluster.peer_ports["n1"], [*keys, *_NO_BOUND]) as former:
+        assert former.handshake_succeeds()
         former.socket.send_multipart(_unfinished(_SENT_MIB))
-        former.wait_for_the_end()
+        former.wait_for_disconnect()
         assert node.growth_mib < _ALLOWED_MIB
 
 
 def test_a_message_of_very_many_frames_is_skipped(node: Node) -> None:
-    with Caller(node.cluster, "n1", "reader", options=_NO_BOUND) as caller:
-        caller.say(*[b""] * 100_000)
-        assert code_of(caller.ask("members")) == "ok"
+    with ProtocolClient(node.cluster, "n1", "reader", options=_NO_BOUND) as caller:
+        caller.send_frames(*[b""] * 100_000)
+        assert reply_code(caller.request("members")) == "ok"

@@ -35,9 +35,9 @@ from dkv.messages.messages import (
 from dkv.raft.configuration import apply_entry
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
-from tests.support.processes.attackers import Thief
-from tests.support.processes.churn import Operator
+from tests.support.processes.attackers import PeerImpersonator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 from tests.support.waiting import wait_until
 
 FAR = 2**40
@@ -88,10 +88,10 @@ def lie(cluster: Cluster, name: str, envelope: Envelope, *disks: int) -> None:
     before = {node: facts(node) for node in nodes}
     for node in nodes:
         expected = dropped(node)
-        with Thief(cluster, name, node, envelope) as thief:
+        with PeerImpersonator(cluster, name, node, envelope) as thief:
             for msg in lies(before[node]["term"]):
                 for disk in disks:
-                    thief.post(msg, disk_id=disk)
+                    thief.send(msg, disk_id=disk)
                     expected += 1
             all_are_dropped = partial(lambda node, count: dropped(node) >= count, node, expected)
             wait_until(all_are_dropped, f"{node} has dropped every lie")
@@ -110,7 +110,7 @@ def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
     operator = Operator(cluster)
     with cluster.client() as kv:
         kv.put(b"k", b"true")
-    gone = operator.grow()
+    gone = operator.add_next()
     cluster.wait_serving(gone)  # so it will end, and leave its files where they are
     operator.remove(gone)
     shutil.copy(cluster.directory / "certs" / f"{gone}.cert", cluster.directory)
@@ -146,11 +146,11 @@ def test_an_address_that_only_one_member_claims_is_not_saved(cluster: Cluster) -
             return dict(kv.status()[part])
 
     wait_until(lambda: not facts("consensus")["leader"], "n1 leads no more")
-    with Thief(cluster, "n2", "n1", envelope) as thief:
-        thief.post(Hello(FAR, (DiskMember(disk, MemberAddress("n3", elsewhere, b"k" * 32, "")),)))
+    with PeerImpersonator(cluster, "n2", "n1", envelope) as thief:
+        thief.send(Hello(FAR, (DiskMember(disk, MemberAddress("n3", elsewhere, b"k" * 32, "")),)))
         wait_until(lambda: elsewhere in str(facts("node")["unreachable"]), "n1 believes it")
     cluster.stop("n1")
     local_settings = LocalSettings(cluster.data_dir("n1") / "local_settings.db", warn=pytest.fail)
     noted = {name: port for name, (_host, port) in local_settings.get("members").items()}
     local_settings.close()
-    assert noted == cluster.peers
+    assert noted == cluster.peer_ports

@@ -45,6 +45,6 @@ def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> No
     for _ in range(2):  # a second start fails too
         cluster.start(name)
         assert cluster.wait(name) == ExitCode.STORAGE_FAULT
-    assert "this disk lost entries it had acknowledged" in cluster.lines(name)
+    assert "this disk lost entries it had acknowledged" in cluster.read_log(name)
     with cluster.client() as kv:
         assert kv.count(b"") == 20

@@ -39,7 +39,7 @@ def test_the_command_that_replaces_a_lost_disk_works_at_any_time_and_repeatedly(
     first.communicate()
     assert admin.type(*replace, "--wait", "0")[0] == Exit.DONE
 
-    cluster.newcomer(name)
+    cluster.prepare_join(name)
     cluster.start(name)
     code, _out, said = admin.type(*replace)
     assert (code, admin.roles()[name]) == (Exit.DONE, "voter"), said
@@ -69,7 +69,7 @@ def test_health_reports_a_problem_until_the_new_disk_votes(tmp_path: Path) -> No
         lose_disk(cluster, name)
         wait_until(lambda: admin.type("health")[0] == Exit.UNHEALTHY, "it is missed")
         assert admin.type("member", "replace", name, name, "--wait", "0")[0] == Exit.DONE
-        cluster.newcomer(name)
+        cluster.prepare_join(name)
         cluster.start(name)
         code = Exit.UNHEALTHY
         while code != Exit.DONE:

@@ -10,7 +10,7 @@ import zmq
 
 from dkv.limits import MAX_OPERATIONS_PER_MESSAGE, MIB
 from dkv.protocol.ops import operation
-from tests.support.processes.attackers import Caller, code_of
+from tests.support.processes.attackers import ProtocolClient, reply_code
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import wait_until
 
@@ -28,7 +28,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def ask_many(caller: Caller, messages: int, name: str, /, **arguments: Any) -> None:
+def ask_many(caller: ProtocolClient, messages: int, name: str, /, **arguments: Any) -> None:
     """Send messages that are full of the same operation."""
     ops = [operation(name, **arguments)] * MAX_OPERATIONS_PER_MESSAGE
     for _ in range(messages):
@@ -41,7 +41,7 @@ def in_flight(node: Cluster) -> int:
 
 
 def test_requests_of_a_connection_that_has_ended_are_forgotten(node: Cluster) -> None:
-    with Caller(node, "n1", "reader", options=_READS_NOTHING) as caller:
+    with ProtocolClient(node, "n1", "reader", options=_READS_NOTHING) as caller:
         ask_many(caller, 8, "get", key=b"big")
         wait_until(lambda: in_flight(node) > 7_000, "the requests are there")
     wait_until(lambda: in_flight(node) <= 1, "they are forgotten")
@@ -54,10 +54,10 @@ def test_one_key_cannot_keep_an_admin_from_connecting(tmp_path: Path, who: str) 
         issue(cluster.authority, tmp_path / "certs", "former", "node")
         cluster.ulimit = "-n 200"
         cluster.start()
-        with Caller(cluster, "n1", "writer") as first:
-            places = first.ask("status").results[0]["node"]["connections"]["clients_max"]
+        with ProtocolClient(cluster, "n1", "writer") as first:
+            places = first.request("status").results[0]["node"]["connections"]["clients_max"]
             for _ in range(places - 1):
-                held.enter_context(Caller(cluster, "n1", who))
+                held.enter_context(ProtocolClient(cluster, "n1", who))
             with cluster.client(timeout=8.0) as kv:
                 kv.put(b"k", b"v")
-            assert code_of(first.ask("members")) == "ok"
+            assert reply_code(first.request("members")) == "ok"

@@ -20,7 +20,13 @@ from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Budget, Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv_actors.unsent import UnsentResponses
-from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of
+from tests.support.processes.attackers import (
+    Dealer,
+    ProtocolClient,
+    curve_options,
+    read_key_pair,
+    reply_code,
+)
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -35,8 +41,8 @@ class Crowd:
     def __init__(self, node: Cluster) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 4_000)
-        self._port = node.clients["n1"]
-        self._server = pair_of(node, "server").public
+        self._port = node.client_ports["n1"]
+        self._server = read_key_pair(node, "server").public
         self._sockets: list[zmq.Socket[bytes]] = []
 
     def connect(self, count: int) -> None:
@@ -59,7 +65,7 @@ class Crowd:
     def _connect(self) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
         few = [(zmq.LINGER, 0), (zmq.SNDHWM, 2), (zmq.RCVHWM, 2)]
-        for option, value in (*few, *curve(generate_curve_pair(), self._server)):
+        for option, value in (*few, *curve_options(generate_curve_pair(), self._server)):
             dealer.set(option, value)
         dealer.connect(f"tcp://127.0.0.1:{self._port}")
         return dealer
@@ -119,11 +125,11 @@ def test_an_answer_is_never_delivered_to_another_key(node: Cluster) -> None:
     A stranger then takes the id that it had chosen.
     """
     chosen = [(zmq.ROUTING_ID, b"app-1")]
-    with Caller(node, "n1", "admin", options=chosen) as admin:
+    with ProtocolClient(node, "n1", "admin", options=chosen) as admin:
         admin.send(operation("tail", wait_ms=8_000), ttl_ms=10_000)
-        assert code_of(admin.ask("members")) == "ok"
-    with Caller(node, "n1", options=chosen) as stranger, node.client() as kv:
-        assert code_of(stranger.ask("members")) == "certificate_needed"
+        assert reply_code(admin.request("members")) == "ok"
+    with ProtocolClient(node, "n1", options=chosen) as stranger, node.client() as kv:
+        assert reply_code(stranger.request("members")) == "certificate_needed"
         kv.put(b"secret", b"v")
         assert not stranger.socket.poll(1_000)
 
@@ -142,8 +148,10 @@ def test_a_stranger_with_the_next_routing_id_harms_no_client(node: Cluster) -> N
     """libzmq assumes that its next id is free, and once ended the process if it was not."""
     with ExitStack() as held:
         for each in _next_ids(after=12):
-            stranger = held.enter_context(Caller(node, "n1", options=[(zmq.ROUTING_ID, each)]))
-            assert code_of(stranger.ask("members")) == "certificate_needed"
+            stranger = held.enter_context(
+                ProtocolClient(node, "n1", options=[(zmq.ROUTING_ID, each)])
+            )
+            assert reply_code(stranger.request("members")) == "certificate_needed"
         for _ in range(12 + _ROUTERS):
             with node.client() as kv:
                 assert kv.count() == 0
@@ -174,11 +182,11 @@ def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
     ]
     number = int(port.socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
     with closing(port), Dealer(number, options) as dealer:
-        assert dealer.is_let_in()
+        assert dealer.handshake_succeeds()
         dealer.socket.send(b"hello")
         assert port.socket.poll(5_000)
         assert port.drain(Budget(10, 1_000)) == []
-        dealer.wait_for_the_end()
+        dealer.wait_for_disconnect()
     wait_until(lambda: counters.get("messages_under_a_foreign_id"), "it was counted")
     ending = threading.Thread(target=context.term, daemon=True)
     ending.start()
@@ -193,17 +201,17 @@ def test_many_talking_strangers_keep_no_new_client_out(node: Cluster) -> None:
         for role in ("reader", "writer"):
             for _ in range(3):
                 crowd.talk()
-            with node.client(who=role) as newcomer:
+            with node.client(principal=role) as newcomer:
                 assert newcomer.count() == 0
 
 
 def test_a_stranger_that_goes_on_talking_is_disconnected(node: Cluster) -> None:
     """So its messages cannot fill the memory. No other client notices."""
-    with Caller(node, "n1") as stranger, node.client() as kv:
-        assert stranger.is_let_in()
+    with ProtocolClient(node, "n1") as stranger, node.client() as kv:
+        assert stranger.handshake_succeeds()
         for _ in range(2 * MAX_UNAUTHENTICATED_MESSAGES):
-            stranger.say(b"noise")
-        stranger.wait_for_the_end()
+            stranger.send_frames(b"noise")
+        stranger.wait_for_disconnect()
         kv.put(b"k", b"v")
         assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
 
@@ -216,7 +224,7 @@ def test_two_thousand_strangers_delay_no_client(single: Cluster) -> None:
     with single.client() as kv, closing(Crowd(single)) as crowd:
         crowd.connect_and_wait(2_000)
         wait_until(lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "they are there")
-        with single.client(who="writer", timeout=2.0) as newcomer:
+        with single.client(principal="writer", timeout=2.0) as newcomer:
             newcomer.put(b"k", b"v")
 
 
@@ -231,10 +239,10 @@ def test_strangers_cannot_use_up_a_nodes_file_descriptors(single: Cluster) -> No
         crowd.connect(400)
         single.start()
         wait_until(lambda: kv.status()["node"]["connections"]["full"], "some are turned away")
-        with single.client(who="writer") as newcomer:
+        with single.client(principal="writer") as newcomer:
             newcomer.put(b"k", b"v")
         assert kv.get(b"k") is not None
-    wait_until(lambda: "warning connections_full: " in single.lines("n1"), "it says so")
+    wait_until(lambda: "warning connections_full: " in single.read_log("n1"), "it says so")
     assert single.stop("n1") == {"n1": 0}
 
 
@@ -251,10 +259,10 @@ def test_constant_reconnecting_keeps_no_client_out(single: Cluster) -> None:
     names = [f"newcomer-{number}" for number in range(10)]
     for name in names:
         issue(single.authority, single.directory / "certs", name, "writer")
-    with closing(Plugs(single.clients["n1"], 400)), single.client() as kv:
+    with closing(Plugs(single.client_ports["n1"], 400)), single.client() as kv:
         single.start()
         kv.put(b"k", b"v")
         wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "they take every place")
         for name in names:
-            with single.client(who=name, timeout=3.0) as newcomer:
+            with single.client(principal=name, timeout=3.0) as newcomer:
                 newcomer.put(b"k", b"v")

@@ -10,7 +10,7 @@ import zmq
 
 from dkv.limits import MIB
 from dkv.protocol.ops import operation
-from tests.support.processes.attackers import Caller
+from tests.support.processes.attackers import ProtocolClient
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -73,7 +73,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 @pytest.mark.parametrize("op", _UNREAD)
 def test_unread_replies_do_not_fill_the_memory(node: Node, op: str) -> None:
     fields = {"after": node.last} if op == "tail" else _UNREAD[op]
-    with Caller(node.cluster, "n1", "admin", options=_TAKES_NOTHING) as caller:
+    with ProtocolClient(node.cluster, "n1", "admin", options=_TAKES_NOTHING) as caller:
         for _ in range(_TAILS if op == "tail" else _REPLIES):
             caller.send(operation(op, **fields), ttl_ms=_TTL_MS)
             time.sleep(0.005)  # a node looks at few tails at a time
@@ -85,12 +85,12 @@ def test_unread_replies_do_not_fill_the_memory(node: Node, op: str) -> None:
 def test_many_large_replies_at_once_are_sent_without_filling_the_memory(
     node: Node, per_message: int
 ) -> None:
-    with Caller(node.cluster, "n1", "reader") as caller:
+    with ProtocolClient(node.cluster, "n1", "reader") as caller:
         for _ in range(_REPLIES // per_message):
             caller.send(*[_GET] * per_message, ttl_ms=60_000)
         heard = 0
         while heard < _REPLIES:
-            results = caller.hear().results
+            results = caller.receive().results
             assert [len(value) for value, *_rest in results] == [MIB] * len(results)
             heard += len(results)
         assert node.growth_mib < _ALLOWED_MIB

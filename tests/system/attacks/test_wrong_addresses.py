@@ -16,15 +16,15 @@ def test_a_mistyped_address_is_forgotten_when_the_node_is_started_with_the_right
     """n1 runs all the time, and is needed for a majority."""
     cluster.stop("n3")
     cluster.stop("n2")
-    right = cluster.peers["n2"]
+    right = cluster.peer_ports["n2"]
     listens = f"127.0.0.1:{right}"
-    (cluster.peers["n2"],) = free_ports(1)
+    (cluster.peer_ports["n2"],) = free_ports(1)
     cluster.start("n2", listen_peer_address=listens)
     with cluster.client("n1") as kv:
-        known = f"127.0.0.1:{cluster.peers['n2']}"
+        known = f"127.0.0.1:{cluster.peer_ports['n2']}"
         wait_until(lambda: known in str(kv.status()["node"]["unreachable"]), "n1 believes it")
     cluster.stop("n2")
-    cluster.peers["n2"] = right
+    cluster.peer_ports["n2"] = right
     cluster.start("n2")
     cluster.wait_serving("n1", "n2")
 
@@ -51,15 +51,15 @@ def test_a_copy_that_was_started_beside_a_node_does_not_keep_it_out(
         write()
     cluster.wait_serving(name)
     original = cluster.processes.pop(name)
-    ports = cluster.peers[name], cluster.clients[name]
-    cluster.peers[name], cluster.clients[name] = free_ports(2)
+    ports = cluster.peer_ports[name], cluster.client_ports[name]
+    cluster.peer_ports[name], cluster.client_ports[name] = free_ports(2)
     cluster.start(name, data_dir=str(copy))
     if lacks_nothing:
-        wait_until(lambda: " leader: " in cluster.lines(name).split(str(copy))[-1], "it runs")
+        wait_until(lambda: " leader: " in cluster.read_log(name).split(str(copy))[-1], "it runs")
         write()
     assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     cluster.processes[name] = original
-    cluster.peers[name], cluster.clients[name] = ports
+    cluster.peer_ports[name], cluster.client_ports[name] = ports
     with cluster.client() as kv:
         kv.put(b"k", b"v")
     cluster.wait_serving(name)  # it answers only what the leader confirms

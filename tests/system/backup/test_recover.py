@@ -62,7 +62,7 @@ def test_one_of_three_directories_is_enough_for_a_new_cluster_with_all_its_data(
         old, cluster.data_dir("n3")
     )  # the old member, started together with the new ones
     cluster.start()
-    _wait(lambda: "belongs to another cluster" in cluster.lines("n1"))
+    _wait(lambda: "belongs to another cluster" in cluster.read_log("n1"))
     with cluster.client("n1", timeout=2) as kv, pytest.raises(DkvError):
         kv.get(b"key/1")
     cluster.kill("n3")

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.support.processes.namespaces import why_not
+from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.system.chaos.enclosed import draw_seed, run_enclosed
 from tests.system.chaos.faults import KINDS
 
@@ -21,7 +21,7 @@ def main() -> int:
         "--kind", choices=(*KINDS, "mix"), action="append", help="default: each in turn"
     )
     given = parser.parse_args()
-    missing = why_not()
+    missing = sandbox_skip_reason()
     if missing:
         print(missing, file=sys.stderr)
         return 2

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.support.processes.namespaces import run_in_enclosure
+from tests.support.processes.namespaces import run_in_sandbox
 
 OVERHEAD_S = 240  # start, verdict, and a machine that has other work
 OUT_OF_TIME = 124
@@ -18,7 +18,7 @@ def run_enclosed(kind: str, seed: int, seconds: float, directory: Path) -> int:
     """Run it. Returns the exit code. The output goes where this process writes."""
     words = ("tests.system.chaos.run", kind, str(seed), str(seconds), str(directory))
     try:
-        code = run_in_enclosure(*words, timeout=seconds + OVERHEAD_S).returncode
+        code = run_in_sandbox(*words, timeout=seconds + OVERHEAD_S).returncode
     except subprocess.TimeoutExpired:
         code = OUT_OF_TIME
     except KeyboardInterrupt:

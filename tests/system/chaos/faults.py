@@ -131,14 +131,14 @@ class Faults:
         for other in self._others(name):
             self._lab.network.cut(name, other)
         if self._rng.random() < 0.3:
-            self._lab.network.deafen(name, "clients")
+            self._lab.network.drop_incoming(name, "clients")
             return f"{name} alone, deaf to clients too,"
         return f"{name} alone"
 
     def _one_way(self, name: str) -> str:
         hears = self._rng.random() < 0.5
         for other in self._others(name):
-            self._lab.network.deafen(*((other, name) if hears else (name, other)))
+            self._lab.network.drop_incoming(*((other, name) if hears else (name, other)))
         return f"{name} {'not heard' if hears else 'deaf'}"
 
     def _bridge(self, name: str) -> str:
@@ -164,9 +164,9 @@ class Faults:
         for i, name in enumerate(names):
             if len(names) > 3:
                 for j in range(2, len(names) - 1):
-                    self._lab.network.deafen(name, names[(i + j) % len(names)])
+                    self._lab.network.drop_incoming(name, names[(i + j) % len(names)])
             else:
-                self._lab.network.deafen(name, names[(i + 1) % 3])
+                self._lab.network.drop_incoming(name, names[(i + 1) % 3])
         return f"a ring of {' '.join(names)}"
 
     async def _fill(self) -> str:
@@ -202,7 +202,7 @@ class Faults:
         if not running:
             lab.kill(name)
         store = lab.damaged.setdefault(name, rng.choice(STORES))
-        done = lab.disks[name].damage(store, rng)
+        done = lab.disks[name].corrupt(store, rng)
         words = f"{name}, {'running' if running else 'killed'}: {done}"
         if not running:
             lab.start(name)

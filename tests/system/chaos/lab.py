@@ -45,7 +45,7 @@ class Lab(Cluster):
         return [name for name in self.names if name not in self.out]
 
     def last_line(self, name: str) -> str:
-        lines = self.lines(name).strip().splitlines()
+        lines = self.read_log(name).strip().splitlines()
         return lines[-1] if lines else ""
 
     def kill(self, name: str) -> None:

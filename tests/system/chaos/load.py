@@ -52,7 +52,7 @@ class Load:
         pins = self._rng.sample(self._lab.names, 3)
         for number in range(1, CLIENTS + 1):
             pinned = pins[number - 3 : number - 2] if number > 2 else []
-            client = self._lab.async_client(*pinned, who=f"c{number}", timeout=TIMEOUT_S)
+            client = self._lab.async_client(*pinned, principal=f"c{number}", timeout=TIMEOUT_S)
             self._clients.append(client)
             for worker in range(WORKERS):
                 who = number * 100 + worker

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.namespaces import why_not
+from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.support.sizes import IS_LONG
 from tests.system.chaos.enclosed import draw_seed, run_enclosed
 from tests.system.chaos.faults import KINDS
@@ -18,7 +18,7 @@ FIRST = int(os.environ.get("DKV_SEED", 0)) or draw_seed()
 
 @pytest.fixture(scope="module", autouse=True)
 def _enclosure() -> None:
-    missing = why_not()
+    missing = sandbox_skip_reason()
     if missing:
         pytest.skip(missing)
 

@@ -19,7 +19,7 @@ import pytest
 from dkv.errors import ExitCode
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.file_sizes import bytes_in
+from tests.support.processes.file_sizes import total_file_size
 from tests.support.processes.shell import Shell
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -66,7 +66,7 @@ def test_a_stopped_command_leaves_the_last_good_file(shell: Shell, number: int) 
     for _ in range(9):  # until it is stopped before its end
         (shell.directory / "all").write_bytes(b"good")
         with shell.start("dkvctl", *shell.options, "export", "--force", "all") as process:
-            _wait(lambda: bytes_in(shell.directory) > 100)
+            _wait(lambda: total_file_size(shell.directory) > 100)
             process.send_signal(number)
             process.communicate()
         if process.returncode != Exit.DONE:
@@ -149,17 +149,17 @@ def test_a_dash_means_a_standard_stream_wherever_a_file_is_expected(
         saved = shell.ctl("snapshot", "save", name)
         assert saved.stdout.startswith(b"dkv-backup 2\n")
         assert b"hash" in saved.stderr
-    assert b"Sound" in shell.ctl("snapshot", "inspect", "-", given=saved.stdout).stdout
+    assert b"Sound" in shell.ctl("snapshot", "inspect", "-", input_data=saved.stdout).stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
-    assert shell.run("dkv", *restore, given=saved.stdout).returncode == 0
+    assert shell.run("dkv", *restore, input_data=saved.stdout).returncode == 0
     assert shell.run("dkv", "inspect", "n1.dkv").returncode == 0
     taken = shell.run("dkv", "recover", "n1.dkv", "--save", "-")
     assert taken.stdout.startswith(b"dkv-backup 2\n")
     assert b"The newest data: n1.dkv" in taken.stderr
-    assert shell.ctl("put", "k", "--file", "-", given=b"value").returncode == Exit.DONE
+    assert shell.ctl("put", "k", "--file", "-", input_data=b"value").returncode == Exit.DONE
     assert shell.ctl("get", "k").stdout == b"value"
     checked = shell.ctl("check", "linearizable", "--seconds=0.2", "--history=-")
-    assert shell.ctl("check", "history", "-", given=checked.stdout).returncode == Exit.DONE
+    assert shell.ctl("check", "history", "-", input_data=checked.stdout).returncode == Exit.DONE
     assert _names(shell) == ["n1.dkv"]
 
 
@@ -167,7 +167,7 @@ def test_a_certificate_can_be_read_from_a_pipe(shell: Shell) -> None:
     assert shell.run("dkvctl", "certs", "init").returncode == 0
     assert shell.run("dkvctl", "certs", "node", "n1").returncode == 0
     text = (shell.directory / "certs" / "n1.cert").read_bytes()
-    done = shell.run("dkvctl", "certs", "verify", "-", "--cacert=certs/trust", given=text)
+    done = shell.run("dkvctl", "certs", "verify", "-", "--cacert=certs/trust", input_data=text)
     assert b"good, node n1" in done.stdout
 
 
@@ -208,20 +208,20 @@ def test_an_export_is_imported_completely_or_not_at_all(
         assert words in done.stderr.decode()
         assert b"Nothing was put" in done.stderr
     assert shell.ctl("list", "new/", "--count-only").stdout == b"0\n"
-    piped = shell.ctl("import", "-", "--prefix=new/", given=b"".join(lines[:-1]))
+    piped = shell.ctl("import", "-", "--prefix=new/", input_data=b"".join(lines[:-1]))
     assert piped.returncode == Exit.UNMET
     assert b"standard input: this export was cut short" in piped.stderr
     assert b"3 keys of it were put" in piped.stderr
     twice = b"".join(lines + lines).replace(
         b"\n", b"\r\n"
     )  # two files joined, with line ends of Windows
-    assert shell.ctl("import", "-", "--prefix=whole/", given=twice).returncode == Exit.DONE
+    assert shell.ctl("import", "-", "--prefix=whole/", input_data=twice).returncode == Exit.DONE
     assert shell.ctl("get", "whole/small/b").stdout == b"b"
 
 
 def test_lines_from_other_sources_are_imported(shell: Shell) -> None:
     listed = shell.ctl("list", "big/00", "-o", "jsonl").stdout
-    assert shell.ctl("import", "-", "--prefix=again/", given=listed).returncode == Exit.DONE
+    assert shell.ctl("import", "-", "--prefix=again/", input_data=listed).returncode == Exit.DONE
     (shell.directory / "empty").mkdir()
     done = shell.ctl("import", "empty")
     assert (done.returncode, b"there is no file in it" in done.stderr) == (Exit.USAGE, True)
@@ -230,7 +230,7 @@ def test_lines_from_other_sources_are_imported(shell: Shell) -> None:
 def test_a_restore_that_fails_leaves_no_directory(shell: Shell) -> None:
     backup = shell.ctl("snapshot", "save", "-").stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
-    assert shell.run("dkv", *restore, given=backup[:-9]).returncode == ExitCode.MISCONFIGURED
+    assert shell.run("dkv", *restore, input_data=backup[:-9]).returncode == ExitCode.MISCONFIGURED
     assert _names(shell) == []
     (shell.directory / "backup").write_bytes(backup)
     restore = ("restore", "backup", *restore[2:])

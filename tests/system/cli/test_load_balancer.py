@@ -29,7 +29,7 @@ def service(cluster: Cluster) -> Iterator[str]:
     class Relay(BaseRequestHandler):
         def handle(self) -> None:
             running = list(cluster.processes)
-            port = cluster.clients[running[next(turns) % len(running)]]
+            port = cluster.client_ports[running[next(turns) % len(running)]]
             with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as node:
                 other = {node: self.request, self.request: node}
                 while data := (ready := select.select(other, (), ())[0][0]).recv(65_536):

@@ -29,13 +29,13 @@ def local(tmp_path: Path) -> Iterator[Local]:
 def test_the_tutorial(local: Local) -> None:
     local.start()
     with local.terminal("tutorial.md") as terminal:
-        terminal.type_until("dkvctl watch")
+        terminal.run_until("dkvctl watch")
         terminal.leave_running()
-        terminal.type_until("dkvctl get squares/")
+        terminal.run_until("dkvctl get squares/")
         members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
         leader = next(m["name"] for m in members if m["role"] == "leader")
         os.kill(local.pids()[leader], signal.SIGKILL)
-        terminal.type_until()
+        terminal.run_until()
     local.wait_for(f"{leader} runs again, pid ")
     assert local.stop() == 0
     other = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
@@ -53,9 +53,9 @@ def test_the_tutorial(local: Local) -> None:
 def test_a_service_follows_its_configuration_with_restricted_rights(local: Local) -> None:
     local.start()
     with local.terminal("configuration.md") as terminal:
-        terminal.type_until("python service.py")
+        terminal.run_until("python service.py")
         service = terminal.leave_running()
-        terminal.type_until()
+        terminal.run_until()
         assert service.stdout.readline() == "running with {'colour': 'green'}\n"
         assert local.ctl("access", "remove", "web", "--timeout", "60").returncode == 0
         assert "dkv.errors.Denied" in service.communicate()[0]
@@ -68,11 +68,11 @@ def test_the_cluster_is_restored_from_a_backup(local: Local) -> None:
             (re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command), shown)
             for command, shown in terminal.steps
         ]
-        terminal.type_until("mv ")
+        terminal.run_until("mv ")
         assert local.stop() == 0
-        terminal.type_until("dkvctl get")
+        terminal.run_until("dkvctl get")
         local.start()
-        terminal.type_until()
+        terminal.run_until()
 
 
 @pytest.mark.parametrize("started", [1, 2, 3])

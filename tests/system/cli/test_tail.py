@@ -13,8 +13,8 @@ from dkv.client import AsyncClient
 from dkv.monitoring.node_set import NodeSet
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl, is_put, read_json_until
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 
@@ -114,7 +114,7 @@ def test_running_tails_follow_members_that_join_and_leave(cluster: Cluster, tmp_
 
     with ctl.start("tail", "-o", "jsonl") as tail, ctl.start("top", "-o", "jsonl") as top:
         read_json_until(top, lambda frame: names(frame) == {"n1", "n2", "n3"})
-        assert operator.grow() == "n4"
+        assert operator.add_next() == "n4"
         read_json_until(top, lambda frame: "n4" in names(frame))
         read_json_until(tail, lambda line: line.get("event") == "joined" and line["node"] == "n4")
         cluster.kill("n4")
@@ -133,7 +133,7 @@ def test_a_member_that_answered_at_an_endpoint_is_not_asked_where_it_advertises(
     cluster: Cluster,
 ) -> None:
     """As for a dashboard behind a tunnel. An endpoint that is no member is given up."""
-    tunnel = f"localhost:{cluster.clients['n1']}"
+    tunnel = f"localhost:{cluster.client_ports['n1']}"
     endpoints = [tunnel, "127.0.0.1:1"]
     options = {**cluster.client_options(), "endpoints": endpoints, "timeout": 5, "pin": False}
 

@@ -9,7 +9,7 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.support.processes.ports import free_ports
-from tests.support.processes.shell import Done, Shell
+from tests.support.processes.shell import CommandResult, Shell
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def alone(tmp_path: Path) -> Shell:
     return Shell(tmp_path)
 
 
-def _last(done: Done) -> str:
+def _last(done: CommandResult) -> str:
     return done.stderr.decode().strip().splitlines()[-1]
 
 

@@ -26,7 +26,7 @@ async def main():
     await asyncio.gather(*[kv.close() for _ in range(4)])
     await async_client().close()
 asyncio.run(main())
-print(files()[1])
+print(resource_counts()[1])
 """)
     assert said == ["1"]
 

@@ -67,8 +67,8 @@ for spare in range(10):
 print(*told)
 print(old.get("k").value.decode())
 for each in held: os.close(each)
-before = files()
-print(outcome(client().put, "k", "v"), files() == before)
+before = resource_counts()
+print(outcome(client().put, "k", "v"), resource_counts() == before)
 old.close()
 """)
     assert said == ["Unavailable: no sockets can be opened ", "v", "done True"]

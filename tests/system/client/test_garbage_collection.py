@@ -10,18 +10,18 @@ gc.disable()
 def use(): client().put("k", "v")
 async def use_async(): await async_client().put("k", "v")
 async def use_many():
-    before = files()
+    before = resource_counts()
     for _ in range(15): await use_async()
     give_up = time.monotonic() + 10
-    while files() != before and time.monotonic() < give_up:
+    while resource_counts() != before and time.monotonic() < give_up:
         await asyncio.sleep(0.01)  # the loop may still have something to call
-    print(files() == before)
+    print(resource_counts() == before)
 
-before = files()
+before = resource_counts()
 for _ in range(15): use()
-print(files() == before)
+print(resource_counts() == before)
 asyncio.run(use_async())
-print(files() == before)
+print(resource_counts() == before)
 asyncio.run(use_many())
 """)
     assert said == ["True"] * 3
@@ -50,14 +50,14 @@ async def cancel():
     holder.append(holder)
     await asyncio.sleep(0.01)
 
-before = files()
+before = resource_counts()
 for _ in range(5):
     cycle()
     try: abandon()
     except KeyError: pass
     asyncio.run(cancel())
 gc.collect()
-print(files() == before)
+print(resource_counts() == before)
 """)
     assert said == ["True"]
 

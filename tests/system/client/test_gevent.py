@@ -53,7 +53,7 @@ def test_greenlets_run_beside_the_client_and_never_see_its_loop(
     programs: Programs, is_patched_first: bool
 ) -> None:
     if is_patched_first:
-        said = programs.run(MAKE + USE, first=PATCH)
+        said = programs.run(MAKE + USE, before_imports=PATCH)
     else:  # gevent warns that `ssl` was imported before
         said = programs.run(MAKE + PATCH + USE, "-W", "ignore")
     assert said == [
@@ -86,7 +86,7 @@ with client() as kv, kv.lease(2) as lease:
     print(kv.count("handler/"))
 with MemoryCluster() as cluster, cluster.client().lock("job") as token: print(token)
 """,
-        first=PATCH,
+        before_imports=PATCH,
     )
     assert said == ["True", "1", "0", "1"]
 
@@ -103,7 +103,7 @@ with client() as kv:
     print(stop.wait())
 print(gevent.wait())
 """,
-        first=PATCH,
+        before_imports=PATCH,
     )
     assert said == ["True", "True"]
 
@@ -113,16 +113,16 @@ def test_closed_clients_leave_nothing_and_a_child_holds_nothing(programs: Progra
         """
 import gevent
 gevent.sleep(0.01)
-before = files()
+before = resource_counts()
 for _ in range(3):
     with client() as kv, kv.lock("job"): pass
-print(returns_to(before), flush=True)
+print(resources_return_to(before), flush=True)
 with client() as kv, kv.lease() as lease:
     if not (child := os.fork()):
         with kv.lock("job") as token: print(token > 0, lease.remaining, flush=True)
         os._exit(0)
     print(os.waitpid(child, 0)[1], lease.remaining > 0)
 """,
-        first=PATCH,
+        before_imports=PATCH,
     )
     assert said == ["True", "True 0.0", "0 True"]

@@ -76,7 +76,7 @@ there = {item.key.decode() for item in kv.list("write", keys_only=True)}
 print(interrupted > 20, len(done) > 20, set(done) <= there, there.isdisjoint(refused))
 kv.close()
 """,
-        limit_s=SECONDS + 60,
+        timeout_s=SECONDS + 60,
     )
     assert said == ["True True True True"]
 
@@ -164,7 +164,7 @@ def watch():
     for page in kv.tails(): pass
 print(outcome(watch))
 kv.close()
-print(files()[1])
+print(resource_counts()[1])
 """)
     assert said == ["None", "Rejected: the client is closed: make a new one", "1"]
 

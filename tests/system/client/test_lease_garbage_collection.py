@@ -13,9 +13,9 @@ async def use_async():
     kv = async_client()
     async with kv.lease(), kv.lock("dropped"): await kv.watch("k").next(0.01)
     await anext(kv.election("dropped").observe())
-before = files()
+before = resource_counts()
 for _ in range(3): use(), asyncio.run(use_async())
-print(returns_to(before), threading.active_count())
+print(resources_return_to(before), threading.active_count())
 """)
     assert said == ["True 1"]
 
@@ -81,7 +81,7 @@ with kv, kv.lock("collected"): print("free")
 def test_lock_and_watch_work_in_a_second_event_loop(programs: Programs) -> None:
     """The lock is lost with its loop, because nothing renews it. The watch misses nothing."""
     said = programs.run("""
-before, kv = files(), async_client()
+before, kv = resource_counts(), async_client()
 lock, watch = kv.lock("loops", ttl=600, on_lost=lambda _: print("lost")), kv.watch("loops key")
 async def main(value):
     await watch
@@ -93,6 +93,6 @@ for value in "12":
     asyncio.run(main(value))
     print(lock.token, lock.lost.is_set())
 asyncio.run(kv.close())
-print(returns_to(before))
+print(resources_return_to(before))
 """)
     assert said == ["b'1' None", "lost", "0 True", "b'2' None", "lost", "0 True", "True"]

@@ -64,7 +64,7 @@ def test_a_signal_handler_can_release_and_close(programs: Programs) -> None:
     said = programs.run(
         SIGNALS
         + """
-before, kv = files(), client()
+before, kv = resource_counts(), client()
 first, second, watch = kv.lock("handler", ttl=600), kv.lock("handler", ttl=600), kv.watch("k")
 first.acquire()
 signal.signal(signal.SIGTERM, lambda *_: first.release())
@@ -76,7 +76,7 @@ print(list(watch))
 signal.signal(signal.SIGTERM, lambda *_: kv.close())
 when_queued("handler", signal.SIGTERM)
 print(outcome(first.acquire))
-print(second.lost.is_set(), second.token, outcome(second.release), returns_to(before))
+print(second.lost.is_set(), second.token, outcome(second.release), resources_return_to(before))
 """
     )
     assert said == ["True", "[]", CLOSED, "True 0 done True"]
@@ -110,7 +110,7 @@ def is_reached(handler, at):
     assert not lock.token
     return at <= 0
 gc.disable()  # Python prints and drops an exception in a finaliser
-before, kv = files(), client()
+before, kv = resource_counts(), client()
 for handler in fail, use, close:
     at = 1
     while is_reached(handler, at):
@@ -118,7 +118,7 @@ for handler in fail, use, close:
         if handler is close: kv = client()
     print(at > 20)
 kv.close()
-print(returns_to(before))
+print(resources_return_to(before))
 """
     )
     assert said == ["True"] * 4
@@ -126,7 +126,7 @@ print(returns_to(before))
 
 def test_on_lost_can_release_acquire_and_close(programs: Programs) -> None:
     said = programs.run("""
-before, kv = files(), client()
+before, kv = resource_counts(), client()
 def on_lost(lock):
     lock.release()
     with lock as again: print(again > token)
@@ -148,7 +148,7 @@ async def main():
         try: await watch.next()
         except Rejected: print(await asyncio.gather(*tasks))
 asyncio.run(main())
-print(returns_to(before))
+print(resources_return_to(before))
 """)
     assert said == ["True", CLOSED, "[None]", "True"]
 

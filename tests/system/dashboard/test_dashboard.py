@@ -54,7 +54,7 @@ def page(browser: Browser, dashboard: Dashboard) -> Iterator[Page]:
 
 
 def put(cluster: Cluster, key: str | bytes, value: str | bytes = "v", who: str = "admin") -> None:
-    with cluster.client(who=who) as kv:
+    with cluster.client(principal=who) as kv:
         kv.put(key, value)
 
 
@@ -184,7 +184,11 @@ def test_an_open_entry_shows_a_node_that_gets_it_later(page: Page, served: Clust
 def test_a_lock_is_shown_with_its_holder_and_its_waiter(page: Page, served: Cluster) -> None:
     name = "<i>" + "long" * 100
     cells = "[...document.querySelectorAll('#locks td')].map(cell => cell.textContent).join('|')"
-    with served.client() as kv, served.client(who="writer") as other, other.lease(600) as lease:
+    with (
+        served.client() as kv,
+        served.client(principal="writer") as other,
+        other.lease(600) as lease,
+    ):
         with kv.election(name, ttl=600).lead("the address") as token:
             waiter = other.put(f"{name}/{lease.id:x}", "", lease=lease).key_revision
             page.wait(f"{cells} === '{name}|admin|{token:,}|writer'")

@@ -51,7 +51,7 @@ def node(_node: EtcdCluster) -> Iterator[EtcdCluster]:
         yield _node
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
     for word in ("Traceback", "unexpected", "a bug"):
-        assert word not in _node.lines("n1")
+        assert word not in _node.read_log("n1")
 
 
 def goaway_of(connection: socket.socket) -> int:
@@ -298,8 +298,8 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
         assert honest("/v3/kv/put", largest)[0] == 200
     assert memory.growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
     # Hundreds of connections were closed, and few lines say so.
-    wait_until(lambda: "closed a connection" in node.lines("n1"), "it is logged")
-    assert node.lines("n1").count("closed a connection") < 30
+    wait_until(lambda: "closed a connection" in node.read_log("n1"), "it is logged")
+    assert node.read_log("n1").count("closed a connection") < 30
 
 
 def test_unread_responses_end_with_an_error_when_the_budget_is_full(node: EtcdCluster) -> None:
@@ -378,5 +378,5 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
             kv.put(b"k", b"v")
         for lines in watches:
             assert "events" in json.loads(list(islice(lines, 2))[1])["result"]
-        wait_until(lambda: "connections are taken" in cluster.lines("n1"), "it is logged")
-        assert "cannot accept" not in cluster.lines("n1")
+        wait_until(lambda: "connections are taken" in cluster.read_log("n1"), "it is logged")
+        assert "cannot accept" not in cluster.read_log("n1")

@@ -33,14 +33,14 @@ def test_a_killed_child_comes_back_and_the_log_and_a_metric_tell_it(tmp_path: Pa
         maps = Path(f"/proc/{cluster.processes['n1'].pid}/maps").read_text()
         assert [name for name in ("aiohttp", "_upb", "cryptography") if name in maps] == []
         os.kill(cluster.etcd_pid(), signal.SIGKILL)
-        wait_until(lambda: "died of signal 9" in cluster.lines("n1"), "the node notices")
+        wait_until(lambda: "died of signal 9" in cluster.read_log("n1"), "the node notices")
         cluster.wait_ports()
         with cluster.grpc() as etcd:
             assert etcd("KV.Put", key=b"k")["header"]["revision"] == 2
         with urlopen(f"http://127.0.0.1:{metrics}/metrics") as answer:
             assert b"\ndkv_etcd_restarts_total 1.0\n" in answer.read()
         assert cluster.stop() == {"n1": 0}
-        lines = map(json.loads, cluster.lines("n1").splitlines())
+        lines = map(json.loads, cluster.read_log("n1").splitlines())
         said = [(x["level"], x["message"][:21]) for x in lines if x["reason"] == "etcd"]
         start = [("info", "serves etcd's API at "), ("warning", "this cluster takes va")]
         opened = ("warning", "the etcd port is open")
@@ -65,8 +65,8 @@ def test_a_child_that_hangs_outlives_neither_a_kill_nor_a_stop_of_its_node(
         kv.put("k", "v")
     assert own.stop() == {"n1": 0}
     assert not runs(second)
-    assert "is killed" in own.lines("n1")
-    assert "this cluster takes" not in own.lines("n1")
+    assert "is killed" in own.read_log("n1")
+    assert "this cluster takes" not in own.read_log("n1")
 
 
 def test_ctrl_c_ends_the_port_while_the_gateway_still_answers(tmp_path: Path) -> None:
@@ -79,12 +79,12 @@ def test_ctrl_c_ends_the_port_while_the_gateway_still_answers(tmp_path: Path) ->
         with cluster.client() as kv:
             os.kill(child, signal.SIGSTOP)  # so the node waits for it
             os.killpg(cluster.processes["n1"].pid, signal.SIGINT)
-            wait_until(lambda: "stopping" in cluster.lines("n1"), "the node begins to stop")
+            wait_until(lambda: "stopping" in cluster.read_log("n1"), "the node begins to stop")
             kv.put("k", "v")
             os.kill(child, signal.SIGCONT)
         assert cluster.wait("n1") == 0
         assert not runs(child)
-        assert "warning" not in cluster.lines("n1").partition("stopping")[2]
+        assert "warning" not in cluster.read_log("n1").partition("stopping")[2]
 
 
 def test_a_taken_port_ends_the_start(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_a_taken_port_ends_the_start(tmp_path: Path) -> None:
         with socket.create_server(("127.0.0.1", cluster.etcd_ports["n1"])):
             cluster.start()
             assert cluster.wait("n1") == ExitCode.PORT_TAKEN
-        assert "Address already in use. Give --listen-etcd another" in cluster.lines("n1")
+        assert "Address already in use. Give --listen-etcd another" in cluster.read_log("n1")
 
 
 def test_only_a_new_server_key_replaces_the_child(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_only_a_new_server_key_replaces_the_child(tmp_path: Path) -> None:
         cluster.wait_ports()
         with cluster.grpc() as etcd:
             assert etcd("KV.Range", key=b"k")["count"] == 1
-        assert "starts again" not in cluster.lines("n1")
+        assert "starts again" not in cluster.read_log("n1")
 
 
 def test_a_node_that_starts_again_by_exec_leaves_no_child_behind(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_a_node_that_starts_again_by_exec_leaves_no_child_behind(tmp_path: Path)
         cluster.kill("n2")
         shutil.rmtree(cluster.data_dir("n2"))
         cluster.start("n2")
-        wait_until(lambda: "waits to join" in cluster.lines("n2"), "n2 has started again")
+        wait_until(lambda: "waits to join" in cluster.read_log("n2"), "n2 has started again")
         tasks = Path(f"/proc/{cluster.processes['n2'].pid}/task")
         assert not any(path.read_text() for path in tasks.glob("*/children"))
-        assert "starts again in" not in cluster.lines("n2")
+        assert "starts again in" not in cluster.read_log("n2")

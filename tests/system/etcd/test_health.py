@@ -117,7 +117,9 @@ def test_every_probe_reports_a_stalled_part(node: Probed, what: str, part: str, 
                     "the leader knows of the stall",
                 )
             assert "0 of 1 voters" in node.ctl("health", code=8)
-            wait_until(lambda: "stalled: this node has waited" in node.lines("n1"), "it is logged")
+            wait_until(
+                lambda: "stalled: this node has waited" in node.read_log("n1"), "it is logged"
+            )
 
 
 def test_the_port_reports_a_node_that_does_not_respond(node: Probed) -> None:
@@ -136,5 +138,5 @@ def test_a_node_whose_port_does_not_respond_is_live_but_not_ready(node: Probed) 
 @pytest.mark.long
 def test_a_port_that_does_not_respond_is_restarted(node: Probed) -> None:
     os.kill(node.etcd_pid(), signal.SIGSTOP)
-    wait_until(lambda: "has not responded" in node.lines("n1"), "the node kills the port")
+    wait_until(lambda: "has not responded" in node.read_log("n1"), "the node kills the port")
     node.wait_ports()

@@ -195,4 +195,4 @@ def test_junk_and_idle_connections(own: EtcdCluster, count: int) -> None:
     assert min(seen["gRPC replies"], seen["JSON replies"]) > count // 50  # handlers were reached
     assert own.etcd_pid() == child
     assert memory.growth_mib < 100
-    assert not re.findall(".*(?:Traceback|unexpected|a bug).*", own.lines("n1"))
+    assert not re.findall(".*(?:Traceback|unexpected|a bug).*", own.read_log("n1"))

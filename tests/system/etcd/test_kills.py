@@ -56,7 +56,7 @@ def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -
         wait(watchers, cluster.wait_timeout_s)
         given_up.set()
         watched = [watcher.result() for watcher in watchers]
-        bugs = [name for name in cluster.names if "which is a bug" in cluster.lines(name)]
+        bugs = [name for name in cluster.names if "which is a bug" in cluster.read_log(name)]
 
     report = check(history)
     kinds = Counter(hold.kind for hold in holds)

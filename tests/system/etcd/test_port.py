@@ -231,4 +231,4 @@ def test_when_the_node_stops_every_call_is_told(own: EtcdCluster) -> None:
             next(events)
         with pytest.raises(EtcdError, match="etcdserver: request timed out"):
             next(waiting)
-    assert "warning etcd" not in own.lines("n1").partition("serves etcd")[2]
+    assert "warning etcd" not in own.read_log("n1").partition("serves etcd")[2]

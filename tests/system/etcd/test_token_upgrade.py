@@ -6,17 +6,22 @@ import pytest
 
 from dkv.etcd.errors import UNAVAILABLE
 from tests.support.etcd.secured import SecuredEtcdCluster
-from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.support.processes.releases import (
+    COMMIT_0_4_0,
+    MixedVersionCluster,
+    extract_commit,
+    has_commit,
+)
 from tests.support.waiting import wait_until
 from tests.system.etcd.test_users import BAD_TOKEN, json_put, refusal, watching
 
 OK = 0, ""
 
 
-class Upgrading(SecuredEtcdCluster, Mixed):
+class Upgrading(SecuredEtcdCluster, MixedVersionCluster):
     def upgrade(self, name: str) -> None:
         self.kill(name)
-        self.old -= {name}
+        self.old_nodes -= {name}
         self.serve(name)
         self.wait_ports()
 
@@ -31,8 +36,8 @@ class Upgrading(SecuredEtcdCluster, Mixed):
 @pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git does not have 0.4.0")
 def test_old_tokens_work_until_the_level_rises_and_old_passwords_after_it(tmp_path: Path) -> None:
     cluster = Upgrading(tmp_path / "cluster", 3)
-    cluster.earlier = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0")
-    cluster.old = frozenset(("n3",))
+    cluster.old_source = extract_commit(COMMIT_0_4_0, tmp_path / "0.4.0")
+    cluster.old_nodes = frozenset(("n3",))
     with cluster:
         cluster.serve()
         cluster.ctl("access user web --role writer --password", "sesame\n")

@@ -28,9 +28,9 @@ from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import GrpcClient, JsonClient, Stream
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.secured import SecuredEtcdCluster
-from tests.support.processes.attackers import pair_of
+from tests.support.processes.attackers import read_key_pair
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.support.x509_authority import OtherAuthority
+from tests.support.x509_authority import ExternalAuthority
 
 DENIED = 7, "etcdserver: permission denied"
 NO_USER = 3, "etcdserver: user name is empty"
@@ -47,7 +47,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdClu
     with cluster:
         cluster.serve()
         yield cluster
-        assert not any(word in cluster.lines("n1") for word in ("argon2", "sesame", "Traceback"))
+        assert not any(word in cluster.read_log("n1") for word in ("argon2", "sesame", "Traceback"))
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_every_way_in_writes_as_the_user_at_every_port(
     secured: SecuredEtcdCluster, name: str
 ) -> None:
     pair = secured.certify(name)
-    other = secured.other.pair(name)
+    other = secured.other.issue(name)
     token = secured.log_in(name)
     ways = [
         *(secured.tls_grpc(each, "n2") for each in (pair, other)),
@@ -123,11 +123,11 @@ def test_a_failed_login_does_not_tell_why(secured: SecuredEtcdCluster, name: str
     with secured.tls_grpc() as etcd:
         for who, password in ((name, "x"), (name, ""), ("nobody", "sesame"), (f"{name}-b", "")):
             assert refusal(etcd, "Auth.Authenticate", name=who, password=password) == BAD_LOGIN
-    wait_until(lambda: f"refused a login of {name}" in secured.lines("n1"), "the log's line")
+    wait_until(lambda: f"refused a login of {name}" in secured.read_log("n1"), "the log's line")
 
 
 def test_the_files_of_a_node_do_not_make_a_token(secured: SecuredEtcdCluster, name: str) -> None:
-    server_key = z85.encode(pair_of(secured, "server").secret)
+    server_key = z85.encode(read_key_pair(secured, "server").secret)
     forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
     with secured.client() as kv:
         user = access_from_dict(kv.execute("access")).users[name]
@@ -139,14 +139,14 @@ def test_a_certificate_is_not_enough(secured: SecuredEtcdCluster, name: str) -> 
     secured.ctl("access user n2 --role admin")
     for pair in (
         secured.certify("stranger"),
-        secured.other.pair("n2"),
-        secured.other.pair("etcd port"),
+        secured.other.issue("n2"),
+        secured.other.issue("etcd port"),
     ):
         with secured.tls_grpc(pair) as etcd, secured.tls_json(pair) as gateway:
             assert refusal(etcd) == json_put(gateway) == DENIED
     with secured.tls_grpc(secured.certify(name), token="stale") as etcd:
         assert refusal(etcd) == BAD_TOKEN
-    unknown = OtherAuthority(secured.directory, "unknown").pair(name)
+    unknown = ExternalAuthority(secured.directory, "unknown").issue(name)
     for pair in (secured.pair("n2"), unknown):
         with (
             secured.tls_json(pair) as gateway,
@@ -242,7 +242,7 @@ def test_a_watch_ends_with_its_grant_and_its_stream_goes_on(
 
 
 def test_a_certificate_ends_on_an_open_connection(secured: SecuredEtcdCluster, name: str) -> None:
-    pair = secured.other.pair(name, valid_s=4)
+    pair = secured.other.issue(name, valid_s=4)
     with secured.tls_grpc(pair) as etcd, watching(etcd, name.encode()) as watch:
         assert refusal(watch) == refusal(etcd) == DENIED
 

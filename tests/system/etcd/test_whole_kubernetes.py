@@ -33,7 +33,7 @@ class Store(EtcdCluster):
         return [*self._enter, *super().launcher(name)]
 
     def ctl(self, *words: str) -> str:
-        endpoints = [f"--endpoint={self.hosts[n]}:{self.clients[n]}" for n in self.processes]
+        endpoints = [f"--endpoint={self.hosts[n]}:{self.client_ports[n]}" for n in self.processes]
         with privileges():
             return run(*self._enter, _DKVCTL, f"--certs={self.certs}", *endpoints, *words)
 

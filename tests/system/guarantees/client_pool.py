@@ -87,7 +87,7 @@ class Crowd:
             for name, process in self._processes.items():
                 assert not process.poll(), f"{name}: {self._errors.read_text()}"
             for name, process in self._cluster.processes.items():
-                assert process.poll() is None, self._cluster.lines(name)
+                assert process.poll() is None, self._cluster.read_log(name)
             assert time.monotonic() < give_up, f"not within {WAIT_TIMEOUT_S:.0f} s: {what}"
             time.sleep(0.02)
         assert not self._errors.read_text(), self._errors.read_text()

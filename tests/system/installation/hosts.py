@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.support.processes.network import do
+from tests.support.processes.network import run_privileged
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs" / "operations" / "install.md"
@@ -60,7 +60,7 @@ def blocks(text: str) -> list[tuple[str, str]]:
 class Hosts:
     def __init__(self, run: Path) -> None:
         self.run = run
-        do("mount", "-t", "tmpfs", "none", str(run))
+        run_privileged("mount", "-t", "tmpfs", "none", str(run))
         site = next(p for p in sys.path if p.endswith("site-packages"))
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
         self.message = {"run": str(run), "root": str(ROOT), "python": f"/opt/python/bin/{version}"}
@@ -82,12 +82,12 @@ class Hosts:
         for name in HOSTS:
             for at in ("opt/python", "opt/source", f"{there[1:]}", "var/lib", "root"):
                 (run / "hosts" / name / at).mkdir(parents=True)
-            do("cp", "-a", "/etc", str(run / "hosts" / name))
+            run_privileged("cp", "-a", "/etc", str(run / "hosts" / name))
         (run / "python").mkdir()
-        do("mount", "--bind", sys.base_prefix, str(run / "python"))
+        run_privileged("mount", "--bind", sys.base_prefix, str(run / "python"))
         mounts = f"mount --bind {run}/site {there};"
         (run / "site").mkdir()
-        do("mount", "--bind", site, str(run / "site"))
+        run_privileged("mount", "--bind", site, str(run / "site"))
         self._write("bin/enter", _ENTER.replace("    cd /root;", f"    {mounts} cd /root;"))
         for module, name in (("node.main", "dkv"), ("ctl.main", "dkvctl")):
             self._write(
@@ -100,23 +100,25 @@ class Hosts:
             for name, text in commands.items():
                 self._write(f"{directory}/{name}", f"#!/bin/sh\nset -e\n{text}\n")
         (run / "home" / "docs").mkdir(parents=True)
-        do("cp", "-r", str(ROOT / "docs" / "systemd"), str(run / "home" / "docs"))
+        run_privileged("cp", "-r", str(ROOT / "docs" / "systemd"), str(run / "home" / "docs"))
 
     @staticmethod
     def _network() -> None:
         Path("/run/netns").mkdir(parents=True, exist_ok=True)
-        do("mount", "-t", "tmpfs", "none", "/run/netns")
-        do("ip", "link", "set", "lo", "up")
-        do("ip", "link", "add", "bridge0", "type", "bridge")
-        do("ip", "address", "add", "10.0.0.100/24", "dev", "bridge0")
-        do("ip", "link", "set", "bridge0", "up")
+        run_privileged("mount", "-t", "tmpfs", "none", "/run/netns")
+        run_privileged("ip", "link", "set", "lo", "up")
+        run_privileged("ip", "link", "add", "bridge0", "type", "bridge")
+        run_privileged("ip", "address", "add", "10.0.0.100/24", "dev", "bridge0")
+        run_privileged("ip", "link", "set", "bridge0", "up")
         for i, n in enumerate(HOSTS, 1):
-            do("ip", "netns", "add", n)
-            do("ip", "link", "add", f"to-{n}", "type", "veth", "peer", "name", "eth0", "netns", n)
-            do("ip", "link", "set", f"to-{n}", "master", "bridge0", "up")
-            do("ip", "-n", n, "address", "add", f"10.0.0.{i}/24", "dev", "eth0")
-            do("ip", "-n", n, "link", "set", "eth0", "up")
-            do("ip", "-n", n, "link", "set", "lo", "up")
+            run_privileged("ip", "netns", "add", n)
+            run_privileged(
+                "ip", "link", "add", f"to-{n}", "type", "veth", "peer", "name", "eth0", "netns", n
+            )
+            run_privileged("ip", "link", "set", f"to-{n}", "master", "bridge0", "up")
+            run_privileged("ip", "-n", n, "address", "add", f"10.0.0.{i}/24", "dev", "eth0")
+            run_privileged("ip", "-n", n, "link", "set", "eth0", "up")
+            run_privileged("ip", "-n", n, "link", "set", "lo", "up")
 
     def type(self, where: str, commands: str) -> None:
         """Run commands on `where`: `home` or a host. The first one that fails raises an error."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.namespaces import run_in_enclosure, why_not
+from tests.support.processes.namespaces import run_in_sandbox, sandbox_skip_reason
 from tests.system.installation.hosts import ROOT
 from tests.system.installation.systemd_unit import read_unit
 
@@ -17,11 +17,11 @@ UNIT = ROOT / "docs" / "systemd" / "dkv@.service"
 
 @pytest.mark.long  # it takes a minute
 def test_the_installation_guide_works_literally_on_four_hosts(tmp_path: Path) -> None:
-    if why_not():
-        pytest.skip(why_not())
+    if sandbox_skip_reason():
+        pytest.skip(sandbox_skip_reason())
     if shutil.which("useradd") is None:
         pytest.skip("hosts need useradd (package passwd)")
-    done = run_in_enclosure(
+    done = run_in_sandbox(
         "tests.system.installation.hosts",
         str(tmp_path),
         capture_output=True,

@@ -29,7 +29,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedNode]:
 
 @pytest.fixture
 def victim(node: SharedNode) -> Iterator[Victim]:
-    with node.client(who=VICTIM, timeout=RENEWAL_TIMEOUT_S) as kv:
+    with node.client(principal=VICTIM, timeout=RENEWAL_TIMEOUT_S) as kv:
         user = Victim(kv)
         with user.lock:
             yield user

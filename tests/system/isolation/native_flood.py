@@ -23,7 +23,12 @@ from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Argument, OperationKind, RawOp, Scope
 from dkv.protocol.txn import TxnBody, pack_txn
 from dkv.security.issuing.writing import generate_curve_pair
-from tests.support.processes.attackers import Caller, curve, pair_of, text_of
+from tests.support.processes.attackers import (
+    ProtocolClient,
+    curve_options,
+    read_certificate_file,
+    read_key_pair,
+)
 from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
 
@@ -43,7 +48,7 @@ class Attacker(NamedTuple):
 
 def store_data(node: SharedNode) -> None:
     """Give the attacker a lease and enough data to make its operations expensive."""
-    with node.client(who=ATTACKER) as kv:
+    with node.client(principal=ATTACKER) as kv:
         kv.put(ATTACKER_PREFIX + b"data/", bytes(256 * KIB))
         for batch in range(10):
             keys = [b"%bdata/%d/%d" % (ATTACKER_PREFIX, batch, n) for n in range(_TXN_OPERATIONS)]
@@ -89,12 +94,15 @@ def _connect(
     context: zmq.Context[Any], node: SharedNode, attacker: Attacker
 ) -> list[zmq.Socket[bytes]]:
     """Open the connections, and wait until the node has answered on each."""
-    pair = pair_of(node, ATTACKER) if attacker.authenticated else generate_curve_pair()
-    options = [*curve(pair, pair_of(node, "server").public), (zmq.SNDHWM, 4 * attacker.burst)]
+    pair = read_key_pair(node, ATTACKER) if attacker.authenticated else generate_curve_pair()
+    options = [
+        *curve_options(pair, read_key_pair(node, "server").public),
+        (zmq.SNDHWM, 4 * attacker.burst),
+    ]
     if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
         options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]
     # The certificate is refused unless the connection has its key.
-    present = pack_message(1, (("present", text_of(node, ATTACKER)),))
+    present = pack_message(1, (("present", read_certificate_file(node, ATTACKER)),))
     sockets = [context.socket(zmq.DEALER) for _ in range(attacker.connections)]
     for socket in sockets:
         for option, value in options:
@@ -109,11 +117,11 @@ def _connect(
 def open_all_sessions(node: SharedNode) -> list[int]:
     """Open as many sessions as the attacker may have, and return their ids."""
     sessions = []
-    with Caller(node, "n1", ATTACKER) as caller:
+    with ProtocolClient(node, "n1", ATTACKER) as caller:
         for _ in range(ClusterLimits().sessions_per_name_max):
             caller.send(operation("open_session"), ttl_ms=60_000)
         for _ in range(ClusterLimits().sessions_per_name_max):
-            reply = caller.hear()
+            reply = caller.receive()
             if not reply.errors:
                 session, _ttl_ms = reply.results[0]
                 sessions.append(session)

@@ -80,7 +80,7 @@ def _admin(node: SharedNode) -> None:
 @pytest.fixture(autouse=True)
 def _attackers_data(node: SharedNode) -> None:
     """Restore what an earlier flood has deleted."""
-    with node.client(who=ATTACKER) as kv:
+    with node.client(principal=ATTACKER) as kv:
         with suppress(Rejected):  # it exists
             kv.execute("grant", lease=ATTACKER_LEASE, ttl_ms=10**8)
         if kv.count(LARGE_PREFIX + b"value") < _LARGE_KEYS:
@@ -111,7 +111,7 @@ def assert_harmless(
             assert_admin_connects(node)
     assert node.etcd_pid() == port
     for word in ("Traceback", "unexpected", "a bug"):
-        assert word not in node.lines("n1")
+        assert word not in node.read_log("n1")
 
 
 def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:

@@ -70,7 +70,7 @@ def test_a_user_that_fills_all_its_sessions_keeps_nobody_from_locking(
 ) -> None:
     def lock_in_a_new_session() -> None:
         with (
-            node.client(who=VICTIM) as kv,
+            node.client(principal=VICTIM) as kv,
             kv.lock(VICTIM_PREFIX + b"new", ttl=LOCK_TTL_S) as token,
         ):
             assert token

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 
 
 def test_a_cluster_that_grew_from_one_node_can_move(tmp_path: Path) -> None:
@@ -15,12 +15,12 @@ def test_a_cluster_that_grew_from_one_node_can_move(tmp_path: Path) -> None:
         cluster.start(initial_cluster_state="existing")
         cluster.wait_serving()
         operator = Operator(cluster)
-        operator.grow()
-        operator.grow()
+        operator.add_next()
+        operator.add_next()
         with cluster.client() as kv:
             kv.put(b"before", b"1")
         assert set(cluster.stop().values()) == {0}
-        cluster.renumber()
+        cluster.reassign_ports()
         cluster.joined.clear()
         cluster.start()
         cluster.wait_serving()

@@ -16,9 +16,14 @@ from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
 from dkv.protocol.ops import named_arguments
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.support.processes.membership import Operator
+from tests.support.processes.releases import (
+    COMMIT_0_4_0,
+    MixedVersionCluster,
+    extract_commit,
+    has_commit,
+)
 from tests.support.waiting import wait_until
 
 OPTIONS = ("--log-keep-entries=32", "--state-hash-entries=16")
@@ -53,7 +58,9 @@ class Load:
 class Story:
     """What an operator does while the load runs."""
 
-    def __init__(self, cluster: Mixed, kv: Client, load: Load, has_failed: Event) -> None:
+    def __init__(
+        self, cluster: MixedVersionCluster, kv: Client, load: Load, has_failed: Event
+    ) -> None:
         self.cluster = cluster
         self.kv = kv
         self.load = load
@@ -73,7 +80,7 @@ class Story:
             cluster.kill(name)
         else:
             assert cluster.stop(name) == {name: 0}
-        cluster.old = cluster.old | {name} if old else cluster.old - {name}
+        cluster.old_nodes = cluster.old_nodes | {name} if old else cluster.old_nodes - {name}
         cluster.start(name)
         cluster.wait_serving(name)
         assert self.status(name)["consensus"]["version"] == (
@@ -99,7 +106,7 @@ class Story:
         lacks = self.kv.state_hash()["index"] + 1
         while any(self.status(other)["log"]["base"] <= lacks for other in cluster.processes):
             self.work()
-        cluster.old = cluster.old | {name} if old else cluster.old - {name}
+        cluster.old_nodes = cluster.old_nodes | {name} if old else cluster.old_nodes - {name}
         cluster.start(name)
         cluster.wait_serving(name)
         assert self.status(name)["consensus"]["counters"]["snapshots_installed"]
@@ -152,13 +159,13 @@ def there_and_back(story: Story) -> None:
     with pytest.raises(Invalid, match="--feature-level-max"):
         kv.execute("access_unrevoke", **named_arguments(("access_unrevoke", "web", 1, "admin")))
     story.send_snapshot("n2", old=False)
-    assert operator.grow() == "n4"  # all its files are made by this version
+    assert operator.add_next() == "n4"  # all its files are made by this version
     operator.remove("n1")
     story.install("n3", old=False, killed=True)
     story.use_leases_and_locks("later")
     assert kv.execute("member_list")["level"] == FEATURE_LEVEL_3
     wait_until(
-        lambda: "holds the cluster at feature level 3" in cluster.lines("n4"), "it is logged"
+        lambda: "holds the cluster at feature level 3" in cluster.read_log("n4"), "it is logged"
     )
 
     story.install("n2", old=True, killed=True)
@@ -174,10 +181,10 @@ def there_and_back(story: Story) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason=f"git lacks dkv 0.4.0, {COMMIT_0_4_0}")
 def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) -> None:
-    with Mixed(tmp_path / "nodes", options=OPTIONS) as cluster:
-        cluster.earlier = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0")
+    with MixedVersionCluster(tmp_path / "nodes", options=OPTIONS) as cluster:
+        cluster.old_source = extract_commit(COMMIT_0_4_0, tmp_path / "0.4.0")
         cluster.wait_timeout_s = 60
-        cluster.old = frozenset(cluster.names)
+        cluster.old_nodes = frozenset(cluster.names)
         cluster.variables = ("DKV_FEATURE_LEVEL_MAX=3",)
         cluster.start()
         cluster.wait_serving()
@@ -202,7 +209,7 @@ def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) ->
 
             # the second attempt is for good
             cluster.variables = ()
-            cluster.old = frozenset()
+            cluster.old_nodes = frozenset()
             for name in list(cluster.processes):
                 assert cluster.stop(name) == {name: 0}
                 cluster.start(name)
@@ -217,7 +224,7 @@ def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) ->
 def test_status_names_a_hold_and_whether_it_came_too_late(single: Cluster) -> None:
     single.start(feature_level_max=str(FEATURE_LEVEL_3 - 1))
     assert single.wait("n1") == ExitCode.MISCONFIGURED
-    assert "--feature-level-max must be at least 3" in single.lines("n1")
+    assert "--feature-level-max must be at least 3" in single.read_log("n1")
     command = [
         sys.executable,
         "-m",

@@ -28,24 +28,24 @@ def test_the_first_node_of_a_grown_cluster_rejoins_after_losing_its_disk(tmp_pat
         cluster.start("n1", **alone, initial_cluster_state="existing")
         cluster.wait_serving("n1")
         for name in ("n2", "n3"):
-            cluster.newcomer(name)
+            cluster.prepare_join(name)
             cluster.start(name)
         assert admin.type("member", "set", "n1", "n2", "n3")[0] == Exit.DONE
         cluster.wait_serving()
         assert ADVICE not in admin.type("health")[2]
-        assert "denied" not in cluster.lines("n1")
+        assert "denied" not in cluster.read_log("n1")
 
         cluster.stop("n1")
         cluster.start("n1", **alone)
         wait_until(lambda: ADVICE in admin.type("member", "list")[2], "the member list warns")
         wait_until(lambda: ADVICE in admin.type("health")[2], "the health check warns")
-        wait_until(lambda: ADVICE in cluster.lines("n1"), "the log warns")
+        wait_until(lambda: ADVICE in cluster.read_log("n1"), "the log warns")
 
         cluster.kill("n1")
         shutil.rmtree(cluster.data_dir("n1"))
         cluster.start("n1", **alone, initial_cluster_state="existing")
         assert cluster.wait("n1") == ExitCode.MISCONFIGURED
-        assert "dkvctl member replace n1" in cluster.lines("n1")
+        assert "dkvctl member replace n1" in cluster.read_log("n1")
 
         cluster.wait_serving("n2", "n3")
         cluster.start("n1", initial_cluster_state="existing")  # --initial-cluster names all three

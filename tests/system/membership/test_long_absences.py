@@ -1,7 +1,7 @@
 """A node that was away returns to a cluster that has changed meanwhile."""
 
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 
 
 def test_a_returning_node_follows_a_leader_that_joined_meanwhile(cluster: Cluster) -> None:
@@ -15,7 +15,7 @@ def test_a_returning_node_follows_a_leader_that_joined_meanwhile(cluster: Cluste
     }
     away = next(n for n in cluster.names if n != operator.leader())
     cluster.stop(away)
-    new = operator.grow()
+    new = operator.add_next()
     (cluster.directory / "certs" / f"{new}.cert").unlink()
     operator.transfer(new)
     with cluster.client(new) as kv:

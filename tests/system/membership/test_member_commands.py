@@ -59,7 +59,7 @@ class AdminShell:
             give_up = time.monotonic() + _PATIENCE_S
             while name not in self.roles():
                 assert time.monotonic() < give_up
-            self._cluster.newcomer(name)
+            self._cluster.prepare_join(name)
             self._cluster.start(name)
             _out, said = typed.communicate(timeout=_PATIENCE_S)
             return typed.returncode, said
@@ -104,18 +104,18 @@ def test_a_node_that_is_killed_while_joining_goes_on_with_the_same_command(
     """
     admin = AdminShell(cluster)
     assert admin.type("member", "add", "n4", "--wait", "0")[0] == Exit.DONE
-    cluster.newcomer("n4")
+    cluster.prepare_join("n4")
     directory = cluster.data_dir("n4")
     for reached in (
         lambda: (directory / "log.db").exists(),
-        lambda: "is a member now" in cluster.lines("n4"),
-        lambda: "serves clients" in cluster.lines("n4"),
+        lambda: "is a member now" in cluster.read_log("n4"),
+        lambda: "serves clients" in cluster.read_log("n4"),
     ):
         cluster.start("n4")
         give_up = time.monotonic() + _PATIENCE_S
         while not reached():
-            assert cluster.processes["n4"].poll() is None, cluster.lines("n4")
-            assert time.monotonic() < give_up, cluster.lines("n4")
+            assert cluster.processes["n4"].poll() is None, cluster.read_log("n4")
+            assert time.monotonic() < give_up, cluster.read_log("n4")
             time.sleep(0.001)
         cluster.kill("n4")
     (directory / "local_settings.db").unlink()
@@ -274,7 +274,7 @@ def test_the_members_are_set_as_the_hooks_of_the_chart_do_it(tmp_path: Path) -> 
             cluster.start()
         assert early.result().exit_code == Exit.DONE, early.result().output
         for name in ("n4", "n5"):
-            cluster.newcomer(name)
+            cluster.prepare_join(name)
             cluster.start(name)
         admin = AdminShell(cluster)
         code, _out, said = admin.type("member", "set", *five)

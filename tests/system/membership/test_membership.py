@@ -10,8 +10,8 @@ import pytest
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
 from dkv.release import CURRENT_RELEASE
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 from tests.support.waiting import wait_until
 from tests.system.node.test_faults import Counter
 
@@ -45,26 +45,26 @@ def test_three_members_become_five_and_three_again_and_the_leader_is_removed(
     operator = Operator(cluster)
 
     def work() -> None:
-        operator.grow()
-        operator.grow()
+        operator.add_next()
+        operator.add_next()
         operator.remove(operator.leader())
-        operator.remove("n1" if "n1" in operator.survey() else "n2")
+        operator.remove("n1" if "n1" in operator.members() else "n2")
 
     asyncio.run(count_while(cluster, work))
-    left = operator.survey()
+    left = operator.members()
     assert len(left) == 3
     assert {m["alive"] for m in left.values()} == {True}
 
 
 def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster) -> None:
     operator = Operator(cluster)
-    operator.invite("n4", learner=True)
+    operator.add("n4", learner=True)
     cluster.wait_serving("n4")
     cluster.stop("n4")
     operator.remove("n4")
     cluster.start("n4", join="")  # it knows nobody whom it could ask for an invitation
     assert cluster.wait("n4") == ExitCode.REMOVED
-    assert "n4 was removed from its cluster" in cluster.lines("n4")
+    assert "n4 was removed from its cluster" in cluster.read_log("n4")
 
 
 @pytest.mark.smoke
@@ -83,9 +83,9 @@ def test_a_lost_disk_is_replaced_under_its_name(cluster: Cluster) -> None:
 
 
 def test_an_uninvited_node_is_told_the_next_command_and_can_join_later(cluster: Cluster) -> None:
-    cluster.newcomer("n4")
+    cluster.prepare_join("n4")
     cluster.start("n4")
-    wait_until(lambda: "dkvctl member add n4" in cluster.lines("n4"), "n4 says what to type")
+    wait_until(lambda: "dkvctl member add n4" in cluster.read_log("n4"), "n4 says what to type")
     with cluster.client() as kv:
         assert len(kv.execute("member_list")["members"]) == 3  # its certificate is no invitation
         kv.execute("member_add", name="n4")
@@ -96,7 +96,7 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
     with cluster.client() as kv:
         kv.put(b"before", b"1")
     assert set(cluster.stop().values()) == {0}
-    cluster.renumber()
+    cluster.reassign_ports()
     cluster.start()
     cluster.wait_serving()
     with cluster.client() as kv:
@@ -105,9 +105,9 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
         assert kv.put(b"after", b"2").revision > item.key_revision
 
     def where() -> set[str]:
-        return {str(m["peer_address"]) for m in Operator(cluster).survey().values()}
+        return {str(m["peer_address"]) for m in Operator(cluster).members().values()}
 
-    expected = {f"127.0.0.1:{port}" for port in cluster.peers.values()}
+    expected = {f"127.0.0.1:{port}" for port in cluster.peer_ports.values()}
     wait_until(lambda: where() == expected, "the log has the new addresses")
 
 
@@ -155,13 +155,13 @@ def test_a_new_member_that_dies_before_it_knows_the_others_finds_them_again(
     """
     with cluster.client() as kv:
         kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
-    cluster.newcomer("n4")
+    cluster.prepare_join("n4")
     itself = {
-        "initial_cluster": f"n4={cluster.hosts['n4']}:{cluster.peers['n4']}",
-        "advertise_nodes": f"n4={cluster.hosts['n4']}:{cluster.clients['n4']}",
+        "initial_cluster": f"n4={cluster.hosts['n4']}:{cluster.peer_ports['n4']}",
+        "advertise_nodes": f"n4={cluster.hosts['n4']}:{cluster.client_ports['n4']}",
     }
     cluster.start("n4", **itself)
-    while "is a member now" not in cluster.lines("n4"):
+    while "is a member now" not in cluster.read_log("n4"):
         assert cluster.processes["n4"].poll() is None
     cluster.kill("n4")
     cluster.start("n4", **itself)
@@ -179,17 +179,17 @@ def test_a_new_member_with_only_its_own_certificate_remembers_the_members_keys(
     """
     with cluster.client() as kv:
         kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
-    cluster.newcomer("n4")
+    cluster.prepare_join("n4")
     for file in ("n4.cert", "n4.key"):
         shutil.copy(cluster.directory / "certs" / file, tmp_path)
     own = {"peer_cert_file": f"{tmp_path}/n4.cert", "peer_key_file": f"{tmp_path}/n4.key"}
     members = list(cluster.processes)
     cluster.start("n4", **own)
-    while "is a member now" not in cluster.lines("n4"):
+    while "is a member now" not in cluster.read_log("n4"):
         assert cluster.processes["n4"].poll() is None
     for name in members:  # before its port is open
         cluster.pause(name)
-    wait_until(lambda: "listening" in cluster.lines("n4"), "n4 has noted that it has joined")
+    wait_until(lambda: "listening" in cluster.read_log("n4"), "n4 has noted that it has joined")
     cluster.kill("n4")
     for name in members:
         cluster.resume(name)

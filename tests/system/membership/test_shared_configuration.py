@@ -20,8 +20,8 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage import archive
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.dkvctl import Ctl
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.membership import Operator
 from tests.support.processes.ports import free_ports
 from tests.support.processes.restore import restore_all
 from tests.support.waiting import wait_until
@@ -37,8 +37,8 @@ class Alike(Cluster):
         self.names = [*INITIAL_MEMBERS, "4", "5"]
         peer, client, self.http = free_ports(3)
         self.hosts = {name: f"127.0.0.{name}" for name in self.names}
-        self.peers = dict.fromkeys(self.names, peer)
-        self.clients = dict.fromkeys(self.names, client)
+        self.peer_ports = dict.fromkeys(self.names, peer)
+        self.client_ports = dict.fromkeys(self.names, client)
         for name in self.names:
             issue(self.authority, directory / "certs", name, "node")
 
@@ -49,8 +49,8 @@ class Alike(Cluster):
             f"--certs={self.directory / 'certs'}",
             f"--name={name}",
             f"--data-dir={self.data_dir(name)}",
-            f"--listen-peer-address={self.hosts[name]}:{self.peers[name]}",
-            f"--listen-client-address={self.hosts[name]}:{self.clients[name]}",
+            f"--listen-peer-address={self.hosts[name]}:{self.peer_ports[name]}",
+            f"--listen-client-address={self.hosts[name]}:{self.client_ports[name]}",
             f"--metrics-address={self.hosts[name]}:{self.http}",
         ]
 
@@ -69,7 +69,7 @@ class Alike(Cluster):
         wait_until(lambda: why in self.probe(name, "/readyz")[1], f"{name} says {why!r}")
 
     def change(self, op: str, name: str) -> None:
-        Operator(self).ask(op, name=name)
+        Operator(self).execute(op, name=name)
 
     def wait_voting(self, *names: str) -> None:
         """Wait until these nodes vote, and have the key that the founders wrote."""
@@ -161,12 +161,14 @@ def test_a_node_that_starts_again_keeps_the_options_that_it_read_from_a_pipe(ali
     """Without --initial-cluster, it would know nobody."""
     alike.wipe("3")
     line = [*alike.launcher("3"), *alike.flags("3")[1:], "--env-file=/dev/stdin"]
-    with alike.lines_file("3").open("wb") as lines:
+    with alike.log_path("3").open("wb") as lines:
         node = alike.processes["3"] = subprocess.Popen(line, stdin=subprocess.PIPE, stderr=lines)
     assert node.stdin is not None
     with node.stdin:
         node.stdin.write(b"DKV_INITIAL_CLUSTER=1,2,3\n")
-    wait_until(lambda: "waits to join" in alike.lines("3") or node.poll() is not None, "3 decides")
+    wait_until(
+        lambda: "waits to join" in alike.read_log("3") or node.poll() is not None, "3 decides"
+    )
     assert node.poll() is None
 
 
@@ -241,8 +243,10 @@ def test_a_node_that_must_join_and_knows_nobody_ends_and_makes_no_disk(
         if is_disowned:
             archive.mark_evicted(alone.data_dir("1"), 7)
         alone.start("1")
-        wait_until(lambda: "listening" in (s := alone.lines("1")) or "dkv: " in s, "it has decided")
-        assert "--initial-cluster" in alone.lines("1")
+        wait_until(
+            lambda: "listening" in (s := alone.read_log("1")) or "dkv: " in s, "it has decided"
+        )
+        assert "--initial-cluster" in alone.read_log("1")
         assert alone.wait("1") == ExitCode.MISCONFIGURED
         assert not (alone.data_dir("1") / "watermark").exists()
 
@@ -262,9 +266,9 @@ def test_a_wiped_founder_of_a_restored_cluster_joins_that_one(tmp_path: Path) ->
         shutil.rmtree(new.data_dir("n3"))
         new.stop("n2")  # no quorum
         new.start("n3")
-        wait_until(lambda: "waits to join" in new.lines("n3"), "n3 has found its cluster")
+        wait_until(lambda: "waits to join" in new.read_log("n3"), "n3 has found its cluster")
         new.start("n2")
         new.wait_serving("n1", "n2")
-        Operator(new).ask("member_replace", name="n3")
+        Operator(new).execute("member_replace", name="n3")
         with new.client("n3") as kv:
             assert kv.get("k") is not None

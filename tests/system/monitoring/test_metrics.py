@@ -67,7 +67,7 @@ class Told(Watched):
 
     def loaded(self) -> set[str]:
         """The packages that its process has imported so far."""
-        lines = re.findall(r"^import time:.*\| +(\w+)", self.lines("n1"), re.MULTILINE)
+        lines = re.findall(r"^import time:.*\| +(\w+)", self.read_log("n1"), re.MULTILINE)
         return set(lines)
 
 
@@ -155,10 +155,10 @@ def test_a_port_in_use_ends_the_start_with_its_code(tmp_path: Path) -> None:
         taken.listen()
         cluster.start()
         assert cluster.wait("n1") == ExitCode.PORT_TAKEN
-        assert "for metrics: Address already in use" in cluster.lines("n1")
+        assert "for metrics: Address already in use" in cluster.read_log("n1")
         cluster.start(log_format="json")
         assert cluster.wait("n1") == ExitCode.PORT_TAKEN
-        last = json.loads(cluster.lines("n1").splitlines()[-1])
+        last = json.loads(cluster.read_log("n1").splitlines()[-1])
         assert (last["reason"], last["level"]) == ("ended", "error")
         assert "for metrics: Address already in use" in last["message"]
 
@@ -168,4 +168,4 @@ def test_a_bad_metrics_address_is_refused_with_a_sentence(tmp_path: Path, addres
     with Cluster(tmp_path / "cluster", 1) as cluster:
         cluster.start(metrics_address=address)
         assert cluster.wait("n1") == ExitCode.MISCONFIGURED
-        assert f"--metrics-address '{address}'" in cluster.lines("n1")
+        assert f"--metrics-address '{address}'" in cluster.read_log("n1")

@@ -83,7 +83,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
 
 def _ask_all_sorts(cluster: Watched) -> None:
     """Cause writes, reads, a failed condition and a refusal."""
-    with cluster.client() as kv, cluster.client(who="reader") as reader:
+    with cluster.client() as kv, cluster.client(principal="reader") as reader:
         for name in ("a", "b", "c"):
             kv.put(name, "x")
             kv.get(name)

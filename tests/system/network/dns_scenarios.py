@@ -18,7 +18,7 @@ from pathlib import Path
 from dkv.errors import DkvError
 from tests.support.privileges import drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.network import do
+from tests.support.processes.network import run_privileged
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
@@ -40,7 +40,7 @@ class NameServer(threading.Thread):
         (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n")
         (directory / "hosts").write_text("127.0.0.1 localhost\n")
         for name in ("resolv.conf", "hosts"):
-            do("mount", "--bind", str(directory / name), f"/etc/{name}")
+            run_privileged("mount", "--bind", str(directory / name), f"/etc/{name}")
 
     def run(self) -> None:
         while True:
@@ -116,7 +116,9 @@ def silent(directory: Path, names: NameServer) -> None:
                 time.sleep(0.1)
             assert kv.members()["term"] == term, "a name that is not answered for cost a leader"
         leader = cluster.leader()
-        wait_until(lambda: "n3.test cannot be looked up" in cluster.lines(leader), "a line on it")
+        wait_until(
+            lambda: "n3.test cannot be looked up" in cluster.read_log(leader), "a line on it"
+        )
         with cluster.client(leader) as kv:
             assert "n3.test" in kv.status()["node"]["unreachable"]["n3"]
         endpoint = f"--endpoint=gone.test:3000,{cluster.endpoints('n1')[0]}"
@@ -142,7 +144,7 @@ def moved(directory: Path, names: NameServer) -> None:
             names.hosts[f"{name}.test"] = [cluster.hosts[name]]
             cluster.start(name)
             cluster.wait_serving()
-        assert "n2.test" not in cluster.lines("n1").rpartition(" open: ")[2]
+        assert "n2.test" not in cluster.read_log("n1").rpartition(" open: ")[2]
 
 
 def slow(directory: Path, names: NameServer) -> None:
@@ -169,7 +171,7 @@ def remembered(directory: Path, names: NameServer) -> None:
 
 def families(directory: Path, names: NameServer) -> None:
     """A node is reached by names with IPv4, IPv6 or both, on whichever address it listens."""
-    do("ip", "address", "add", "fd00::1/128", "dev", "lo")
+    run_privileged("ip", "address", "add", "fd00::1/128", "dev", "lo")
     names.hosts |= {"six.test": ["fd00::1"], "both.test": ["127.0.0.1", "fd00::1"]}
     everywhere = ["[fd00::1]", "six.test", "both.test"]
     wanted = {
@@ -182,12 +184,12 @@ def families(directory: Path, names: NameServer) -> None:
     }
     with Cluster(directory / "cluster", 1, secure=False) as cluster:
         (directory / "cluster").mkdir()
-        port = cluster.clients["n1"]
+        port = cluster.client_ports["n1"]
         scraped = free_ports(1)[0]
         for listen, found_at in wanted.items():
             cluster.start(
                 listen_client_address=f"{listen}:{port}",
-                listen_peer_address=f"{listen}:{cluster.peers['n1']}",
+                listen_peer_address=f"{listen}:{cluster.peer_ports['n1']}",
                 metrics_address=f"{listen}:{scraped}",
             )
             for host in found_at:
@@ -218,15 +220,15 @@ def without_ipv6(directory: Path, names: NameServer) -> None:
         Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
     (directory / "no_ipv6.c").write_text("#define _GNU_SOURCE" + _NO_IPV6)
     library = str(directory / "no_ipv6.so")
-    do("cc", "-shared", "-fPIC", "-o", library, str(directory / "no_ipv6.c"), "-ldl")
+    run_privileged("cc", "-shared", "-fPIC", "-o", library, str(directory / "no_ipv6.c"), "-ldl")
     with Cluster(directory / "cluster", 1, secure=False) as cluster:
         (directory / "cluster").mkdir()
-        port = cluster.clients["n1"]
+        port = cluster.client_ports["n1"]
         for preload in ("", library):
             os.environ["LD_PRELOAD"] = preload
             cluster.start(
                 listen_client_address=f":{port}",
-                listen_peer_address=f":{cluster.peers['n1']}",
+                listen_peer_address=f":{cluster.peer_ports['n1']}",
                 metrics_address=f":{free_ports(1)[0]}",
             )
             for host in ("127.0.0.1", "both.test"):
@@ -238,7 +240,7 @@ def without_ipv6(directory: Path, names: NameServer) -> None:
 def main() -> None:
     scene = sys.argv[1]
     directory = Path(sys.argv[2])
-    do("ip", "link", "set", "lo", "up")
+    run_privileged("ip", "link", "set", "lo", "up")
     names = NameServer(directory)
     drop_capabilities()
     names.start()

@@ -135,5 +135,5 @@ def test_local_settings_with_an_unreadable_address_do_not_prevent_a_start(
         local_settings = LocalSettings(path, warn=pytest.fail)
         local_settings.write({"members": {"n1": ["127.0.0.1", 1], "n2": ["$HOST", 2380]}})
         local_settings.close()
-        cluster.start(initial_cluster=f"n1=127.0.0.1:{cluster.peers['n1']}")
+        cluster.start(initial_cluster=f"n1=127.0.0.1:{cluster.peer_ports['n1']}")
         cluster.wait_serving()

@@ -29,16 +29,16 @@ from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
 from dkv.protocol.ops import operation
 from tests.support.processes.attackers import (
-    Caller,
     Dealer,
-    Thief,
-    code_of,
-    envelope_of,
+    PeerImpersonator,
+    ProtocolClient,
+    capture_envelope,
+    forge_envelope,
     greeting,
-    overhear,
-    pair_of,
-    plugs,
+    read_key_pair,
+    reply_code,
     send_all,
+    tcp_connections,
     wait_until_closed,
 )
 from tests.support.processes.cluster import Cluster
@@ -53,7 +53,7 @@ class Site:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.overheard = overhear(cluster, self.target)
+        self.overheard = capture_envelope(cluster, self.target)
         self.goods = 0
 
     @property
@@ -108,7 +108,7 @@ class Site:
             assert commit >= ends[name][1]
         for name, process in self.cluster.processes.items():
             assert process.poll() is None, f"{name} has ended"
-            assert "Traceback" not in self.cluster.lines(name)
+            assert "Traceback" not in self.cluster.read_log(name)
             assert not list((self.cluster.directory / name).glob("crash-*"))
 
     @contextmanager
@@ -118,14 +118,16 @@ class Site:
         yield
         wait_until(lambda: self.counter(node, actor, name) >= before + times, f"{node}: {name}")
 
-    def steal(self, target: str) -> Thief:
+    def steal(self, target: str) -> PeerImpersonator:
         """A thief with the other follower's key, who writes as that follower does."""
         name = self.thief
-        return Thief(self.cluster, name, target, envelope_of(self.cluster, name, self.overheard))
+        return PeerImpersonator(
+            self.cluster, name, target, forge_envelope(self.cluster, name, self.overheard)
+        )
 
     def ports(self) -> list[int]:
         """Both ports of the target: for clients and for peers."""
-        return [self.cluster.clients[self.target], self.cluster.peers[self.target]]
+        return [self.cluster.client_ports[self.target], self.cluster.peer_ports[self.target]]
 
 
 @pytest.fixture(scope="module")
@@ -141,31 +143,31 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 @pytest.mark.parametrize("who", ["admin", ""], ids=["admin", "guest"])
 def test_row_02_a_too_large_frame_ends_the_connection(site: Site, who: str) -> None:
     huge = bytes(client_frame_bytes_max(ClusterLimits()) + 1)
-    with site.unharmed(), Caller(site.cluster, site.target, who) as caller:
-        caller.say(huge)
-        caller.wait_for_the_end()
+    with site.unharmed(), ProtocolClient(site.cluster, site.target, who) as caller:
+        caller.send_frames(huge)
+        caller.wait_for_disconnect()
 
 
 def test_row_02_a_too_large_frame_of_a_member_ends_the_connection(site: Site) -> None:
     with site.unharmed(), site.steal(site.target) as thief:
-        thief.say(bytes(max_peer_frame_bytes(ClusterLimits()) + 1))
-        thief.wait_for_the_end()
+        thief.send_frames(bytes(max_peer_frame_bytes(ClusterLimits()) + 1))
+        thief.wait_for_disconnect()
 
 
 def test_row_03_messages_of_several_frames_are_dropped(site: Site) -> None:
     name = "messages_with_too_many_frames"
     with (
         site.unharmed(),
-        Caller(site.cluster, site.target, "admin") as caller,
+        ProtocolClient(site.cluster, site.target, "admin") as caller,
         site.steal(site.target) as thief,
     ):
         with site.counted(site.target, "gateway", name, 2):
-            caller.say(pack_message(1, (GET,)), b"")
-            caller.say(*[bytes(900)] * 10_000)
+            caller.send_frames(pack_message(1, (GET,)), b"")
+            caller.send_frames(*[bytes(900)] * 10_000)
         with site.counted(site.target, "consensus", name, 2):
-            thief.say(*[bytes(900)] * 200)
-            thief.say(b"one", b"two")
-        assert code_of(caller.ask("get", key=b"good")) == "ok"
+            thief.send_frames(*[bytes(900)] * 200)
+            thief.send_frames(b"one", b"two")
+        assert reply_code(caller.request("get", key=b"good")) == "ok"
 
 
 # What begins with the version and an id has an answer, everything else has none.
@@ -198,21 +200,21 @@ DROPPED = [
 
 
 def test_row_04_junk_in_well_formed_frames_is_answered_or_dropped(site: Site) -> None:
-    with site.unharmed(), Caller(site.cluster, site.target, "admin") as caller:
+    with site.unharmed(), ProtocolClient(site.cluster, site.target, "admin") as caller:
         for number, rest in enumerate(ANSWERED):
-            caller.say(pack((PROTOCOL_VERSION, number, *rest)))
-            reply = caller.hear()
-            assert (reply.id, code_of(reply)) == (number, "bad_request")
+            caller.send_frames(pack((PROTOCOL_VERSION, number, *rest)))
+            reply = caller.receive()
+            assert (reply.id, reply_code(reply)) == (number, "bad_request")
         with site.counted(site.target, "gateway", "client_messages_malformed", len(DROPPED)):
             for frame in DROPPED:
-                caller.say(frame)
-        assert not caller.has_heard()
+                caller.send_frames(frame)
+        assert not caller.has_reply()
     with site.unharmed(), site.steal(site.target) as thief:
         with site.counted(site.target, "consensus", "peer_frame_malformed", 2):
-            thief.say(b"\xc1")
-            thief.say(b"\xdd\xff\xff\xff\xff")
+            thief.send_frames(b"\xc1")
+            thief.send_frames(b"\xdd\xff\xff\xff\xff")
         with site.counted(site.target, "consensus", "peer_frame_malformed"):
-            thief.say(b"\x80")
+            thief.send_frames(b"\x80")
 
 
 # -- a member that lies --------------------------------------------------------------------------
@@ -228,7 +230,7 @@ def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
         site.steal(site.target) as thief,
         site.counted(site.target, "consensus", "peer_is_no_member"),
     ):
-        thief.post(lie, name=leader, disk_id=disk)
+        thief.send(lie, name=leader, disk_id=disk)
 
 
 def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site: Site) -> None:
@@ -247,7 +249,7 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
         site.counted(site.target, "consensus", "peer_frame_malformed", len(lies)),
     ):
         for lie in lies:
-            thief.post(replace(sound, **lie))
+            thief.send(replace(sound, **lie))
 
 
 # -- connections ---------------------------------------------------------------------------------
@@ -260,11 +262,11 @@ def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> N
     liar = context.socket(zmq.ROUTER)
     liar.set(zmq.LINGER, 500)
     liar.set(zmq.CURVE_SERVER, 1)
-    liar.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(site.cluster, "server").secret))
+    liar.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(site.cluster, "server").secret))
     liar.bind(f"tcp://127.0.0.1:{port}")
     answering = threading.Thread(target=_lie, args=(liar,))
     answering.start()
-    site.cluster.clients["liar"] = port
+    site.cluster.client_ports["liar"] = port
     site.cluster.hosts["liar"] = "127.0.0.1"
     try:
         with site.cluster.client("liar") as kv:
@@ -272,7 +274,7 @@ def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> N
             assert item is not None
             assert item.value == b"true"
     finally:
-        del site.cluster.clients["liar"]
+        del site.cluster.client_ports["liar"]
         answering.join()
         context.destroy(500)
 
@@ -318,15 +320,15 @@ def flood(site: Site, per_message: int) -> set[str]:
     def dropped() -> int:
         return site.counter(node, "gateway", "replies_dropped_client_slow")
 
-    with Caller(site.cluster, node, "writer", options=unbounded) as caller:
+    with ProtocolClient(site.cluster, node, "writer", options=unbounded) as caller:
         before = dropped()
         for _ in range(messages):
             caller.send(*puts)
         site.do_good()
 
         def is_settled() -> bool:
-            while caller.has_heard():
-                codes.append(code_of(caller.hear()))
+            while caller.has_reply():
+                codes.append(reply_code(caller.receive()))
             return len(codes) + dropped() - before >= messages
 
         wait_until(is_settled, "an end to each request")
@@ -357,8 +359,8 @@ def test_row_26_a_connection_that_takes_no_replies_is_ended(site: Site) -> None:
     def connections() -> int:
         return int(site.facts(node)["node"]["connections"]["clients"])
 
-    with site.unharmed(), Caller(site.cluster, node, "writer", options=options) as caller:
-        assert code_of(caller.ask("put", key=b"large", value=bytes(8_192))) == "ok"
+    with site.unharmed(), ProtocolClient(site.cluster, node, "writer", options=options) as caller:
+        assert reply_code(caller.request("put", key=b"large", value=bytes(8_192))) == "ok"
         before = connections()
         for _ in range(2_000):
             caller.send(operation("get", key=b"large"))
@@ -376,10 +378,10 @@ def test_a_reply_for_a_closed_connection_is_dropped_and_counted(site: Site) -> N
         before = site.counter(node, "gateway", counter)
 
         def ask_and_leave() -> bool:
-            with Caller(site.cluster, node, "writer") as caller:
+            with ProtocolClient(site.cluster, node, "writer") as caller:
                 caller.send(*puts)
                 caller.send(operation("members"))
-                caller.hear()
+                caller.receive()
             return site.counter(node, "gateway", counter) > before
 
         wait_until(ask_and_leave, "a reply for nobody")
@@ -394,7 +396,7 @@ NO_ZEROMQ = {
 
 @pytest.mark.parametrize("words", NO_ZEROMQ.values(), ids=NO_ZEROMQ)
 def test_row_27_a_connection_with_another_protocol_is_closed(site: Site, words: bytes) -> None:
-    with site.unharmed(), plugs(site.ports()) as opened:
+    with site.unharmed(), tcp_connections(site.ports()) as opened:
         for plug in opened:
             send_all(plug, words)
         site.do_good()
@@ -409,8 +411,8 @@ def test_row_28_a_connection_that_stops_in_the_handshake_or_trickles_is_closed(s
     beginnings = b"", CURVE[:11], CURVE, CURVE + b"\4\xc8\5HELLO"
     with (
         site.unharmed(),
-        plugs(site.ports(), count=3 * len(beginnings)) as silent,
-        plugs(site.ports()) as slow,
+        tcp_connections(site.ports(), count=3 * len(beginnings)) as silent,
+        tcp_connections(site.ports()) as slow,
         ThreadPoolExecutor() as pool,
     ):
         trickles = [pool.submit(wait_until_closed, x, CURVE[:11] + bytes(10_000)) for x in slow]
@@ -423,7 +425,7 @@ def test_row_28_a_connection_that_stops_in_the_handshake_or_trickles_is_closed(s
 
 
 def test_row_29_a_connection_that_announces_a_gigabyte_is_closed(site: Site) -> None:
-    with site.unharmed(), plugs(site.ports()) as opened:
+    with site.unharmed(), tcp_connections(site.ports()) as opened:
         for plug in opened:
             send_all(plug, CURVE + b"\6" + MIB.to_bytes(5) + bytes(3) + b"\5HELLO")
             send_all(plug, bytes(64 * MIB))
@@ -442,7 +444,7 @@ OTHER_GREETINGS = {
 
 @pytest.mark.parametrize("words", OTHER_GREETINGS.values(), ids=OTHER_GREETINGS)
 def test_row_30_an_older_protocol_or_another_mechanism_is_refused(site: Site, words: bytes) -> None:
-    with site.unharmed(), plugs(site.ports()) as opened:
+    with site.unharmed(), tcp_connections(site.ports()) as opened:
         for plug in opened:
             send_all(plug, words)
         assert all(wait_until_closed(plug) <= 256 for plug in opened)
@@ -452,9 +454,9 @@ def test_a_node_under_attack_at_all_ports_still_stops_normally(site: Site) -> No
     """Runs last: half-open connections, guests and floods do not prevent a normal stop."""
     node = site.target
     with (
-        plugs(site.ports(), count=5) as opened,
-        Caller(site.cluster, node) as guest,
-        Dealer(site.cluster.peers[node]),
+        tcp_connections(site.ports(), count=5) as opened,
+        ProtocolClient(site.cluster, node) as guest,
+        Dealer(site.cluster.peer_ports[node]),
     ):
         for plug in opened:
             send_all(plug, CURVE)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.namespaces import run_in_enclosure, why_not
+from tests.support.processes.namespaces import run_in_sandbox, sandbox_skip_reason
 
 LONG_SCENES = ("moved", "slow", "remembered", "families", "without_ipv6")
 
@@ -18,9 +18,9 @@ LONG_SCENES = ("moved", "slow", "remembered", "families", "without_ipv6")
 )
 def test_name_faults_affect_only_the_nodes_with_those_names(scene: str, tmp_path: Path) -> None:
     """The scenes are in `tests.system.network.dns_scenarios`."""
-    if why_not():
-        pytest.skip(why_not())
-    done = run_in_enclosure(
+    if sandbox_skip_reason():
+        pytest.skip(sandbox_skip_reason())
+    done = run_in_sandbox(
         "tests.system.network.dns_scenarios",
         scene,
         str(tmp_path),

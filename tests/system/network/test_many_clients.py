@@ -45,7 +45,7 @@ def test_members_reconnect_and_the_cluster_grows_while_clients_take_all_places(
         kv.put(b"k", b"v")
         for name in small.names:
             assert FULL in crowd(small, name, held)
-            wait_until(lambda: "warning connections_full: " in small.lines(name), "it says so")  # noqa: B023
+            wait_until(lambda: "warning connections_full: " in small.read_log(name), "it says so")  # noqa: B023
         for name in ("n2", "n3"):
             assert small.stop(name) == {name: 0}
             small.start(name)

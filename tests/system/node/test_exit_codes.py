@@ -17,8 +17,8 @@ def ends(cluster: Cluster, name: str = "n1", **changes: str) -> tuple[int, str]:
     """Start a node that must end. Returns its exit code and its last log line."""
     cluster.start(name, **changes)
     code = cluster.wait(name)
-    lines = cluster.lines(name).strip().splitlines()
-    assert "Traceback" not in cluster.lines(name)
+    lines = cluster.read_log(name).strip().splitlines()
+    assert "Traceback" not in cluster.read_log(name)
     return code, lines[-1]
 
 
@@ -52,10 +52,10 @@ def test_a_second_signal_stops_at_once(used: Cluster) -> None:
 
 
 def test_a_port_in_use_ends_the_start(single: Cluster) -> None:
-    with socket.create_server(("127.0.0.1", single.clients["n1"])):
+    with socket.create_server(("127.0.0.1", single.client_ports["n1"])):
         code, line = ends(single)
     assert code == ExitCode.PORT_TAKEN
-    assert str(single.clients["n1"]) in line
+    assert str(single.client_ports["n1"]) in line
 
 
 def test_a_data_directory_in_use_is_refused(used: Cluster) -> None:
@@ -80,7 +80,7 @@ def test_a_data_directory_of_another_node_is_refused(used: Cluster) -> None:
 
 def _as_n9(used: Cluster, certs: Path) -> tuple[int, str]:
     flags = [f for f in used.flags("n1") if not f.startswith(("--name", "--initial-cluster"))]
-    address = f"127.0.0.1:{used.peers['n1']}"
+    address = f"127.0.0.1:{used.peer_ports['n1']}"
     flags += ["--name=n9", f"--initial-cluster=n9={address}", "--advertise-nodes="]
     flags += [f"--peer-cert-file={certs}/n9.cert", f"--peer-key-file={certs}/n9.key"]
     return run(flags)
@@ -111,7 +111,7 @@ def test_another_member_list_changes_no_members(used: Cluster) -> None:
     The command line gives only addresses.
     """
     issue(used.authority, used.directory / "certs", "n2", "node")
-    both = f"n1=127.0.0.1:{used.peers['n1']},n2=127.0.0.1:9"
+    both = f"n1=127.0.0.1:{used.peer_ports['n1']},n2=127.0.0.1:9"
     used.start(initial_cluster=both)
     with used.client() as kv:
         assert [m["name"] for m in kv.execute("member_list")["members"]] == ["n1"]

@@ -112,7 +112,7 @@ def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster
     cluster.kill(wiped)
     shutil.rmtree(cluster.directory / wiped)
     cluster.start(wiped)
-    wait_until(lambda: f"dkvctl member replace {wiped}`" in cluster.lines(wiped), "it says so")
+    wait_until(lambda: f"dkvctl member replace {wiped}`" in cluster.read_log(wiped), "it says so")
     others = [name for name in cluster.names if name != wiped]
     with cluster.client(*others) as kv:
         kv.put("k", "w")

@@ -10,8 +10,8 @@ from dkv.client import RequestError, Unavailable
 from dkv.errors import Code
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
-from tests.support.processes.namespaces import why_not
-from tests.support.processes.network import do
+from tests.support.processes.namespaces import sandbox_skip_reason
+from tests.support.processes.network import run_privileged
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 
@@ -28,11 +28,11 @@ class Small(Cluster):
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Small]:
-    if why_not():
-        pytest.skip(why_not())
+    if sandbox_skip_reason():
+        pytest.skip(sandbox_skip_reason())
     with Small(tmp_path / "cluster") as cluster:
         yield cluster
-    do("umount", str(cluster.disk.place))
+    run_privileged("umount", str(cluster.disk.mount_point))
 
 
 def test_a_node_starts_again_on_a_full_disk_and_refuses_writes_until_there_is_room(

@@ -9,8 +9,8 @@ import pytest
 from dkv.client import Do, Invalid
 from dkv.limits import MIB, ClusterLimits
 from tests.support.dkvctl import Ctl
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 from tests.support.waiting import wait_until
 
 LARGEST = bytes(ClusterLimits().value_bytes_max)
@@ -29,8 +29,8 @@ def test_a_wiped_founder_with_todays_defaults_joins_a_cluster_with_those_of_0_3(
         cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))
         cluster.start("n3")
-        wait_until(lambda: "waits to join" in cluster.lines("n3"), "n3 has found its cluster")
-        Operator(cluster).ask("member_replace", name="n3")
+        wait_until(lambda: "waits to join" in cluster.read_log("n3"), "n3 has found its cluster")
+        Operator(cluster).execute("member_replace", name="n3")
         for name in cluster.names:
             with cluster.client(name) as kv:
                 kv.put("k", bytes(MIB))
@@ -61,7 +61,7 @@ def test_a_restore_raises_the_limits_and_the_largest_value_takes_every_way(tmp_p
             assert kv.txn([], [Do.copy("k", "l"), Do.get("k")]).succeeded
             for _ in range(40):  # so that a newcomer needs a snapshot
                 kv.put("small", "v")
-        name = Operator(new).grow()
+        name = Operator(new).add_next()
         with new.client(name) as kv:
             assert [item.value for item in kv.list()] == [LARGEST, LARGEST, b"v"]
             assert kv.status()["consensus"]["counters"]["snapshots_installed"]

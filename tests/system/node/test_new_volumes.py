@@ -30,7 +30,13 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
         backup = tmp_path / "backup.dkv"
         assert command("dkv_cli.ctl.main", *place, "snapshot", "save", backup)[0] == 0
         cluster.stop()
-        told = ("--insecure", "--name", "n1", "--initial-cluster", f"n1=h:{cluster.peers['n1']}")
+        told = (
+            "--insecure",
+            "--name",
+            "n1",
+            "--initial-cluster",
+            f"n1=h:{cluster.peer_ports['n1']}",
+        )
         restored = new_volume(tmp_path / "restored")
         recovered = new_volume(tmp_path / "recovered")
         restore = ("dkv_cli.node.main", "restore", backup, "--data-dir", restored, *told)

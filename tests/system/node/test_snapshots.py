@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dkv.client import Client
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.file_sizes import bytes_in
+from tests.support.processes.file_sizes import total_file_size
 from tests.support.waiting import wait_until
 
 KEYS = 400
@@ -27,7 +27,7 @@ def wait_for(directory: Path, size: int) -> None:
     """Wait until `size` bytes of a snapshot have been received."""
     give_up = time.monotonic() + 20
     while time.monotonic() < give_up:
-        if bytes_in(directory, "state.*.db*") > size:
+        if total_file_size(directory, "state.*.db*") > size:
             return
         time.sleep(0.002)
     raise AssertionError("no snapshot is being received")

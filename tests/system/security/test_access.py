@@ -94,7 +94,7 @@ def admin(shared: Cluster) -> Iterator[Client]:
 
 @pytest.fixture
 def app(shared: Cluster, name: str) -> Iterator[Client]:
-    with shared.client(who=name) as kv:
+    with shared.client(principal=name) as kv:
         yield kv
 
 
@@ -149,7 +149,7 @@ def test_a_foreign_lease_fails_alone_among_renewals(
     leases = app.grant(60), admin.grant(60), app.grant(70)
 
     async def renew() -> list[Any]:
-        async with shared.async_client(who=name) as kv:
+        async with shared.async_client(principal=name) as kv:
             return await asyncio.gather(*map(kv.renew, leases), return_exceptions=True)
 
     first, foreign, last = asyncio.run(renew())
@@ -352,7 +352,7 @@ def test_prune_undoes_what_a_stolen_admin_key_has_done_to_the_revocations(
     ctl.run("certs revoke NAME-lost --dir DIR")
     lost = admin.access().revoked[-1]
     ctl.run("certs client NAME-boss --role admin --dir DIR")
-    with shared.client(who=f"{name}-boss") as attacker:
+    with shared.client(principal=f"{name}-boss") as attacker:
         attacker.access_revoke(name, serial=2**62, until=2**62)
         assert attacker.execute("access_unrevoke", lost.name, lost.serial, lost.author, lost.key)
     prune = "certs prune NAME-boss --dir DIR --yes"
@@ -363,7 +363,7 @@ def test_prune_undoes_what_a_stolen_admin_key_has_done_to_the_revocations(
     assert "1 revocation deleted" in ctl.said(prune, who=f"{name}-rescue")
     left = {each.name for each in admin.access().revoked if each.name.startswith(name)}
     assert left == {f"{name}-lost", f"{name}-boss"}
-    with shared.client(who=name) as app:
+    with shared.client(principal=name) as app:
         app.put(name, "back")
 
 

@@ -38,7 +38,14 @@ from dkv_actors.net.connections import Connections
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, text_of
+from tests.support.processes.attackers import (
+    Dealer,
+    ProtocolClient,
+    curve_options,
+    read_certificate_file,
+    read_key_pair,
+    reply_code,
+)
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
@@ -54,7 +61,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         started.wait_serving()
         yield started
         assert all(process.poll() is None for process in started.processes.values())
-        assert not [n for n in started.names if "Traceback" in started.lines(n)]
+        assert not [n for n in started.names if "Traceback" in started.read_log(n)]
 
 
 @pytest.fixture(scope="module")
@@ -137,7 +144,7 @@ def test_a_certificate_of_another_authority_has_its_own_error(
     """The server key is right, so the node itself judges the certificate."""
     pair = generate_curve_pair()
     mine = others.certify("anna", pair.public, "admin", now_ms(), 9)
-    files = lay_out(tmp_path / "me", others, pair_of(cluster, "server").public, mine, pair)
+    files = lay_out(tmp_path / "me", others, read_key_pair(cluster, "server").public, mine, pair)
     (endpoint,) = cluster.endpoints("n1")
     error = told(endpoint, files)
     assert isinstance(error, Denied)
@@ -153,7 +160,7 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
     A client without such a check gets the error from the node.
     """
     pair, old = expired(cluster)
-    server_key = pair_of(cluster, "server").public
+    server_key = read_key_pair(cluster, "server").public
     files = lay_out(tmp_path / "me", cluster.authority, server_key, old, pair)
     (endpoint,) = cluster.endpoints("n1")
     error = told(endpoint, files)
@@ -162,12 +169,12 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
     code, said = ctl(endpoint, files, tmp_path)
     assert code == Exit.DENIED
     assert "expired on" in said
-    with Caller(cluster, "n1", pair=pair) as caller:
+    with ProtocolClient(cluster, "n1", pair=pair) as caller:
         reply = caller.present(old.text)
-        assert code_of(reply) == "certificate_expired"
+        assert reply_code(reply) == "certificate_expired"
         assert reply.errors is not None
         assert "expired on" in reply.errors[0]["words"]
-        assert code_of(caller.ask("get", key=b"k")) == "certificate_needed"
+        assert reply_code(caller.request("get", key=b"k")) == "certificate_needed"
 
 
 def expired(cluster: Cluster) -> tuple[CurvePair, Certificate]:
@@ -194,103 +201,108 @@ ALLOWED = {"admin": {"put", "get"}, "writer": {"put", "get"}, "reader": {"get"}}
 @pytest.mark.parametrize("role", ALLOWED)
 @pytest.mark.smoke
 def test_a_role_allows_what_it_includes_and_no_more(cluster: Cluster, role: str) -> None:
-    with Caller(cluster, "n1", role) as caller:
+    with ProtocolClient(cluster, "n1", role) as caller:
         replies = {
-            "put": caller.ask("put", key=b"role", value=role.encode()),
-            "get": caller.ask("get", key=b"role"),
+            "put": caller.request("put", key=b"role", value=role.encode()),
+            "get": caller.request("get", key=b"role"),
         }
-        assert {op for op, reply in replies.items() if code_of(reply) == "ok"} == ALLOWED[role]
-        denied = {code_of(r) for op, r in replies.items() if op not in ALLOWED[role]}
+        assert {op for op, reply in replies.items() if reply_code(reply) == "ok"} == ALLOWED[role]
+        denied = {reply_code(r) for op, r in replies.items() if op not in ALLOWED[role]}
         assert denied <= {"denied"}
 
 
 def test_the_library_tells_a_reader_which_role_it_lacks(cluster: Cluster) -> None:
-    with cluster.client(who="reader") as kv:
+    with cluster.client(principal="reader") as kv:
         assert kv.count() >= 0
         with pytest.raises(Denied, match="reader has the role reader"):
             kv.put("k", "v")
 
 
 def test_the_role_is_checked_for_each_operation_of_a_message(cluster: Cluster) -> None:
-    with Caller(cluster, "n1", "reader") as caller:
+    with ProtocolClient(cluster, "n1", "reader") as caller:
         ops = operation("get", key=b"role"), operation("put", key=b"role", value=b"x")
         caller.send(*ops)
-        replies = [caller.hear() for _ in ops]
-        assert {reply.place: code_of(reply) for reply in replies} == {0: "ok", 1: "denied"}
+        replies = [caller.receive() for _ in ops]
+        assert {reply.place: reply_code(reply) for reply in replies} == {0: "ok", 1: "denied"}
 
 
 @pytest.mark.smoke
 def test_a_guest_may_only_present_itself(cluster: Cluster) -> None:
     said = {}
     for op in OPERATIONS:  # one guest per op: a single one would soon be ignored
-        with Caller(cluster, "n1") as guest:
-            said[op] = code_of(guest.ask(op))
+        with ProtocolClient(cluster, "n1") as guest:
+            said[op] = reply_code(guest.request(op))
     assert said.pop("present") != "ok"
     assert set(said.values()) == {"certificate_needed"}
 
 
 @pytest.mark.parametrize("who", ["admin", "n1", "server"])
 def test_a_foreign_certificate_with_ones_own_key_is_refused(cluster: Cluster, who: str) -> None:
-    with Caller(cluster, "n1") as guest:
-        assert code_of(guest.present(text_of(cluster, who))) == "certificate_refused"
-        assert code_of(guest.ask("get", key=b"k")) == "certificate_needed"
+    with ProtocolClient(cluster, "n1") as guest:
+        assert (
+            reply_code(guest.present(read_certificate_file(cluster, who))) == "certificate_refused"
+        )
+        assert reply_code(guest.request("get", key=b"k")) == "certificate_needed"
 
 
 def test_a_server_certificate_is_refused_for_a_client(cluster: Cluster) -> None:
-    with Caller(cluster, "n1", pair=pair_of(cluster, "server")) as caller:
-        assert code_of(caller.present(text_of(cluster, "server"))) == "certificate_refused"
-        assert code_of(caller.ask("get", key=b"k")) == "certificate_needed"
+    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "server")) as caller:
+        assert (
+            reply_code(caller.present(read_certificate_file(cluster, "server")))
+            == "certificate_refused"
+        )
+        assert reply_code(caller.request("get", key=b"k")) == "certificate_needed"
 
 
 def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> None:
-    with Caller(cluster, "n1", pair=pair_of(cluster, "n2")) as caller:
-        assert code_of(caller.present(text_of(cluster, "n2"))) == "ok"
-        assert code_of(caller.ask("introduce")) == "ok"
-        assert code_of(caller.ask("get", key=b"k")) == "denied"
-        assert code_of(caller.ask("put", key=b"k", value=b"v")) == "denied"
-        assert code_of(caller.ask("join", name="n3", disk=5)) == "denied"
+    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "n2")) as caller:
+        assert reply_code(caller.present(read_certificate_file(cluster, "n2"))) == "ok"
+        assert reply_code(caller.request("introduce")) == "ok"
+        assert reply_code(caller.request("get", key=b"k")) == "denied"
+        assert reply_code(caller.request("put", key=b"k", value=b"v")) == "denied"
+        assert reply_code(caller.request("join", name="n3", disk=5)) == "denied"
         assert (
-            code_of(caller.ask("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
+            reply_code(caller.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
             == "another_disk"
         )
 
 
 def test_a_certificate_is_remembered_only_for_its_key(cluster: Cluster) -> None:
-    with Caller(cluster, "n1", "admin"), Caller(cluster, "n1") as guest:
-        assert code_of(guest.ask("get", key=b"k")) == "certificate_needed"
-    with Caller(cluster, "n1", pair=pair_of(cluster, "admin")) as again:
-        assert code_of(again.ask("get", key=b"k")) == "ok"
+    with ProtocolClient(cluster, "n1", "admin"), ProtocolClient(cluster, "n1") as guest:
+        assert reply_code(guest.request("get", key=b"k")) == "certificate_needed"
+    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "admin")) as again:
+        assert reply_code(again.request("get", key=b"k")) == "ok"
 
 
 def test_a_routing_id_gives_no_access_and_steals_no_reply(cluster: Cluster) -> None:
     """A guest that uses an admin's routing id is refused, and the admin receives its replies."""
     same = [(zmq.ROUTING_ID, b"the admin")]
     with (
-        Caller(cluster, "n1", "admin", options=same) as admin,
-        Caller(cluster, "n1", options=same) as spoofer,
+        ProtocolClient(cluster, "n1", "admin", options=same) as admin,
+        ProtocolClient(cluster, "n1", options=same) as spoofer,
     ):
         spoofer.send(operation("get", key=b"k"))
         for _ in range(20):
-            assert code_of(admin.ask("get", key=b"k")) == "ok"
-        while spoofer.has_heard():
-            assert code_of(spoofer.hear()) == "certificate_needed"
+            assert reply_code(admin.request("get", key=b"k")) == "ok"
+        while spoofer.has_reply():
+            assert reply_code(spoofer.receive()) == "certificate_needed"
 
 
 # -- the peer port ---------------------------------------------------------------------------------
 def lets_in(cluster: Cluster, node: str, pair: CurvePair) -> bool:
-    keys = curve(pair, pair_of(cluster, node).public)
-    with Dealer(cluster.peers[node], keys) as dealer:
-        return dealer.is_let_in()
+    keys = curve_options(pair, read_key_pair(cluster, node).public)
+    with Dealer(cluster.peer_ports[node], keys) as dealer:
+        return dealer.handshake_succeeds()
 
 
 def test_the_peer_port_accepts_a_members_key(cluster: Cluster) -> None:
-    assert lets_in(cluster, "n1", pair_of(cluster, "n2"))
+    assert lets_in(cluster, "n1", read_key_pair(cluster, "n2"))
 
 
 @pytest.mark.parametrize("who", ["admin", "writer", "server", ""])
 @pytest.mark.smoke
 def test_the_peer_port_refuses_clients_and_strangers(cluster: Cluster, who: str) -> None:
-    assert not lets_in(cluster, "n1", pair_of(cluster, who) if who else generate_curve_pair())
+    assert not lets_in(cluster, "n1", read_key_pair(cluster, who) if who else generate_curve_pair())
 
 
 PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
@@ -303,7 +315,7 @@ def test_connections_without_curve_are_refused(
     cluster: Cluster, door: str, options: list[tuple[int, Any]]
 ) -> None:
     with Dealer(getattr(cluster, door)["n1"], options) as dealer:
-        assert not dealer.is_let_in()
+        assert not dealer.handshake_succeeds()
 
 
 def test_an_insecure_client_is_told_that_it_needs_a_certificate(
@@ -324,14 +336,14 @@ def test_without_a_zap_handler_a_port_refuses_everyone(domain: bytes) -> None:
     port = Port(context, here, domain, lambda: keys, 1_000, Counters(), Connections())
     with context, closing(port):
         for pair in (own, generate_curve_pair()):
-            with Dealer(here.port, curve(pair, own.public)) as dealer:
-                assert not dealer.is_let_in()
+            with Dealer(here.port, curve_options(pair, own.public)) as dealer:
+                assert not dealer.handshake_succeeds()
 
 
 # -- new keys without a restart ------------------------------------------------------------------
 def reload(cluster: Cluster) -> None:
     """Send SIGHUP to all nodes, and wait until each has logged that it has read its files."""
-    said = {name: cluster.lines(name).count("were read again") for name in cluster.names}
+    said = {name: cluster.read_log(name).count("were read again") for name in cluster.names}
     for name in cluster.names:
         cluster.signal(name, signal.SIGHUP)
     for name, times in said.items():
@@ -339,7 +351,7 @@ def reload(cluster: Cluster) -> None:
 
 
 def _has_reloaded(cluster: Cluster, name: str, times: int) -> bool:
-    return cluster.lines(name).count("were read again") > times
+    return cluster.read_log(name).count("were read again") > times
 
 
 def test_a_server_pair_is_replaced_while_the_cluster_serves(
@@ -386,12 +398,12 @@ def take_into_use(cluster: Cluster, name: str) -> None:
 
 def test_a_members_pair_is_replaced_while_the_cluster_serves(cluster: Cluster) -> None:
     renewed = next(n for n in cluster.names if n != cluster.leader())
-    old = pair_of(cluster, renewed)
+    old = read_key_pair(cluster, renewed)
     asked = next(n for n in cluster.names if n != renewed)
     make_pair(cluster, renewed, "node")
     take_into_use(cluster, renewed)
     reload(cluster)
-    assert lets_in(cluster, asked, pair_of(cluster, renewed))
+    assert lets_in(cluster, asked, read_key_pair(cluster, renewed))
     assert not lets_in(cluster, asked, old)
     with cluster.client(asked) as kv, cluster.client(renewed) as at_renewed:
         for i in range(5):
@@ -408,7 +420,7 @@ def test_unreadable_files_change_nothing(cluster: Cluster) -> None:
     try:
         cluster.signal("n1", signal.SIGHUP)
         words = " reload: .*the previous certificates stay in use"  # not what it finds itself
-        wait_until(lambda: re.search(words, cluster.lines("n1")), words)
+        wait_until(lambda: re.search(words, cluster.read_log("n1")), words)
     finally:
         path.write_bytes(good)
     with cluster.client("n1") as kv:
@@ -418,7 +430,7 @@ def test_unreadable_files_change_nothing(cluster: Cluster) -> None:
 def test_an_expiry_within_thirty_days_is_logged(cluster: Cluster) -> None:
     """Every certificate of this cluster expires within ten days."""
     for name in cluster.names:
-        lines = [x for x in cluster.lines(name).splitlines() if " warning certificate: " in x]
+        lines = [x for x in cluster.read_log(name).splitlines() if " warning certificate: " in x]
         assert any(f"{name}.cert ends on" in x or "server.cert ends on" in x for x in lines)
         assert any("days" in x for x in lines)
 

@@ -88,12 +88,12 @@ def test_the_advice_about_an_expired_certificate_works(tmp_path: Path) -> None:
         for name, role in (("admin", "admin"), ("n1", "node"), ("server", "server")):
             certify(certs, name, role, time.time() - DAY_S)
         cluster.start()
-        wait_until(lambda: "listening" in cluster.lines("n1"), "n1 starts nevertheless")
+        wait_until(lambda: "listening" in cluster.read_log("n1"), "n1 starts nevertheless")
         options = f"--endpoint {cluster.endpoints()[0]} --cert {certs}/admin.cert"
         get = f"dkvctl {options} --key {certs}/admin.key --cacert {certs}/trust put k v"
         refused = run(get, tmp_path)
         assert refused.returncode != 0
-        for said in (refused.stderr, cluster.lines("n1")):
+        for said in (refused.stderr, cluster.read_log("n1")):
             (advice,) = re.findall(r"type `(dkvctl certs renew [^`]*)`", said)
             assert run(advice, tmp_path).returncode == 0, said
         done = run(get, tmp_path)
@@ -111,7 +111,7 @@ def test_expired_node_certificates_do_not_stop_a_cluster(tmp_path: Path) -> None
             cluster.wait_serving()
             cluster.stop()
         for name in cluster.names:
-            assert f"{name}.cert expired on" in cluster.lines(name)
+            assert f"{name}.cert expired on" in cluster.read_log(name)
 
 
 # -- clients -------------------------------------------------------------------------------------

@@ -17,6 +17,6 @@ def test_a_cluster_with_late_clocks_after_a_power_cut_serves(tmp_path: Path) -> 
             certify(tmp_path / "certs", name, role, made_s + 10 * DAY_S)
         cluster.start()
         cluster.wait_serving("n3")
-        with cluster.client(who="writer") as kv:
+        with cluster.client(principal="writer") as kv:
             kv.put("k", "v")
-        wait_until(lambda: "set the clock" in cluster.lines("n1"), "it is logged")
+        wait_until(lambda: "set the clock" in cluster.read_log("n1"), "it is logged")

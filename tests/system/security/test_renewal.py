@@ -40,4 +40,4 @@ def test_a_node_follows_the_link_that_kubernetes_swaps_in_a_mounted_secret(tmp_p
 
             wait_until(is_in_use, "the renewed certificate is in use")
         assert cluster.stop() == {"n1": 0}
-        assert "stay in use" not in cluster.lines("n1")
+        assert "stay in use" not in cluster.read_log("n1")

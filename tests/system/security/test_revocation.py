@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, Denied
-from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.membership import Operator
 from tests.support.processes.restore import restore_all
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.security.test_access import Terminal
@@ -32,9 +32,9 @@ def assert_denied(thief: Client) -> None:
 
 def assert_only_the_owner_gets_in(cluster: Cluster) -> None:
     for node in cluster.processes:
-        with cluster.client(node, who="../thief") as thief:
+        with cluster.client(node, principal="../thief") as thief:
             assert_denied(thief)
-        with cluster.client(node, who="web") as web:
+        with cluster.client(node, principal="web") as web:
             web.put("web/k", node)
             with pytest.raises(Denied, match="no grant"):
                 web.get("secret")
@@ -42,7 +42,9 @@ def assert_only_the_owner_gets_in(cluster: Cluster) -> None:
 
 def revoke_while_connected(cluster: Cluster, ctl: Terminal) -> None:
     with ExitStack() as opened, ThreadPoolExecutor() as pool:
-        thieves = [opened.enter_context(cluster.client(x, who="../thief")) for x in cluster.names]
+        thieves = [
+            opened.enter_context(cluster.client(x, principal="../thief")) for x in cluster.names
+        ]
         for thief in thieves:
             thief.put("web/k", "before")
         watching = [pool.submit(x.watch("web/idle").next, WAIT_TIMEOUT_S) for x in thieves]
@@ -61,7 +63,7 @@ def add_member_by_snapshot(cluster: Cluster) -> None:
             return bool(kv.status()["log"]["base"] > last)
 
         wait_until(is_trimmed, "the log has lost the revocation")
-    added = Operator(cluster).grow()
+    added = Operator(cluster).add_next()
     with cluster.client(added) as kv:
         kv.get("k")
         assert kv.status()["consensus"]["counters"]["snapshots_installed"] == 1

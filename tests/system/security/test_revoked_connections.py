@@ -50,17 +50,17 @@ def test_a_watch_is_denied_and_then_its_connection_ends(node: Cluster) -> None:
             assert monitor.poll(30_000)
             socket.disable_monitor()
     wait_until(
-        lambda: "admin: admin at 127.0.0.1: access_revoke name='reader'" in node.lines("n1"),
+        lambda: "admin: admin at 127.0.0.1: access_revoke name='reader'" in node.read_log("n1"),
         "it is logged",
     )
     wait_until(
-        lambda: "denied: reader at 127.0.0.1: watch start='a' end='b'" in node.lines("n1"),
+        lambda: "denied: reader at 127.0.0.1: watch start='a' end='b'" in node.read_log("n1"),
         "it is logged",
     )
 
 
 def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path) -> None:
-    with node.client(who="writer") as kv, node.client(who="writer") as idle:
+    with node.client(principal="writer") as kv, node.client(principal="writer") as idle:
         watches = [each.watch("k") for each in (kv, idle)]
         kv.put("other", "1")
         idle.get("other")
@@ -85,7 +85,7 @@ def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) ->
     certs = node.directory / "certs"
     for name in ("old", "new"):
         issue(node.authority, certs, name, "writer")
-    with node.client(who="old") as kv:
+    with node.client(principal="old") as kv:
         kv.put("renamed", "1")
         revoke(node, "old")
         for suffix in ("cert", "key"):
@@ -96,7 +96,7 @@ def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) ->
 def test_a_restricted_name_can_look_at_the_nodes(node: Cluster) -> None:
     with node.client() as admin:
         admin.execute("access_require", True)
-    wait_until(lambda: "access_require on=True" in node.lines("n1"), "the action is logged")
+    wait_until(lambda: "access_require on=True" in node.read_log("n1"), "the action is logged")
     for words in (["status"], ["health"], ["top", "--once"]):
         done = ctl(node, "reader", *words)
         assert done.returncode == 0, done.stderr

@@ -10,8 +10,8 @@ import pytest
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import MIB
 from dkv_actors.storage.file_guard import FileGuard
-from tests.support.processes.namespaces import why_not
-from tests.support.processes.network import do
+from tests.support.processes.namespaces import sandbox_skip_reason
+from tests.support.processes.network import run_privileged
 
 
 @pytest.fixture
@@ -82,14 +82,14 @@ def test_a_file_that_the_node_deletes_itself_is_not_missed(
 @pytest.mark.long  # it mounts a volume
 def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> None:
     """Both changes leave the same time on the folder if the file system stores whole seconds."""
-    if why_not() or shutil.which("mkfs.ext2") is None:
+    if sandbox_skip_reason() or shutil.which("mkfs.ext2") is None:
         pytest.skip("it needs mkfs.ext2 and the right to mount")
     image = tmp_path / "image"
     volume = tmp_path / "volume"
     image.write_bytes(bytes(4 * MIB))
     volume.mkdir()
     subprocess.run(["mkfs.ext2", "-q", "-I", "128", image], check=True, capture_output=True)
-    do("mount", "-o", "loop", str(image), str(volume))
+    run_privileged("mount", "-o", "loop", str(image), str(volume))
     try:
         (volume / "log.db").write_bytes(b"entries")
         guard = FileGuard(volume)
@@ -103,4 +103,4 @@ def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> No
             (volume / "log.db.bak").rename(volume / "log.db")
             (volume / "harmless").unlink()
     finally:
-        do("umount", str(volume))
+        run_privileged("umount", str(volume))

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from dkv.etcd.transport.tls import ServerTls
 from dkv.security.errors import CertificateError
 from dkv_cli.ctl.main import cli
-from tests.support.x509_authority import OtherAuthority
+from tests.support.x509_authority import ExternalAuthority
 
 
 def handshake(tls: ServerTls, ca: Path, pair: tuple[Path, Path] | None = None) -> tuple[str, str]:
@@ -56,28 +56,28 @@ def test_node_and_user_certificates_are_not_interchangeable(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("is_rsa", [False, True])
 def test_certificate_chains_from_external_ca_are_accepted(tmp_path: Path, is_rsa: bool) -> None:
-    root = OtherAuthority(tmp_path, "root")
-    intermediate = OtherAuthority(tmp_path, "middle", root)
-    port, web = (intermediate.pair(name, is_rsa=is_rsa) for name in ("port", "web"))
+    root = ExternalAuthority(tmp_path, "root")
+    intermediate = ExternalAuthority(tmp_path, "middle", root)
+    port, web = (intermediate.issue(name, is_rsa=is_rsa) for name in ("port", "web"))
     for trusted in (root, intermediate):
         assert handshake(ServerTls(*port, trusted.file), root.file, web) == ("port", "web")
     assert handshake(ServerTls(*port, None), root.file, web) == ("port", "")
     with pytest.raises(ssl.SSLError):
-        handshake(ServerTls(*port, intermediate.file), root.file, root.pair("beside"))
+        handshake(ServerTls(*port, intermediate.file), root.file, root.issue("beside"))
 
 
 def test_changed_files_are_loaded_only_when_all_are_valid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    old = OtherAuthority(tmp_path, "old")
-    new = OtherAuthority(tmp_path, "new")
-    old_user = old.pair("anna")
-    new_user = new.pair("bert")
+    old = ExternalAuthority(tmp_path, "old")
+    new = ExternalAuthority(tmp_path, "new")
+    old_user = old.issue("anna")
+    new_user = new.issue("bert")
     ca = tmp_path / "ca"
     ca.write_bytes(old.file.read_bytes())
-    cert, key = old.pair("first")
+    cert, key = old.issue("first")
     tls = ServerTls(cert, key, ca)
-    next_cert, next_key = (path.read_bytes() for path in new.pair("second"))
+    next_cert, next_key = (path.read_bytes() for path in new.issue("second"))
     for path, content in (
         (cert, b""),
         (cert, next_cert[:300]),
@@ -105,9 +105,9 @@ def test_changed_files_are_loaded_only_when_all_are_valid(
 def test_expiry_warning_repeats_daily_until_renewal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    authority = OtherAuthority(tmp_path, "root")
+    authority = ExternalAuthority(tmp_path, "root")
     day_s = 86_400
-    tls = ServerTls(*authority.pair("port", valid_s=40 * day_s + day_s // 2), None)
+    tls = ServerTls(*authority.issue("port", valid_s=40 * day_s + day_s // 2), None)
     now_s = int(time.time())
 
     def log_after_days(days: int) -> str:
@@ -120,16 +120,16 @@ def test_expiry_warning_repeats_daily_until_renewal(
     assert log_after_days(11) == ""
     assert "in 28 days" in log_after_days(12)
     assert "port.other.crt expired on" in log_after_days(41)
-    authority.pair("port", valid_s=100 * day_s)
+    authority.issue("port", valid_s=100 * day_s)
     tls.refresh()
     assert log_after_days(13) == ""
     assert "in 20 days" in log_after_days(79) + log_after_days(80)
 
 
 def test_startup_error_names_the_invalid_file(tmp_path: Path) -> None:
-    authority = OtherAuthority(tmp_path, "root")
-    cert, key = authority.pair("port")
+    authority = ExternalAuthority(tmp_path, "root")
+    cert, key = authority.issue("port")
     with pytest.raises(CertificateError, match=r"port\.other\.crt and .*key values mismatch"):
-        ServerTls(cert, authority.pair("web")[1], None)
+        ServerTls(cert, authority.issue("web")[1], None)
     with pytest.raises(CertificateError, match=r"port\.other\.key is not .* an authority"):
         ServerTls(cert, key, key)

@@ -15,7 +15,7 @@ from dkv.client import Do
 from dkv.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.messages import MessageDict
 from tests.support.etcd.watch_streams import WatchFixture, with_watch_port
-from tests.support.sizes import portions
+from tests.support.sizes import seed_ranges
 
 PREFIXES = b"a", b"b", b"c"
 KEYS = [b"%s%d" % (prefix, number) for prefix in PREFIXES for number in range(4)]
@@ -220,7 +220,7 @@ async def run_scenario(port: WatchFixture, rng: Random) -> None:
     assert sum(reader.events for reader in readers) > 20
 
 
-@pytest.mark.parametrize("seeds", portions(1, 6, 300))
+@pytest.mark.parametrize("seeds", seed_ranges(1, 6, 300))
 def test_every_watch_gets_exactly_its_events(seeds: range) -> None:
     for seed in seeds:
         print("seed", seed)

@@ -35,7 +35,7 @@ class Operator:
         options = self.cluster.client_options()
         return Client(self.cluster.endpoints(*running), timeout=10.0, **options)
 
-    def survey(self) -> dict[str, dict[str, object]]:
+    def members(self) -> dict[str, dict[str, object]]:
         give_up = time.monotonic() + _PATIENCE_S
         while True:
             with self.client() as kv:
@@ -46,9 +46,9 @@ class Operator:
                         raise
 
     def leader(self) -> str:
-        return next(n for n, m in self.survey().items() if m["role"] == "leader")
+        return next(n for n, m in self.members().items() if m["role"] == "leader")
 
-    def ask(self, op: str, **fields: object) -> None:
+    def execute(self, op: str, **fields: object) -> None:
         """Repeat a request until it is done: an answer may be lost with a killed leader."""
         give_up = time.monotonic() + _PATIENCE_S
         while True:
@@ -67,23 +67,23 @@ class Operator:
         give_up = time.monotonic() + _PATIENCE_S
         while time.monotonic() < give_up:
             try:
-                if self.survey().get(name, {}).get("role") in roles:
+                if self.members().get(name, {}).get("role") in roles:
                     return
             except RequestError:
                 pass
             time.sleep(_LOOK_S)
-        raise AssertionError(f"{name} is not {roles}: {self.survey().get(name)}")
+        raise AssertionError(f"{name} is not {roles}: {self.members().get(name)}")
 
-    def grow(self) -> str:
+    def add_next(self) -> str:
         self._given += 1
         name = f"n{self._given}"
-        self.invite(name)
+        self.add(name)
         return name
 
-    def invite(self, name: str, *, learner: bool = False) -> None:
+    def add(self, name: str, *, learner: bool = False) -> None:
         """Invite and start a node, and wait until it votes, or until it is a learner."""
-        self.ask("member_add", name=name, learner=learner)
-        self.cluster.newcomer(name)
+        self.execute("member_add", name=name, learner=learner)
+        self.cluster.prepare_join(name)
         self.cluster.start(name)
         self._await(name, *(("learner",) if learner else ("voter", "leader")))
 
@@ -91,15 +91,17 @@ class Operator:
         """Remove a member, and wait until its process knows that, if it ran. One that has served
         ends by itself; one that has not waits for an invitation, and is killed."""
         cluster = self.cluster
-        self.ask("member_remove", name=name)
+        self.execute("member_remove", name=name)
         if name in cluster.processes:
             process = cluster.processes[name]
 
             def knows() -> bool:
-                return process.poll() is not None or f"{name} was removed;" in cluster.lines(name)
+                return process.poll() is not None or f"{name} was removed;" in cluster.read_log(
+                    name
+                )
 
             wait_until(knows, f"{name} knows that it was removed")
-            assert process.poll() in (None, ExitCode.REMOVED), cluster.lines(name)[-500:]
+            assert process.poll() in (None, ExitCode.REMOVED), cluster.read_log(name)[-500:]
             cluster.kill(name)
 
     def replace(self, name: str) -> None:
@@ -108,7 +110,7 @@ class Operator:
             self.cluster.kill(name)
         shutil.rmtree(self.cluster.data_dir(name))
         self.remove(name)
-        self.invite(name)
+        self.add(name)
 
     def transfer(self, name: str = "") -> None:
-        self.ask("leader_transfer", name=name)
+        self.execute("leader_transfer", name=name)
