@@ -67,21 +67,21 @@ chaos: $(INSTALLED)-dev  ## Inject faults into real processes: RUNS=5 SECONDS=30
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
 bench: $(INSTALLED)-test  ## dkv and its etcd port beside etcd (8 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
-	@$(BIN)/python -m benchmarks.bench.compare --rounds $(ROUNDS) $(BENCH)
+	@$(BIN)/python -m benchmarks.compare --rounds $(ROUNDS) $(BENCH)
 
 ROUNDS ?= 5
 bench-check: $(INSTALLED)-test  ## Compare CPU per operation with the commit BASE=…; fail if it is 10 % higher.
 	@test -n "$(BASE)" || { echo "say against which commit: make bench-check BASE=…"; exit 2; }
-	@$(BIN)/python -m benchmarks.bench.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
+	@$(BIN)/python -m benchmarks.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
 
 bench-scale: $(INSTALLED)-runtime  ## dkv against keys, value size, nodes, connections (BENCH="--most-keys …").
-	@$(BIN)/python -m benchmarks.bench.scale $(BENCH)
+	@$(BIN)/python -m benchmarks.scale $(BENCH)
 
 bench-tail: $(INSTALLED)-runtime  ## Longest stall of a steady load; small puts beside large ones.
-	@$(BIN)/python -m benchmarks.bench.tail $(BENCH)
+	@$(BIN)/python -m benchmarks.tail $(BENCH)
 
 bench-plots: $(INSTALLED)-plots  ## Plot build/bench*.json into docs/plots/.
-	@$(BIN)/python -m benchmarks.bench.plots $(FILES)
+	@$(BIN)/python -m benchmarks.plots $(FILES)
 
 COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
 

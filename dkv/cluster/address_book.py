@@ -346,7 +346,7 @@ def _to_configuration(msg: Hello) -> Configuration:
         and is_valid_address(address.peer_address)
         and (not address.client_address or is_valid_address(address.client_address))
     )
-    return Configuration(records, formed_index=msg.index, index=msg.index)
+    return Configuration(records, initial_config_index=msg.index, index=msg.index)
 
 
 def _to_address(record: MemberRecord) -> MemberAddress:

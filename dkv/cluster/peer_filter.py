@@ -217,7 +217,7 @@ class PeerFilter:
             boot_id=me.boot_id,
             to_disk_id=recipient.disk_id,
             to_boot_id=recipient.boot_id,
-            bootstrap_checksum=self._raft.config.formed_checksum,
+            bootstrap_checksum=self._raft.config.initial_config_checksum,
         )
 
     def receive(self, key: bytes, frame: bytes) -> tuple[Peer, list[Message]]:
@@ -323,7 +323,8 @@ class PeerFilter:
         """Handle a member's control messages, and return its other acceptable messages."""
         config = self._raft.config
         may_lead = (
-            envelope.bootstrap_checksum == config.formed_checksum or not config.bootstrapped_index
+            envelope.bootstrap_checksum == config.initial_config_checksum
+            or not config.bootstrapped_index
         )
         if may_lead and _CONTROL_TYPES.isdisjoint(map(type, messages)):
             return messages  # This is the common case.
@@ -434,7 +435,7 @@ class PeerFilter:
             return self._drop("peer_is_only_invited")
         # A sender with the same initial configuration may be a legitimate replacement that this
         # node has not learned of. A node that has just joined may not be able to compare yet.
-        has_same_bootstrap = envelope.bootstrap_checksum == config.formed_checksum
+        has_same_bootstrap = envelope.bootstrap_checksum == config.initial_config_checksum
         if has_same_bootstrap or self._address_book.is_replaying(config):
             return self._drop("peer_disk_unknown")
 

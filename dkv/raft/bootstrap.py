@@ -35,7 +35,9 @@ def maybe_complete(raft: Raft, leader: Leader) -> None:
     config = raft.config
     if config.bootstrapped_index or raft.commit_index < leader.first_index:
         return
-    if any(progress.match_index < config.formed_index for progress in leader.progress.values()):
+    if any(
+        progress.match_index < config.initial_config_index for progress in leader.progress.values()
+    ):
         return
     if feature_level := membership.common_feature_level(raft, leader):
         # The nonce distinguishes this cluster from an earlier cluster with the same settings.
@@ -50,7 +52,7 @@ def missing_members(raft: Raft, leader: Leader) -> tuple[str, ...]:
     """Return the names of the members that the bootstrap is still waiting for."""
     if raft.is_bootstrapped:
         return ()
-    required_index = max(raft.config.formed_index, 1)
+    required_index = max(raft.config.initial_config_index, 1)
     return tuple(
         name for name, progress in leader.progress.items() if progress.match_index < required_index
     )

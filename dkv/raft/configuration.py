@@ -76,8 +76,8 @@ class Configuration:
 
     Attributes:
         records: The current members, sorted by name.
-        formed_index: The index of the INITIAL_CONFIG entry, or 0 if there is none yet.
-        formed_checksum: The checksum of the INITIAL_CONFIG entry, which distinguishes two
+        initial_config_index: The index of the INITIAL_CONFIG entry, or 0 if there is none yet.
+        initial_config_checksum: The checksum of the INITIAL_CONFIG entry, which distinguishes two
             clusters that were bootstrapped with the same settings.
         bootstrapped_index: The index of the BOOTSTRAPPED entry, or 0 if there is none yet.
         index: The index of the entry that created this configuration, or 0 for the initial one.
@@ -86,8 +86,8 @@ class Configuration:
     """
 
     records: tuple[MemberRecord, ...]
-    formed_index: int = 0
-    formed_checksum: bytes = NO_CHECKSUM
+    initial_config_index: int = 0
+    initial_config_checksum: bytes = NO_CHECKSUM
     bootstrapped_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()
@@ -125,7 +125,7 @@ class Configuration:
     @property
     def is_formed(self) -> bool:
         """Whether the INITIAL_CONFIG entry has recorded the disk ids of the initial members."""
-        return self.formed_index > 0
+        return self.initial_config_index > 0
 
     @property
     def has_obsolete_level(self) -> bool:
@@ -184,8 +184,8 @@ def apply_entry(entry: Entry, config: Configuration) -> Configuration:
     if entry.kind == EntryKind.INITIAL_CONFIG:
         return Configuration(
             records=read_records(unpack(entry.payload, use_list=False)),
-            formed_index=entry.index,
-            formed_checksum=entry.checksum,
+            initial_config_index=entry.index,
+            initial_config_checksum=entry.checksum,
             index=entry.index,
         )
     if entry.kind == EntryKind.BOOTSTRAPPED:
@@ -279,8 +279,8 @@ def pack_configuration(config: Configuration) -> bytes:
             config.feature_level,
             config.records,
             config.removed,
-            config.formed_index,
-            config.formed_checksum,
+            config.initial_config_index,
+            config.initial_config_checksum,
             config.bootstrapped_index,
             config.index,
         )
@@ -290,11 +290,19 @@ def pack_configuration(config: Configuration) -> bytes:
 def unpack_configuration(data: bytes) -> Configuration:
     """Decode the result of `pack_configuration`."""
     fields = unpack(data, use_list=False)
-    level, records, removed, formed_index, formed_checksum, bootstrapped_index, index = fields
+    (
+        level,
+        records,
+        removed,
+        initial_config_index,
+        initial_config_checksum,
+        bootstrapped_index,
+        index,
+    ) = fields
     return Configuration(
         records=read_records(records),
-        formed_index=formed_index,
-        formed_checksum=formed_checksum,
+        initial_config_index=initial_config_index,
+        initial_config_checksum=initial_config_checksum,
         bootstrapped_index=bootstrapped_index,
         index=index,
         removed=read_records(removed),

@@ -147,5 +147,5 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
     for lie in lies(raft, stolen, dice):
         boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot_id))
         about = identity.cluster_id, identity.genesis_checksum, stolen.name, dice.choice(disks)
-        envelope = Envelope(*about, *boots, raft.config.formed_checksum)
+        envelope = Envelope(*about, *boots, raft.config.initial_config_checksum)
         yield node.actors.consensus.name, FromPeer(stolen.key, encode_frame(envelope, [lie]))

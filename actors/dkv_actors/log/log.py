@@ -381,7 +381,7 @@ class Log:
             config = configuration.apply_entry(entry, hard_state.configuration())
             hard_state = hard_state.with_configuration(config)
         # Raft trims only beyond the bootstrap entries, so there must be a configuration by now.
-        if not hard_state.formed_index:
+        if not hard_state.initial_config_index:
             raise _make_corruption_error(index, ", and with it the first configuration")
         self._hard_state = hard_state._replace(
             base=entry_position(base_entry), base_cluster_time_ms=base_entry.cluster_time_ms

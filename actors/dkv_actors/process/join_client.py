@@ -37,7 +37,9 @@ def parse_join_response(response: dict[str, Any], keys: Mapping[str, bytes]) -> 
         )
         for member in response["members"]
     ]
-    return Configuration(tuple(records), formed_index=response["index"], index=response["index"])
+    return Configuration(
+        tuple(records), initial_config_index=response["index"], index=response["index"]
+    )
 
 
 class NetworkJoinClient:

@@ -36,10 +36,10 @@ class HardState(NamedTuple):
         voted_for: The disk id of the candidate that got this node's vote in that term, or 0.
         base: The last entry that was trimmed from the start of the log.
         base_cluster_time_ms: The cluster time of that entry.
-        formed_index: The index of the entry with the initial configuration, or 0.
-        formed_checksum: The checksum of that entry.
+        initial_config_index: The index of the entry with the initial configuration, or 0.
+        initial_config_checksum: The checksum of that entry.
         members: The encoded member records.
-        opened_index: The index of the entry that completed the bootstrap, or 0.
+        bootstrapped_index: The index of the entry that completed the bootstrap, or 0.
         config_index: The index of the latest configuration entry.
         removed: The encoded records of removed members.
         feature_level: The cluster's feature level.
@@ -55,28 +55,28 @@ class HardState(NamedTuple):
     voted_for: int = 0
     base: LogPosition = LogPosition(0, 0, NO_CHECKSUM)
     base_cluster_time_ms: int = 0
-    formed_index: int = 0
-    formed_checksum: bytes = NO_CHECKSUM
+    initial_config_index: int = 0
+    initial_config_checksum: bytes = NO_CHECKSUM
     members: bytes = b""
-    opened_index: int = 0
+    bootstrapped_index: int = 0
     config_index: int = 0
     removed: bytes = b""
     feature_level: int = BOOTSTRAP_LEVEL
 
     def configuration(self) -> Configuration:
         """Return the configuration as of `base`. It is empty if no entry had defined one yet."""
-        if not self.formed_index:
+        if not self.initial_config_index:
             return initial_configuration(())
         records, removed = [
             read_records(unpack(packed, use_list=False)) if packed else ()
             for packed in (self.members, self.removed)
         ]
-        index = max(self.formed_index, self.opened_index, self.config_index)
+        index = max(self.initial_config_index, self.bootstrapped_index, self.config_index)
         return Configuration(
             records,
-            self.formed_index,
-            self.formed_checksum,
-            self.opened_index,
+            self.initial_config_index,
+            self.initial_config_checksum,
+            self.bootstrapped_index,
             index,
             removed,
             self.feature_level,
@@ -85,10 +85,10 @@ class HardState(NamedTuple):
     def with_configuration(self, config: Configuration) -> "HardState":
         """Return a copy that stores this configuration."""
         return self._replace(
-            formed_index=config.formed_index,
-            formed_checksum=config.formed_checksum,
+            initial_config_index=config.initial_config_index,
+            initial_config_checksum=config.initial_config_checksum,
             members=pack(config.records),
-            opened_index=config.bootstrapped_index,
+            bootstrapped_index=config.bootstrapped_index,
             config_index=config.index,
             removed=pack(config.removed),
             feature_level=config.feature_level,

@@ -803,7 +803,7 @@ CATALOGUE = (
                 peer_filter.SenderClassifier,
                 "classify",
                 "    if not disk_ids:\n        return SenderStatus.UNKNOWN\n",
-                "    if not disk_ids and envelope.bootstrap_checksum == raft.config.formed_checksum:\n"
+                "    if not disk_ids and envelope.bootstrap_checksum == raft.config.initial_config_checksum:\n"
                 "        return SenderStatus.MEMBER\n",
             ),
             Edit(

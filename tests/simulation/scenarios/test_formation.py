@@ -167,7 +167,7 @@ def test_a_cluster_formed_on_two_of_three_nodes_opens_when_the_third_has_joined(
     world.run_until(lambda: world.leader() == second)
     world.run(5 * SECOND)
     raft = world.nodes[second].raft
-    assert raft.commit_index > raft.config.formed_index > 0
+    assert raft.commit_index > raft.config.initial_config_index > 0
     assert raft.config.bootstrapped_index == 0
     reply = world.put(second, b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")

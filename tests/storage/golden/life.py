@@ -185,7 +185,11 @@ def read(directory: Path) -> dict[str, Any]:
         "limits": found.limits._asdict(),
         "members": [list(member) for member in now.members],
         "voters": list(now.voters),
-        "formed": [now.formed_index, now.formed_checksum.hex(), now.bootstrapped_index],
+        "formed": [
+            now.initial_config_index,
+            now.initial_config_checksum.hex(),
+            now.bootstrapped_index,
+        ],
         "applied": [
             meta.applied_index,
             meta.revision,

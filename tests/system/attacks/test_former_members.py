@@ -56,7 +56,14 @@ def envelope_of(data: Path) -> Envelope:
         founding, _limits = read_genesis(rows[0])
     cluster = founding.cluster_id()
     return Envelope(
-        cluster, hard.genesis_checksum, hard.name, hard.disk_id, 777, 0, 0, config.formed_checksum
+        cluster,
+        hard.genesis_checksum,
+        hard.name,
+        hard.disk_id,
+        777,
+        0,
+        0,
+        config.initial_config_checksum,
     )
 
 

@@ -91,7 +91,11 @@ def disk() -> SimDisk:
 def test_the_configuration_of_intact_entries_is_kept(disk: SimDisk) -> None:
     hard = cut(disk, 4)
     config = hard.configuration()
-    assert (config.formed_index, config.members, config.bootstrapped_index) == (2, (("n1", 7),), 3)
+    assert (config.initial_config_index, config.members, config.bootstrapped_index) == (
+        2,
+        (("n1", 7),),
+        3,
+    )
     assert hard.base == entry_position(entries()[3])
     assert cut(disk, 5).configuration() == config
     assert cut(disk, 7).configuration().names == ("n1", "n2")

@@ -65,7 +65,7 @@ def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
     stranger = envelope(Peer("n2", 99, 1), UNFORMED)
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == [LETTER]
-    configure(desk, replace(CONFIGURED, formed_index=2, bootstrapped_index=0))
+    configure(desk, replace(CONFIGURED, initial_config_index=2, bootstrapped_index=0))
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == []
     assert answers(desk) == [DiskReplaced(False)]

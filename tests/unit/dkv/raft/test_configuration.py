@@ -93,7 +93,7 @@ def test_a_learner_is_a_member_without_a_vote_and_an_invited_node_is_not_a_membe
 
 def test_a_change_keeps_the_formation_and_lists_removed_members() -> None:
     config = apply_entry(members(4, *RECORDS[:2], removed=RECORDS[2:]), opened())
-    assert (config.formed_checksum, config.bootstrapped_index, config.index) == (
+    assert (config.initial_config_checksum, config.bootstrapped_index, config.index) == (
         FORMED.checksum,
         3,
         4,

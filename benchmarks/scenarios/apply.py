@@ -1,6 +1,6 @@
 """CPU time of the state machine per put and get, and of a restart with many keys.
 
-    python -m benchmarks.bars.apply [--puts 100000] [--keys 1000000]
+    python -m benchmarks.scenarios.apply [--puts 100000] [--keys 1000000]
 
 Entries of 64 puts of 256 bytes in one session are applied to a State with a real state.db, which is
 committed and checkpointed as in a node. Times are CPU time of this thread, so that other work on
@@ -195,7 +195,7 @@ def restart(keys: int, directory: Path) -> None:
     print(f"state.db: {size / live:.2f} times keys and values")
     del run
     subprocess.run(
-        [sys.executable, "-m", "benchmarks.bars.apply", "--opened", str(directory)], check=True
+        [sys.executable, "-m", "benchmarks.scenarios.apply", "--opened", str(directory)], check=True
     )
 
 

@@ -12,9 +12,9 @@ import struct
 from abc import ABC, abstractmethod
 from pathlib import Path
 
-from benchmarks.bench.processes import Processes
-from benchmarks.bench.sockets import Broken, Loop
-from benchmarks.bench.work import KEYS, VALUE, Measured, Work, warmup_s
+from benchmarks.harness.closed_loop import Broken, Loop
+from benchmarks.harness.processes import Processes
+from benchmarks.harness.workloads import KEYS, VALUE, Measured, Work, warmup_s
 from tests.support.processes.ports import free_ports
 
 _NODES = 3

@@ -1,6 +1,6 @@
 """`make bench`: both builds of dkv and its etcd port beside etcd, with the same guarantees.
 
-    python -m benchmarks.bench.compare [--rounds 5] [--seconds 2] [--works put@64 …]
+    python -m benchmarks.compare [--rounds 5] [--seconds 2] [--works put@64 …]
         [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv port etcd zookeeper]
 
 All systems run, but only one is loaded at a time. Each round goes through all works, and each work
@@ -16,15 +16,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Protocol
 
-from benchmarks.bench import figures, machine, orderly
-from benchmarks.bench.dkv import Dkv
-from benchmarks.bench.etcd import Etcd, EtcdPort
-from benchmarks.bench.machine import Unfit
-from benchmarks.bench.meter import metered
-from benchmarks.bench.processes import NotStarted
-from benchmarks.bench.sockets import Broken
-from benchmarks.bench.work import FURTHER_WORKS, KEYS, VALUE_BYTES, WORKS, Measured, Work
-from benchmarks.bench.zookeeper import ZooKeeper
+from benchmarks.harness import cleanup, machine, results
+from benchmarks.harness.closed_loop import Broken
+from benchmarks.harness.costs import metered
+from benchmarks.harness.machine import Unfit
+from benchmarks.harness.processes import NotStarted
+from benchmarks.harness.workloads import FURTHER_WORKS, KEYS, VALUE_BYTES, WORKS, Measured, Work
+from benchmarks.systems.dkv import Dkv
+from benchmarks.systems.etcd import Etcd, EtcdPort
+from benchmarks.systems.zookeeper import ZooKeeper
 
 
 class System(Protocol):
@@ -46,7 +46,7 @@ class System(Protocol):
 KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, EtcdPort, Etcd, ZooKeeper)}
 
 
-def one_run(system: System, client: str, work: Work, seconds: float) -> figures.Record:
+def one_run(system: System, client: str, work: Work, seconds: float) -> results.Record:
     return metered(system.pids, system.directory, lambda: system.run(client, work, seconds))
 
 
@@ -55,7 +55,7 @@ class Comparison:
 
     def __init__(self, systems: list[System]) -> None:
         self._systems = systems
-        self.rounds: list[figures.Round] = []
+        self.rounds: list[results.Round] = []
         self.failures: list[str] = []
 
     def run(self, works: list[Work], rounds: int, seconds: float) -> None:
@@ -67,7 +67,7 @@ class Comparison:
             self.rounds.append({work.name: self._runs(order, work, seconds) for work in works})
             print(f"round {number + 1} of {rounds}: {' '.join(self.rounds[-1])}", flush=True)
 
-    def _runs(self, order: list[System], work: Work, seconds: float) -> dict[str, figures.Record]:
+    def _runs(self, order: list[System], work: Work, seconds: float) -> dict[str, results.Record]:
         found = {}
         for system in order:
             for client in system.clients(work):
@@ -105,20 +105,20 @@ def start_all(wanted: list[str], directory: Path, stack: ExitStack) -> list[Syst
 
 
 def report(measured: Comparison, facts: dict[str, Any]) -> dict[str, Any]:
-    middle = figures.medians(measured.rounds)
-    others = [name for name in facts["versions"] if name not in figures.BUILDS]
+    middle = results.medians(measured.rounds)
+    others = [name for name in facts["versions"] if name not in results.BUILDS]
     return facts | {
         "kind": "compare",
-        "unsynced": figures.unsynced(middle),
+        "unsynced": results.unsynced(middle),
         "medians": middle,
-        "ratios": {other: figures.ratios(measured.rounds, other) for other in others},
+        "ratios": {other: results.ratios(measured.rounds, other) for other in others},
         "failures": measured.failures,
         "rounds": measured.rounds,
     }
 
 
 def print_report(told: dict[str, Any]) -> None:
-    print("\n" + figures.table(told["medians"]) + "\n")
+    print("\n" + results.table(told["medians"]) + "\n")
     if not told["machine"]["flushes_counted"]:
         print("this disk's flushes are not counted here: nobody is known to sync")
     for name in told["unsynced"]:
@@ -126,17 +126,17 @@ def print_report(told: dict[str, Any]) -> None:
     for failure in told["failures"]:
         print(f"failed: {failure}")
     for other, found in told["ratios"].items():
-        print(figures.ratio_table(found, other))
+        print(results.ratio_table(found, other))
         print("For a wait and for p99, less is better. For a rate, more is better.")
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.bench.compare")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.compare")
     parser.add_argument("--rounds", type=int, default=5, help="for rates")
     parser.add_argument("--seconds", type=float, default=2.0, help="of each run for a rate")
     parser.add_argument("--wait-rounds", type=int, default=20, help="for one client's wait")
     parser.add_argument("--wait-seconds", type=float, default=0.25, help="of each run for a wait")
-    parser.add_argument("--only", nargs="+", choices=KINDS, default=[*figures.BUILDS, "etcd"])
+    parser.add_argument("--only", nargs="+", choices=KINDS, default=[*results.BUILDS, "etcd"])
     names = [work.name for work in (*WORKS, *FURTHER_WORKS)]
     parser.add_argument("--works", nargs="+", choices=names, default=names[: len(WORKS)])
     parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench.json")
@@ -149,10 +149,10 @@ def arguments() -> argparse.Namespace:
 def main() -> None:
     given = arguments()
     works = [work for work in (*WORKS, *FURTHER_WORKS) if work.name in given.works]
-    waits = [work for work in works if figures.is_wait(work.name)]
+    waits = [work for work in works if results.is_wait(work.name)]
     try:
         with ExitStack() as stack:
-            directory = orderly.scratch(stack)
+            directory = cleanup.scratch(stack)
             facts: dict[str, Any] = {
                 "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                 "commit": machine.commit(),
@@ -181,4 +181,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    orderly.run(main)
+    cleanup.run(main)

@@ -1,6 +1,6 @@
 """`make bench-plots`: draws the measurements into docs/plots/.
 
-    python -m benchmarks.bench.plots [FILE …]
+    python -m benchmarks.plots [FILE …]
 
 Without FILE it draws those of build/bench.json, bench-scale.json and bench-tail.json that exist.
 Needs matplotlib, from the extra `bench`.
@@ -19,7 +19,7 @@ matplotlib.use("svg")
 from matplotlib import pyplot
 from matplotlib.axes import Axes
 
-from benchmarks.bench import figures, machine
+from benchmarks.harness import machine, results
 
 _OUT = machine.ROOT / "docs" / "plots"
 _COLOURS = {
@@ -50,12 +50,12 @@ def _bars(told: Told, name: str, words: str, figure: str, *, alone: bool) -> Pat
     """Draw groups of bars, one per system, for works with one outstanding (`alone`) or all
     others."""
     middle = told["medians"]
-    works = [w for w in middle if figures.is_wait(w) == alone]
-    systems = [s for s in _COLOURS if any(figures.best(middle, s, w) for w in works)]
+    works = [w for w in middle if results.is_wait(w) == alone]
+    systems = [s for s in _COLOURS if any(results.best(middle, s, w) for w in works)]
     axes = _axes(7.5, 3.5)
     width = 0.8 / max(len(systems), 1)
     for place, system in enumerate(systems):
-        found = [(x, figures.best(middle, system, work)) for x, work in enumerate(works)]
+        found = [(x, results.best(middle, system, work)) for x, work in enumerate(works)]
         shown = [(x + place * width, middle[works[x]][client]) for x, client in found if client]
         ranges = None
         if figure == "per_second":
@@ -146,7 +146,7 @@ _DRAWN: dict[str, Callable[[Told], list[Path]]] = {
 
 def main() -> None:
     usual = [machine.ROOT / "build" / f"bench{part}.json" for part in ("", "-scale", "-tail")]
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.bench.plots")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.plots")
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
     files = parser.parse_args().files or [f for f in usual if f.exists()]
     if not files:

@@ -1,6 +1,6 @@
 """The load of versions.py. It uses only what the client of 0.3.0 has, and runs with any since.
 
-    python versions_load.py NAME ENDPOINTS OPTIONS_AS_JSON
+    python rolling_upgrade_load.py NAME ENDPOINTS OPTIONS_AS_JSON
 
 When its input ends, it stops writing and prints a line of JSON. When it sees the key load/end, it
 prints the events of its watch as a second line. It expects that no call fails.

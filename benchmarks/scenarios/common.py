@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from benchmarks.bench.machine import cpu_s
+from benchmarks.harness.machine import cpu_s
 from dkv.client import AsyncClient
 from tests.support.processes.cluster import Cluster
 

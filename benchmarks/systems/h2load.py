@@ -10,9 +10,9 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.bench import http2
-from benchmarks.bench.sockets import Broken
-from benchmarks.bench.work import KEYS, Measured, Work, measured
+from benchmarks.harness.closed_loop import Broken
+from benchmarks.harness.workloads import KEYS, Measured, Work, measured
+from benchmarks.systems import http2
 
 _WARMUP_S = 1
 _PROCESSES_MAX = 8  # also the number of keys

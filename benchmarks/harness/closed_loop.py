@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from benchmarks.bench.work import Measured, measured, scattered
+from benchmarks.harness.workloads import Measured, measured, scattered
 
 _CONNECTIONS = 8
 _RECEIVE_BYTES = 256 * 1024

@@ -1,6 +1,6 @@
 """`make bench-check`: compares the CPU time per operation with that of an earlier commit.
 
-    python -m benchmarks.bench.check BASE [--rounds 5] [--seconds 3] [--allow 10]
+    python -m benchmarks.check BASE [--rounds 5] [--seconds 3] [--allow 10]
 
 Throughput on a shared machine says little, so only the CPU time that the nodes spend per operation
 is judged. Both clusters run in interleaved rounds under this tree's load generator. Exits with 0 if
@@ -14,13 +14,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from benchmarks.bench import figures, machine, orderly
-from benchmarks.bench.compare import one_run
-from benchmarks.bench.dkv import Dkv
-from benchmarks.bench.machine import Unfit
-from benchmarks.bench.processes import NotStarted
-from benchmarks.bench.sockets import Broken
-from benchmarks.bench.work import Work
+from benchmarks.compare import one_run
+from benchmarks.harness import cleanup, machine, results
+from benchmarks.harness.closed_loop import Broken
+from benchmarks.harness.machine import Unfit
+from benchmarks.harness.processes import NotStarted
+from benchmarks.harness.workloads import Work
+from benchmarks.systems.dkv import Dkv
 
 WORKS = (Work("put", 64), Work("put", 256), Work("get", 64))
 _WORSE = 1
@@ -105,11 +105,11 @@ def verdict(found: dict[str, list[tuple[float, float]]], allow: float) -> tuple[
         this = median(t for _, t in pairs)
         mark = "WORSE" if grown > allow else ""
         rows.append((work, f"{base:.1f}", f"{this:.1f}", f"{grown:+.1%}", mark))
-    return figures.columns(rows), worse
+    return results.columns(rows), worse
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.bench.check")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.check")
     parser.add_argument("base", help="a commit")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="of each run")
@@ -119,7 +119,7 @@ def main() -> None:
         parser.error("--rounds and --seconds are at least 1")
     try:
         with ExitStack() as stack:
-            directory = orderly.scratch(stack)
+            directory = cleanup.scratch(stack)
             source = checked_out(given.base, directory, stack)
             base = started(given.base, directory / "base-nodes", source, stack)
             this = started("this tree", directory / "this-nodes", machine.ROOT, stack)
@@ -138,4 +138,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    orderly.run(main)
+    cleanup.run(main)

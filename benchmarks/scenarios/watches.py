@@ -1,6 +1,6 @@
 """Delay of events, and the highest put rate, with 10,000 watches on 100 connections.
 
-    python -m benchmarks.bars.watches prefixes|iterators|feed [--watches 10000]
+    python -m benchmarks.scenarios.watches prefixes|iterators|feed [--watches 10000]
                         [--connections 100] [--rate 1000] [--every 1] [--seconds 12]
 
 `prefixes`: each watch has its own prefix. `iterators`: all have the same one, so each put is an
@@ -21,7 +21,7 @@ from multiprocessing.connection import Connection
 from threading import Thread
 from typing import NamedTuple
 
-from benchmarks.bars.measuring import forked, load, nodes_cpu_s, running_cluster, show
+from benchmarks.scenarios.common import forked, load, nodes_cpu_s, running_cluster, show
 from dkv.client import AsyncClient, AsyncWatch
 from tests.support.processes.cluster import Cluster
 

@@ -1,6 +1,6 @@
 """How long a retrying client waits after the leader was killed under load, and what is lost.
 
-    python -m benchmarks.bars.failover [--trials 10]
+    python -m benchmarks.scenarios.failover [--trials 10]
 
 One client counts by compare-and-put with a deadline of 30 s, and 16 others put. The leader is
 killed with kill -9. Prints the gap of each trial: from the kill to the counter's next success.

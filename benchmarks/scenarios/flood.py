@@ -1,6 +1,6 @@
 """How a flooding client affects a modest one.
 
-    python -m benchmarks.bars.flood [--seconds 10] [--times 10] [--reads]
+    python -m benchmarks.scenarios.flood [--seconds 10] [--times 10] [--reads]
 
 On three secured nodes it first measures what the cluster can do, with 256 puts (or gets) pending at
 one node. Then a modest client at that node sends one request after the other with pauses of 20 ms:
@@ -22,7 +22,7 @@ from typing import Any
 
 import zmq
 
-from benchmarks.bars.measuring import load
+from benchmarks.scenarios.common import load
 from dkv.client import AsyncClient, RequestError
 from dkv.protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient, reply_code
@@ -67,7 +67,7 @@ def start_flood(
     cluster: Cluster, node: str, rate: float, seconds: float, reads: bool
 ) -> "subprocess.Popen[str]":
     given = (cluster.directory, node, cluster.client_ports[node], rate, seconds, int(reads))
-    command = [sys.executable, "-m", "benchmarks.bars.flood", "--flood", *map(str, given)]
+    command = [sys.executable, "-m", "benchmarks.scenarios.flood", "--flood", *map(str, given)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 

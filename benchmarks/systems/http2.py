@@ -7,7 +7,7 @@ that is long enough for the request.
 import socket
 import struct
 
-from benchmarks.bench.work import VALUE, VALUE_BYTES, Work, key
+from benchmarks.harness.workloads import VALUE, VALUE_BYTES, Work, key
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"

@@ -1,6 +1,6 @@
 """The nodes' CPU time for a put and a get with 1,000 names of 10 grants each, and without grants.
 
-    python -m benchmarks.bars.grants [--rounds 15] [--seconds 1]
+    python -m benchmarks.scenarios.grants [--rounds 15] [--seconds 1]
 
 Two clusters of three nodes run side by side, and take turns in each round. The same writer asks
 both; in one it is restricted to its grants. The result is the median of the rounds' ratios.
@@ -13,7 +13,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from statistics import median, quantiles
 
-from benchmarks.bars.measuring import Write, load, running_cluster, show
+from benchmarks.scenarios.common import Write, load, running_cluster, show
 from dkv.client import AsyncClient
 from dkv.errors import RequestError
 from tests.support.processes.cluster import Cluster

@@ -1,6 +1,6 @@
 """`make bench-tail`: how long dkv stalls under a steady load, and how large puts affect small ones.
 
-    python -m benchmarks.bench.tail [--seconds 300] [--beside-seconds 30]
+    python -m benchmarks.tail [--seconds 300] [--beside-seconds 30]
 
 Steady load: 64 puts outstanding; the longest gap between two acknowledgements, and the longest
 wait. Beside large puts: 16 small puts outstanding, alone and while a value of 1 MiB is put every
@@ -17,12 +17,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from benchmarks.bench import figures, machine, orderly
-from benchmarks.bench.dkv import Dkv, Load
-from benchmarks.bench.machine import Unfit
-from benchmarks.bench.processes import NotStarted
-from benchmarks.bench.sockets import Broken
-from benchmarks.bench.work import KEYS, VALUE, Work, key, percentile, scattered
+from benchmarks.harness import cleanup, machine, results
+from benchmarks.harness.closed_loop import Broken
+from benchmarks.harness.machine import Unfit
+from benchmarks.harness.processes import NotStarted
+from benchmarks.harness.workloads import KEYS, VALUE, Work, key, percentile, scattered
+from benchmarks.systems.dkv import Dkv, Load
 from dkv.client import AsyncClient
 from dkv.errors import DkvError, RequestError
 
@@ -192,7 +192,7 @@ def printed(told: dict[str, Any]) -> str:
     alone = told["small_alone"]
     beside = told["small_beside"]
     return (
-        f"{figures.columns(rows)}\n"
+        f"{results.columns(rows)}\n"
         f"longest stall {steady['longest_gap_ms']:.0f} ms, {steady['longest_gap_at_s']:.0f} s from "
         f"the start; longest wait {steady['max_ms']:.0f} ms\n"
         f"p99 of small puts: {alone['p99_ms']:.1f} ms alone, {beside['p99_ms']:.1f} ms beside large"
@@ -200,7 +200,7 @@ def printed(told: dict[str, Any]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.bench.tail")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.tail")
     parser.add_argument("--seconds", type=float, default=300.0)
     parser.add_argument("--beside-seconds", type=float, default=30.0)
     parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench-tail.json")
@@ -209,7 +209,7 @@ def main() -> None:
         parser.error("--seconds and --beside-seconds are at least 1")
     try:
         with ExitStack() as stack:
-            directory = orderly.scratch(stack)
+            directory = cleanup.scratch(stack)
             told: dict[str, Any] = {
                 "kind": "tail",
                 "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
@@ -229,4 +229,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    orderly.run(main)
+    cleanup.run(main)

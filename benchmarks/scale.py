@@ -1,6 +1,6 @@
 """`make bench-scale`: cost of an operation by number of keys, value size, nodes and connections.
 
-    python -m benchmarks.bench.scale [--rounds 3] [--seconds 4] [--most-keys 1000000]
+    python -m benchmarks.scale [--rounds 3] [--seconds 4] [--most-keys 1000000]
                                          [--series keys values nodes connections]
 
 Each series has clusters of its own. A point that cannot be measured is noted, and the rest goes on.
@@ -17,13 +17,13 @@ from typing import Any
 
 import zmq
 
-from benchmarks.bench import figures, machine, orderly
-from benchmarks.bench.dkv import Dkv, Load
-from benchmarks.bench.machine import Unfit
-from benchmarks.bench.meter import metered
-from benchmarks.bench.processes import NotStarted
-from benchmarks.bench.sockets import Broken
-from benchmarks.bench.work import KEYS, VALUE_BYTES, Work
+from benchmarks.harness import cleanup, machine, results
+from benchmarks.harness.closed_loop import Broken
+from benchmarks.harness.costs import metered
+from benchmarks.harness.machine import Unfit
+from benchmarks.harness.processes import NotStarted
+from benchmarks.harness.workloads import KEYS, VALUE_BYTES, Work
+from benchmarks.systems.dkv import Dkv, Load
 from dkv.errors import DkvError
 
 PUTS = Work("put", 64)
@@ -138,7 +138,7 @@ def _sizes(nodes: Dkv) -> Record:
 
 def main() -> None:
     series = ("keys", "values", "nodes", "connections")
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.bench.scale")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.scale")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4.0, help="of each run")
     parser.add_argument("--series", nargs="+", choices=series, default=series)
@@ -151,7 +151,7 @@ def main() -> None:
         parser.error("--rounds and --seconds are at least 1")
     with ExitStack() as stack:
         try:
-            directory = orderly.scratch(stack)
+            directory = cleanup.scratch(stack)
         except Unfit as error:
             sys.exit(str(error))
         facts = machine.facts(directory)
@@ -194,8 +194,8 @@ def summary(points: list[Record]) -> str:
         for p in points
         if "per_second" in p
     ]
-    return figures.columns(rows)
+    return results.columns(rows)
 
 
 if __name__ == "__main__":
-    orderly.run(main)
+    cleanup.run(main)

@@ -12,10 +12,10 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.bench import machine
-from benchmarks.bench.processes import NotStarted
-from benchmarks.bench.sockets import Broken
-from benchmarks.bench.work import (
+from benchmarks.harness import machine
+from benchmarks.harness.closed_loop import Broken
+from benchmarks.harness.processes import NotStarted
+from benchmarks.harness.workloads import (
     KEYS,
     VALUE_BYTES,
     Measured,

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.bench import machine
-from benchmarks.bench.work import Measured
+from benchmarks.harness import machine
+from benchmarks.harness.workloads import Measured
 
 
 def metered(pids: Sequence[int], directory: Path, run: Callable[[], Measured]) -> dict[str, Any]:

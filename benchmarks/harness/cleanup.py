@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.bench import machine
+from benchmarks.harness import machine
 
 _INTERRUPTED = 128 + signal.SIGINT
 

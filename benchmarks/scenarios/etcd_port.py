@@ -1,6 +1,6 @@
 """The CPU time of the etcd port's process per put, at 32 callers: framing, and translation.
 
-    python -m benchmarks.bars.etcd_port [ROUNDS]
+    python -m benchmarks.scenarios.etcd_port [ROUNDS]
 
 Framing is what a second process needs that has the port's HTTP/2 and protobuf, and answers each
 call at once. Translation is all that the real port needs beyond that: admitting the call, the
@@ -17,9 +17,10 @@ from functools import partial
 from statistics import median
 from typing import Any, cast
 
-from benchmarks.bench import http2, machine, orderly
-from benchmarks.bench.sockets import Loop
-from benchmarks.bench.work import Work
+from benchmarks.harness import cleanup, machine
+from benchmarks.harness.closed_loop import Loop
+from benchmarks.harness.workloads import Work
+from benchmarks.systems import http2
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.dispatcher import CallMetadata, Exchange
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -61,7 +62,7 @@ def _cpu_ms(pid: int, port: int) -> float:
 
 def main() -> None:
     with ExitStack() as stack:
-        cluster = EtcdCluster(orderly.scratch(stack), secure=True, options=["--etcd-open"])
+        cluster = EtcdCluster(cleanup.scratch(stack), secure=True, options=["--etcd-open"])
         leader = stack.enter_context(cluster).serve().leader()
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         command = [sys.executable, "-m", __spec__.name, "idle", str(listener.fileno())]
@@ -83,4 +84,4 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["idle"]:
         asyncio.run(_serve_idly(int(sys.argv[2])))
     else:
-        orderly.run(main)
+        cleanup.run(main)

@@ -13,10 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.bench import h2load, http2, machine
-from benchmarks.bench.processes import NotStarted, Processes
-from benchmarks.bench.sockets import Broken, Loop
-from benchmarks.bench.work import KEYS, Measured, Work, warmup_s
+from benchmarks.harness import machine
+from benchmarks.harness.closed_loop import Broken, Loop
+from benchmarks.harness.processes import NotStarted, Processes
+from benchmarks.harness.workloads import KEYS, Measured, Work, warmup_s
+from benchmarks.systems import h2load, http2
 from dkv.errors import DkvError
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.processes.ports import free_ports

@@ -1,10 +1,10 @@
 """Upgrades a cluster of an earlier commit to this one, node by node, under load.
 
-    python -m benchmarks.bars.versions COMMIT
+    python -m benchmarks.scenarios.rolling_upgrade COMMIT
 
 The commit is extracted to a temporary folder and run by this interpreter. It founds the cluster,
 because versions differ in their default limits. After each upgrade, every node leads in turn.
-A client of each version writes, holds locks and watches throughout (versions_load.py). No call may
+A client of each version writes, holds locks and watches throughout (rolling_upgrade_load.py). No call may
 fail; each node must have every acknowledged write, and each watch must have told it once, in order.
 """
 
@@ -31,9 +31,9 @@ PROGRESS = {"write": 40, "hold": 20, "contend": 2}
 
 @contextmanager
 def load(cluster: Cluster, name: str, source: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run versions_load.py with the client in the folder `source`."""
+    """Run rolling_upgrade_load.py with the client in the folder `source`."""
     options = cluster.client_options("writer") | {"timeout": cluster.wait_timeout_s}
-    command = [sys.executable, "-P", Path(__file__).with_name("versions_load.py"), name]
+    command = [sys.executable, "-P", Path(__file__).with_name("rolling_upgrade_load.py"), name]
     command += [",".join(cluster.endpoints()), json.dumps(options, default=str)]
     environment = os.environ | {"PYTHONPATH": str(source)}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
