@@ -25,8 +25,8 @@ from benchmarks.harness.workloads import (
     warmup_s,
 )
 from dkv.bench import connection
-from dkv.bench.generator import Generator, Shape, Target
-from dkv.bench.template import bytes_of
+from dkv.bench.generator import LoadGenerator, Concurrency, Target
+from dkv.bench.template import build_template
 from dkv.client import AsyncClient
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import MAX_GROUP_CALLS
@@ -113,14 +113,14 @@ class Dkv:
         generator.wait_ready(_CONNECTING_US)
         done = generator.run(warmup_s(seconds), seconds)
         waits = done.puts if load.work.operation == "put" else done.gets
-        if done.fatal or not waits.count:
-            raise Broken(f"dkv, at {load.work.name}: {done.fatal or done.errors} {done.why_not}")
+        if done.fatal_error or not waits.count:
+            raise Broken(f"dkv, at {load.work.name}: {done.fatal_error or done.errors} {done.down_reason}")
         p50, p90, p99, most = (waits.percentile_us(share) / 1000 for share in (0.5, 0.9, 0.99, 1))
         errors = sum(done.errors.values())
-        answered = done.puts_all + done.gets_all
+        answered = done.total_puts + done.total_gets
         return Measured(waits.count, done.seconds, p50, p90, p99, most, errors, answered)
 
-    def _generator(self, load: Load) -> Generator:
+    def _generator(self, load: Load) -> LoadGenerator:
         cluster = self.cluster
         work = load.work
         turns = self._turns
@@ -130,16 +130,16 @@ class Dkv:
         files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
         keys, certificate = files.load(int(time.time()))
         sent = connection.Load(
-            draw=lambda: (is_put, key(scattered(next(turns), load.keys))),
-            give_back=lambda _draw: None,
-            put=bytes_of("put", key(0), value=bytes(load.value_bytes)),
-            get=bytes_of("get", key(0), serializable=work.level == "serializable"),
+            next_operation=lambda: (is_put, key(scattered(next(turns), load.keys))),
+            on_failure=lambda _operation: None,
+            put=build_template("put", key(0), value=bytes(load.value_bytes)),
+            get=build_template("get", key(0), serializable=work.level == "serializable"),
             value_bytes=load.value_bytes,
-            together=MAX_GROUP_CALLS if work.pipelined else 1,
+            batch_size=MAX_GROUP_CALLS if work.pipelined else 1,
             ttl_ms=_TTL_MS,
         )
         target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)
-        return Generator(target, Shape(work.lines, work.outstanding, in_session=is_put), sent)
+        return LoadGenerator(target, Concurrency(work.lines, work.outstanding, in_session=is_put), sent)
 
     def close(self) -> None:
         for name in list(self.cluster.processes):

@@ -13,52 +13,52 @@ from typing import Any, NamedTuple
 import zmq
 from zmq.backend import Socket as Backend
 
-from dkv.bench.latency import Latencies
-from dkv.bench.template import OperationBytes
+from dkv.bench.latency import LatencyHistogram
+from dkv.bench.template import OperationTemplate
 from dkv.client.node_socket import NodeSocket
 from dkv.client.session import SessionSequence
 from dkv.errors import Code, RequestError, parse_error
 from dkv.limits import MS
 from dkv.protocol.frames import Reply, pack_message, read_replies
 
-_ID = attrgetter("id")
+_get_id = attrgetter("id")
 _NOBLOCK = int(zmq.NOBLOCK)
-_PAUSE_US = 20 * MS  # after a refusal that allows a retry
-_ASK_AGAIN_US = 1_000 * MS
+_BACKOFF_US = 20 * MS  # after a refusal that allows a retry
+_OPEN_SESSION_RETRY_US = 1_000 * MS
 _GRACE_US = 250 * MS  # nodes answer until the deadline, and that answer needs time to arrive
-_OF_A_SESSION = frozenset((Code.SESSION_LOST, Code.STALE))
-SESSION_OUTSTANDING = 512  # half a session's window, so that one slow answer does not stop others
+_SESSION_ERRORS = frozenset((Code.SESSION_LOST, Code.STALE))
+MAX_IN_FLIGHT_PER_SESSION = 512  # half a session's window, so that one slow answer does not stop others
 
-Draw = tuple[bool, bytes]  # whether it is a put, and the key
+LoadOperation = tuple[bool, bytes]  # whether it is a put, and the key
 
 
 class Load(NamedTuple):
-    """What is sent. `draw` returns the next operation, or None at the end. `give_back` gets each
-    operation that did not succeed. `together`: the most operations in a message. `ttl_ms`: the
+    """What is sent. `next_operation` returns the next operation, or None at the end. `on_failure` gets each
+    operation that did not succeed. `batch_size`: the most operations in a message. `ttl_ms`: the
     deadline."""
 
-    draw: Callable[[], Draw | None]
-    give_back: Callable[[Draw], None]
-    put: OperationBytes
-    get: OperationBytes
+    next_operation: Callable[[], LoadOperation | None]
+    on_failure: Callable[[LoadOperation], None]
+    put: OperationTemplate
+    get: OperationTemplate
     value_bytes: int
-    together: int
+    batch_size: int
     ttl_ms: int
 
 
-class Flight:
+class PendingMessage:
     """A message that was sent. `keys` has None for each operation that was answered."""
 
-    __slots__ = ("first", "is_put", "keys", "numbers", "open", "sent_us")
+    __slots__ = ("first_sequence", "is_put", "keys", "remaining", "sent_us", "session")
 
     def __init__(
-        self, is_put: bool, keys: list[bytes], numbers: SessionSequence | None, first: int
+        self, is_put: bool, keys: list[bytes], session: SessionSequence | None, first_sequence: int
     ) -> None:
         self.is_put = is_put
-        self.numbers = numbers
-        self.first = first
+        self.session = session
+        self.first_sequence = first_sequence
         self.keys: list[bytes | None] = [*keys]
-        self.open = len(keys)
+        self.remaining = len(keys)
         self.sent_us = now_us()
 
 
@@ -66,12 +66,12 @@ class LoadCounts:
     """Results of all connections. The generator replaces `puts` and `gets` after the warm-up."""
 
     def __init__(self) -> None:
-        self.puts = Latencies()
-        self.gets = Latencies()
+        self.puts = LatencyHistogram()
+        self.gets = LatencyHistogram()
         self.errors: Counter[str] = Counter()
-        self.unknown = 0  # puts that may have happened
-        self.late = 0  # answers after the deadline
-        self.fatal: RequestError | None = None  # an error that every further message would get
+        self.unknown_puts = 0  # puts that may have happened
+        self.late_replies = 0  # answers after the deadline
+        self.fatal_error: RequestError | None = None  # an error that every further message would get
 
 
 def now_us() -> int:
@@ -79,54 +79,54 @@ def now_us() -> int:
 
 
 class LoadConnection:
-    """`room`: how many more operations may be pending; 0 if it only asks for the members."""
+    """`capacity`: how many more operations may be pending; 0 if it only asks for the members."""
 
     def __init__(
         self,
-        make_line: Callable[[str], NodeSocket],
+        connect: Callable[[str], NodeSocket],
         address: str,
         certificate: bytes,
         load: Load,
-        tally: LoadCounts,
-        room: int,
+        counts: LoadCounts,
+        capacity: int,
         sessions: int,
     ) -> None:
-        self.room = room
-        self.up = False
-        self.down_us = now_us()  # when it lost its connection
-        self.why_not = "no connection came about in time"
+        self.capacity = capacity
+        self.is_connected = False
+        self.disconnected_us = now_us()  # when it lost its connection
+        self.down_reason = "no connection came about in time"
         self.target = address  # where it should be connected; it moves when nothing is pending
-        self.moving_us = 0
+        self.move_requested_us = 0
         self.members: dict[str, Any] | None = None  # the last answer
-        self._make_line = make_line
+        self._connect = connect
         self._certificate = certificate
         self._load = load
-        self._tally = tally
-        self._line = make_line(address)
-        self._flights: dict[int, Flight] = {}  # by the message's id
-        self._asked: dict[int, tuple[str, int]] = {}  # other operations, and for which session
+        self._counts = counts
+        self._socket = connect(address)
+        self._pending: dict[int, PendingMessage] = {}  # by the message's id
+        self._control_requests: dict[int, tuple[str, int]] = {}  # other operations, and for which session
         self._sessions = [SessionSequence() for _ in range(sessions)]
-        self._asked_us = 0  # when sessions were requested
-        self._turn = 0
-        self._count = 0
-        self._paused_us = 0
+        self._sessions_requested_us = 0  # when sessions were requested
+        self._session_index = 0
+        self._message_id = 0
+        self._paused_until_us = 0
 
     @property
     def address(self) -> str:
-        return self._line.address
+        return self._socket.address
 
     @property
     def socket(self) -> "zmq.Socket[bytes]":
-        return self._line.socket
+        return self._socket.socket
 
     @property
-    def under_way(self) -> int:
-        return sum(flight.open for flight in self._flights.values())
+    def in_flight(self) -> int:
+        return sum(pending.remaining for pending in self._pending.values())
 
     @property
     def is_ready(self) -> bool:
         """Whether it is connected, and all its sessions are open."""
-        return self.up and all(map(_ID, self._sessions))
+        return self.is_connected and all(map(_get_id, self._sessions))
 
     @property
     def has_sessions(self) -> bool:
@@ -134,92 +134,92 @@ class LoadConnection:
 
     # -- sending ---------------------------------------------------------------------------------
     def fill(self) -> None:
-        """Send as many operations as `room` allows."""
-        while self.room and self._may_send():
-            draws = self._draw(min(self.room, self._load.together))
+        """Send as many operations as `capacity` allows."""
+        while self.capacity and self._may_send():
+            operations = self._take_operations(min(self.capacity, self._load.batch_size))
             puts: list[bytes] = []
             gets: list[bytes] = []
-            for is_put, key in draws:
+            for is_put, key in operations:
                 (puts if is_put else gets).append(key)
-            if not draws or not (self._send_all(True, puts) and self._send_all(False, gets)):
+            if not operations or not (self._send_batch(True, puts) and self._send_batch(False, gets)):
                 return
 
     def _may_send(self) -> bool:
-        if not self.up or self.target != self.address:
+        if not self.is_connected or self.target != self.address:
             return False
-        if self._paused_us:
-            if now_us() < self._paused_us:
+        if self._paused_until_us:
+            if now_us() < self._paused_until_us:
                 return False
-            self._paused_us = 0
-        return all(map(_ID, self._sessions))
+            self._paused_until_us = 0
+        return all(map(_get_id, self._sessions))
 
-    def _draw(self, count: int) -> list[Draw]:
+    def _take_operations(self, count: int) -> list[LoadOperation]:
         """Return the next operations; fewer if no more are left."""
-        draw = self._load.draw
-        draws = []
+        next_operation = self._load.next_operation
+        operations = []
         for _ in range(count):
-            found = draw()
-            if found is None:
+            operation = next_operation()
+            if operation is None:
                 break
-            draws.append(found)
-        return draws
+            operations.append(operation)
+        return operations
 
-    def _send_all(self, is_put: bool, keys: list[bytes]) -> bool:
+    def _send_batch(self, is_put: bool, keys: list[bytes]) -> bool:
         """Send operations of one kind as a message. Returns False if that is not possible now."""
         if not keys:
             return True
-        numbers, first = self._number(len(keys)) if is_put and self._sessions else (None, 0)
-        session, lowest = (numbers.id, numbers.lowest) if numbers else (0, 0)
-        self._count += 1
+        session, first_sequence = self._allocate_sequences(len(keys)) if is_put and self._sessions else (None, 0)
+        session_id, lowest = (session.id, session.lowest) if session else (0, 0)
+        self._message_id += 1
         op = self._load.put if is_put else self._load.get
-        frame = op.message(self._count, session, first, lowest, self._load.ttl_ms, keys)
-        flight = Flight(is_put, keys, numbers, first)
-        self.room -= len(keys)
-        has_room = first or not is_put or not self._sessions
-        if has_room and self._send(frame):
-            self._flights[self._count] = flight
+        frame = op.build_message(self._message_id, session_id, first_sequence, lowest, self._load.ttl_ms, keys)
+        pending = PendingMessage(is_put, keys, session, first_sequence)
+        self.capacity -= len(keys)
+        fits_window = first_sequence or not is_put or not self._sessions
+        if fits_window and self._send(frame):
+            self._pending[self._message_id] = pending
             return True
-        self._end(flight)
-        if has_room:
-            self._paused_us = now_us() + _PAUSE_US
+        self._abandon(pending)
+        if fits_window:
+            self._paused_until_us = now_us() + _BACKOFF_US
         return False
 
-    def _number(self, count: int) -> tuple[SessionSequence | None, int]:
+    def _allocate_sequences(self, count: int) -> tuple[SessionSequence | None, int]:
         """Return the next session that has room in its window, and the sequence of the first of
         `count` writes."""
         for _ in self._sessions:
-            self._turn = (self._turn + 1) % len(self._sessions)
-            first = self._sessions[self._turn].allocate(count, 0)
-            if first:
-                return self._sessions[self._turn], first
+            self._session_index = (self._session_index + 1) % len(self._sessions)
+            first_sequence = self._sessions[self._session_index].allocate(count, 0)
+            if first_sequence:
+                return self._sessions[self._session_index], first_sequence
         return None, 0
 
     def _send(self, frame: bytes) -> bool:
         """Send a message. Returns False if the socket is full."""
         try:
-            Backend.send(self._line.socket, frame, _NOBLOCK)
+            Backend.send(self._socket.socket, frame, _NOBLOCK)
         except zmq.Again:
             return False
         return True
 
-    def _ask(self, *op: Any, number: int = 0) -> None:
-        """Send an operation that is not part of the load. `number` is that of its session."""
-        self._count += 1
-        self._asked[self._count] = op[0], number
-        self._send(pack_message(self._count, (op,)))
+    def _send_control(self, *op: Any, session_index: int = 0) -> None:
+        """Send an operation that is not part of the load. `session_index` is that of its session."""
+        self._message_id += 1
+        self._control_requests[self._message_id] = op[0], session_index
+        self._send(pack_message(self._message_id, (op,)))
 
-    def ask_members(self) -> None:
-        if self.up:
-            self._ask("members")
+    def request_members(self) -> None:
+        if self.is_connected:
+            self._send_control("members")
 
     # -- replies ---------------------------------------------------------------------------------
     def read_one(self) -> None:
         """Read a message that a poll has reported. The next poll reports further ones."""
-        self.receive(Backend.recv(self._line.socket, _NOBLOCK))
+        self.receive(Backend.recv(self._socket.socket, _NOBLOCK))
 
     def read(self) -> None:
         """Read all replies that have arrived."""
-        for frame in self._line.replies():
+        for frame in self._socket.replies():
             self.receive(frame)
 
     def receive(self, frame: bytes) -> None:
@@ -227,162 +227,162 @@ class LoadConnection:
         try:
             replies = read_replies(frame)
             for reply in replies:
-                flight = self._flights.get(reply.id)
-                if flight is None:
-                    self._spoke(reply)
+                pending = self._pending.get(reply.id)
+                if pending is None:
+                    self._handle_control_reply(reply)
                 else:
-                    self._answered(flight, reply)
+                    self._handle_reply(pending, reply)
         except (ValueError, TypeError, LookupError, AttributeError):
             replies = []
         if not replies:
-            self._tally.errors["not_understood"] += 1
+            self._counts.errors["not_understood"] += 1
 
-    def _answered(self, flight: Flight, reply: Reply) -> None:
+    def _handle_reply(self, pending: PendingMessage, reply: Reply) -> None:
         """Record the outcome of the operations that a reply answers."""
         if reply.errors:
-            self._refused(flight, reply)
+            self._handle_error_reply(pending, reply)
             return
         results = reply.results
         load = self._load
-        right = 0
+        succeeded = 0
         for result in results:
-            if flight.is_put:
-                right += result >= 1
+            if pending.is_put:
+                succeeded += result >= 1
             elif result is not None:
-                right += len(result[0]) == load.value_bytes
-        if right < len(results):
-            self._tally.errors["wrong_answer"] += len(results) - right
-        latencies = self._tally.puts if flight.is_put else self._tally.gets
-        latencies.add(now_us() - flight.sent_us, right)
-        self._settle(reply.id, flight, reply.place, len(results))
+                succeeded += len(result[0]) == load.value_bytes
+        if succeeded < len(results):
+            self._counts.errors["wrong_answer"] += len(results) - succeeded
+        latencies = self._counts.puts if pending.is_put else self._counts.gets
+        latencies.add(now_us() - pending.sent_us, succeeded)
+        self._complete(reply.id, pending, reply.place, len(results))
 
-    def _settle(self, number: int, flight: Flight, place: int, count: int) -> None:
+    def _complete(self, message_id: int, pending: PendingMessage, index: int, count: int) -> None:
         """Note that operations of a message have an answer."""
-        self.room += count
-        flight.open -= count
-        if flight.open:
-            flight.keys[place : place + count] = [None] * count
+        self.capacity += count
+        pending.remaining -= count
+        if pending.remaining:
+            pending.keys[index : index + count] = [None] * count
             return
-        del self._flights[number]
-        if flight.numbers is not None:
-            flight.numbers.release(flight.first)
+        del self._pending[message_id]
+        if pending.session is not None:
+            pending.session.release(pending.first_sequence)
 
-    def _refused(self, flight: Flight, reply: Reply) -> None:
+    def _handle_error_reply(self, pending: PendingMessage, reply: Reply) -> None:
         """Handle a reply with errors: of single operations, or one of the whole message."""
         for fields in reply.errors or ():
             error = parse_error(fields)
-            place = fields.get("place")
-            keys = [k for k in flight.keys if k] if place is None else [flight.keys[place]]
-            self._tally.errors[error.name] += len(keys)
-            self._tally.unknown += len(keys) * (error.applied != "no" and flight.is_put)
+            index = fields.get("place")
+            keys = [k for k in pending.keys if k] if index is None else [pending.keys[index]]
+            self._counts.errors[error.name] += len(keys)
+            self._counts.unknown_puts += len(keys) * (error.applied != "no" and pending.is_put)
             for key in keys:
                 if key is not None:
-                    self._load.give_back((flight.is_put, key))
-            self._react(error, flight.numbers)
+                    self._load.on_failure((pending.is_put, key))
+            self._recover(error, pending.session)
         if reply.results:
-            latencies = self._tally.puts if flight.is_put else self._tally.gets
-            right = len(reply.results) - len(reply.errors or ())
-            latencies.add(now_us() - flight.sent_us, right)
-        self._settle(reply.id, flight, reply.place, len(reply.results) or flight.open)
+            latencies = self._counts.puts if pending.is_put else self._counts.gets
+            succeeded = len(reply.results) - len(reply.errors or ())
+            latencies.add(now_us() - pending.sent_us, succeeded)
+        self._complete(reply.id, pending, reply.place, len(reply.results) or pending.remaining)
 
-    def _react(self, error: RequestError, numbers: SessionSequence | None) -> None:
+    def _recover(self, error: RequestError, session: SessionSequence | None) -> None:
         """Do what an error asks for: present the certificate, open a session, pause or end."""
         if error.code is Code.CERTIFICATE_NEEDED:
-            self._present()
-        elif error.code is Code.SESSION_LOST and numbers in self._sessions:
-            self._sessions[self._sessions.index(numbers)] = SessionSequence()
-            self._asked_us = 0
+            self._present_certificate()
+        elif error.code is Code.SESSION_LOST and session in self._sessions:
+            self._sessions[self._sessions.index(session)] = SessionSequence()
+            self._sessions_requested_us = 0
         elif error.retry != "never":
-            self._paused_us = now_us() + _PAUSE_US
-        elif error.code not in _OF_A_SESSION:
-            self._tally.fatal = self._tally.fatal or error
+            self._paused_until_us = now_us() + _BACKOFF_US
+        elif error.code not in _SESSION_ERRORS:
+            self._counts.fatal_error = self._counts.fatal_error or error
 
-    def _spoke(self, reply: Reply) -> None:
-        """Handle a reply to an operation of `_ask`, or one that came after the deadline."""
-        what, number = self._asked.pop(reply.id, ("", 0))
+    def _handle_control_reply(self, reply: Reply) -> None:
+        """Handle a reply to an operation of `_send_control`, or one that came after the deadline."""
+        name, session_index = self._control_requests.pop(reply.id, ("", 0))
         error = parse_error(reply.errors[0]) if reply.errors else None
-        if not what:
-            self._tally.late += 1
+        if not name:
+            self._counts.late_replies += 1
         elif error is not None:
-            if what == "present" or (
-                what == "open_session"
+            if name == "present" or (
+                name == "open_session"
                 and (error.retry == "never" or error.code is Code.SESSIONS_FULL)
             ):
-                self._tally.fatal = self._tally.fatal or error
-        elif what == "open_session" and not self._sessions[number].id:
+                self._counts.fatal_error = self._counts.fatal_error or error
+        elif name == "open_session" and not self._sessions[session_index].id:
             session, ttl_ms = reply.results[0][:2]
-            self._sessions[number].begin(session, ttl_ms * MS, 0)
-        elif what == "members":
+            self._sessions[session_index].begin(session, ttl_ms * MS, 0)
+        elif name == "members":
             self.members = reply.results[0]
-        elif what == "close_session":
-            self._sessions[number].id = 0
+        elif name == "close_session":
+            self._sessions[session_index].id = 0
 
     # -- lost messages ---------------------------------------------------------------------------
-    def _end(self, flight: Flight) -> None:
+    def _abandon(self, pending: PendingMessage) -> None:
         """End a pending message without an answer."""
-        self.room += flight.open
-        if flight.numbers is not None:
-            flight.numbers.release(flight.first)
-        for key in flight.keys:
+        self.capacity += pending.remaining
+        if pending.session is not None:
+            pending.session.release(pending.first_sequence)
+        for key in pending.keys:
             if key is not None:
-                self._load.give_back((flight.is_put, key))
+                self._load.on_failure((pending.is_put, key))
 
-    def _forget(self, numbers: list[int], code: Code) -> None:
-        for number in numbers:
-            flight = self._flights.pop(number)
-            self._end(flight)
-            self._tally.errors[code.name.lower()] += flight.open
-            self._tally.unknown += flight.open * flight.is_put
+    def _fail_messages(self, message_ids: list[int], code: Code) -> None:
+        for message_id in message_ids:
+            pending = self._pending.pop(message_id)
+            self._abandon(pending)
+            self._counts.errors[code.name.lower()] += pending.remaining
+            self._counts.unknown_puts += pending.remaining * pending.is_put
 
     def maintain(self, at_us: int) -> None:
         """Handle changes of the connection, messages past their deadline, and missing sessions."""
-        if self._line.has_events():
+        if self._socket.has_events():
             self.read()  # replies that came before it
-            for up, why in self._line.poll_events(at_us):
-                if up:
-                    self._rise()
+            for is_connected, reason in self._socket.poll_events(at_us):
+                if is_connected:
+                    self._on_connect()
                 else:
-                    self._fall(at_us, why)
-        self._line.maintain(at_us)
+                    self._on_disconnect(at_us, reason)
+        self._socket.maintain(at_us)
         limit_us = at_us - self._load.ttl_ms * MS - _GRACE_US
-        self._forget([n for n, f in self._flights.items() if f.sent_us <= limit_us], Code.TIMEOUT)
-        if self.up and at_us - self._asked_us > _ASK_AGAIN_US:
+        self._fail_messages([n for n, f in self._pending.items() if f.sent_us <= limit_us], Code.TIMEOUT)
+        if self.is_connected and at_us - self._sessions_requested_us > _OPEN_SESSION_RETRY_US:
             self._open_sessions(at_us)
 
-    def _rise(self) -> None:
-        self.up = True
-        self._asked_us = 0
-        self._present()
+    def _on_connect(self) -> None:
+        self.is_connected = True
+        self._sessions_requested_us = 0
+        self._present_certificate()
 
-    def _fall(self, at_us: int, why: str) -> None:
-        self.why_not = why
-        if self.up:
-            self.up = False
-            self.down_us = at_us
-            self._forget(list(self._flights), Code.LOST)
+    def _on_disconnect(self, at_us: int, reason: str) -> None:
+        self.down_reason = reason
+        if self.is_connected:
+            self.is_connected = False
+            self.disconnected_us = at_us
+            self._fail_messages(list(self._pending), Code.LOST)
 
-    def _present(self) -> None:
+    def _present_certificate(self) -> None:
         if self._certificate:
-            self._ask("present", self._certificate)
+            self._send_control("present", self._certificate)
 
     def _open_sessions(self, at_us: int) -> None:
-        self._asked_us = at_us
-        for number, session in enumerate(self._sessions):
+        self._sessions_requested_us = at_us
+        for session_index, session in enumerate(self._sessions):
             if not session.id:
-                self._ask("open_session", number=number)
+                self._send_control("open_session", session_index=session_index)
 
     def close_sessions(self) -> bool:
         """Ask the node to close the sessions. Returns whether any are open."""
-        for number, session in enumerate(self._sessions):
-            if session.id and self.up:
-                self._ask("close_session", session.id, number=number)
-        return self.up and self.has_sessions
+        for session_index, session in enumerate(self._sessions):
+            if session.id and self.is_connected:
+                self._send_control("close_session", session.id, session_index=session_index)
+        return self.is_connected and self.has_sessions
 
     # -- moving to another node ------------------------------------------------------------------
     def move(self, at_us: int) -> None:
         """Connect to `target`. Operations that are still pending are lost."""
-        self._forget(list(self._flights), Code.LOST)
-        self._line.close()
-        self._line = self._make_line(self.target)
-        self.up = False
-        self.down_us = at_us
+        self._fail_messages(list(self._pending), Code.LOST)
+        self._socket.close()
+        self._socket = self._connect(self.target)
+        self.is_connected = False
+        self.disconnected_us = at_us

@@ -15,7 +15,7 @@ from dkv.monitoring.rates import Status, counter_delta, ratio
 STAGES = ("event_loop", "io")
 
 
-class Cost(NamedTuple):
+class NodeCost(NamedTuple):
     """The cost of one node. `us`: CPU time (µs) per operation, by stage, and as `process` in
     all."""
 
@@ -29,7 +29,7 @@ class Cost(NamedTuple):
     us_per_sync: float | None
 
 
-def cost_of(before: Status | None, after: Status | None, operations: int) -> Cost | None:
+def compute_cost(before: Status | None, after: Status | None, operations: int) -> NodeCost | None:
     """Return the cost, or None if a status is missing or the node was restarted in between."""
     if not before or not after or before["node"]["pid"] != after["node"]["pid"]:
         return None
@@ -38,7 +38,7 @@ def cost_of(before: Status | None, after: Status | None, operations: int) -> Cos
         actor: counter_delta(before, after, actor, "counters", "turns") for actor in ACTOR_NAMES
     }
     applied = counter_delta(before, after, "machine", "counters", "entries")
-    return Cost(
+    return NodeCost(
         after["node"]["name"],
         after["consensus"]["role"],
         _cpu(before["node"].get("cpu"), after["node"].get("cpu"), operations),
@@ -64,6 +64,6 @@ def _cpu(
     return {"process": process, "event_loop": loop, "io": process - loop}
 
 
-def revision_of(statuses: dict[str, Status]) -> int:
+def highest_revision(statuses: dict[str, Status]) -> int:
     """Return the highest revision that any node has applied."""
     return max((s["machine"]["revision"] for s in statuses.values()), default=0)

@@ -11,21 +11,21 @@ from typing import Any, NamedTuple
 import zmq
 from zmq.backend import zmq_poll
 
-from dkv.bench.connection import SESSION_OUTSTANDING, Load, LoadConnection, LoadCounts, now_us
-from dkv.bench.latency import Latencies
+from dkv.bench.connection import MAX_IN_FLIGHT_PER_SESSION, Load, LoadConnection, LoadCounts, now_us
+from dkv.bench.latency import LatencyHistogram
 from dkv.client.connections import NodeSockets, describe_socket_error
 from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.errors import Code, Misconfigured, RequestError, request_error
 from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
 
 _POLLIN = int(zmq.POLLIN)
-_MAINTAIN_MS = 50  # how often connections, leaders and deadlines are checked
-_MEMBERS_US = 500 * MS  # how often the nodes are asked who leads
-_DOWN_US = 500 * MS  # a connection that is down for so long moves to another node
-_MOVING_US = 1_000 * MS
-_CLOSE_US = 500 * MS
+_MAINTENANCE_INTERVAL_MS = 50  # how often connections, leaders and deadlines are checked
+_LEADER_POLL_INTERVAL_US = 500 * MS  # how often the nodes are asked who leads
+_FAILOVER_DELAY_US = 500 * MS  # a connection that is down for so long moves to another node
+_DRAIN_TIMEOUT_US = 1_000 * MS
+_CLOSE_TIMEOUT_US = 500 * MS
 _GRACE_US = 500 * MS
-_REPLY_BYTES_MAX = 32 * MIB
+_MAX_REPLY_BYTES = 32 * MIB
 
 
 class Target(NamedTuple):
@@ -38,7 +38,7 @@ class Target(NamedTuple):
     certificate: bytes
 
 
-class Shape(NamedTuple):
+class Concurrency(NamedTuple):
     """How many connections, how many pending requests in all, and whether writes have sessions."""
 
     clients: int
@@ -46,242 +46,242 @@ class Shape(NamedTuple):
     in_session: bool
 
 
-def within_window(value_bytes: int) -> int:
+def max_in_flight(value_bytes: int) -> int:
     """How many operations with such values one connection may have under way."""
     return max(CLIENT_WINDOW_BYTES // max(value_bytes, 1), 1)
 
 
-class Result(NamedTuple):
+class LoadResult(NamedTuple):
     """The result of a run. `seconds`, `puts`, `gets`, `thread_us` and `process_us` cover the
     measured time only. The other fields cover everything, including warm-up and the last
     answers."""
 
     seconds: float
-    puts: Latencies
-    gets: Latencies
+    puts: LatencyHistogram
+    gets: LatencyHistogram
     thread_us: int
     process_us: int
-    puts_all: int
-    gets_all: int
+    total_puts: int
+    total_gets: int
     errors: dict[str, int]
     unknown: int
-    late: int
-    moved: int
-    fatal: RequestError | None
-    why_not: str
+    late_replies: int
+    moved_connections: int
+    fatal_error: RequestError | None
+    down_reason: str
 
 
-class Generator:
+class LoadGenerator:
     """One run. `stop` may be called from a signal handler."""
 
-    def __init__(self, target: Target, shape: Shape, load: Load) -> None:
+    def __init__(self, target: Target, concurrency: Concurrency, load: Load) -> None:
         self._target = target
         self._load = load
-        self._tally = LoadCounts()
-        self._lines = NodeSockets(target.credentials, _REPLY_BYTES_MAX)
+        self._counts = LoadCounts()
+        self._sockets = NodeSockets(target.credentials, _MAX_REPLY_BYTES)
         self._leader = target.leader
         self._term = 0
         self._connections: list[LoadConnection] = []
-        self._scouts: dict[str, LoadConnection] = {}
+        self._probes: dict[str, LoadConnection] = {}
         try:
-            self._connect_all(shape)
+            self._connect_all(concurrency)
         except zmq.ZMQError as error:
-            self._lines.close(linger_ms=0)
+            self._sockets.close(linger_ms=0)
             raise Misconfigured(describe_socket_error(error)) from None
-        self._asked_us = self._maintained_us = 0
+        self._leader_polled_us = self._maintained_us = 0
         self._stopped = False
-        self._moved = 0
+        self._moved_connections = 0
         self._poll_set: list[tuple[zmq.Socket[bytes], int]] = []
         self._by_socket: dict[Any, LoadConnection] = {}
-        self._over: list[tuple[Latencies, Latencies]] = []
+        self._past_phases: list[tuple[LatencyHistogram, LatencyHistogram]] = []
 
-    def _connect_all(self, shape: Shape) -> None:
+    def _connect_all(self, concurrency: Concurrency) -> None:
         target = self._target
-        self._lines.open(self, shape.clients + len(target.addresses))
-        room, more = divmod(shape.outstanding, shape.clients)
-        for n in range(shape.clients):
+        self._sockets.open(self, concurrency.clients + len(target.addresses))
+        capacity, remainder = divmod(concurrency.outstanding, concurrency.clients)
+        for n in range(concurrency.clients):
             name = target.leader or list(target.addresses)[n % len(target.addresses)]
             address = target.addresses[name]
-            own = room + (n < more)
-            self._connections.append(self._connect(address, own, shape.in_session))
-        self._scouts = {n: self._connect(a, 0, False) for n, a in target.addresses.items()}
+            share = capacity + (n < remainder)
+            self._connections.append(self._connect(address, share, concurrency.in_session))
+        self._probes = {n: self._connect(a, 0, False) for n, a in target.addresses.items()}
 
-    def _connect(self, address: str, room: int, in_session: bool) -> LoadConnection:
-        room = min(room, within_window(self._load.value_bytes))
-        sessions = -(-room // SESSION_OUTSTANDING) if in_session else 0
+    def _connect(self, address: str, capacity: int, in_session: bool) -> LoadConnection:
+        capacity = min(capacity, max_in_flight(self._load.value_bytes))
+        sessions = -(-capacity // MAX_IN_FLIGHT_PER_SESSION) if in_session else 0
         certificate = self._target.certificate
         return LoadConnection(
-            self._line, address, certificate, self._load, self._tally, room, sessions
+            self._open_socket, address, certificate, self._load, self._counts, capacity, sessions
         )
 
-    def _line(self, address: str) -> NodeSocket:
-        return self._lines.connect(len(self._lines), address)
+    def _open_socket(self, address: str) -> NodeSocket:
+        return self._sockets.connect(len(self._sockets), address)
 
     def stop(self) -> None:
         """End the run early."""
         self._stopped = True
 
     # -- a run -----------------------------------------------------------------------------------
-    def wait_ready(self, patience_us: int) -> None:
+    def wait_ready(self, timeout_us: int) -> None:
         """Wait at most so long until all connections can send. For a run with a short warm-up."""
-        until_us = now_us() + patience_us
+        deadline_us = now_us() + timeout_us
         self._maintain(sending=False)
-        while now_us() < until_us and not all(c.is_ready for c in self._connections):
-            self._turn(sending=False)
+        while now_us() < deadline_us and not all(c.is_ready for c in self._connections):
+            self._poll(sending=False)
 
-    def run(self, warmup_s: float, seconds: float) -> Result:
+    def run(self, warmup_s: float, seconds: float) -> LoadResult:
         """Warm up, measure, then wait for the last answers. The garbage collector is off meanwhile:
         this code creates no cycles, and the search for them would be measured."""
         gc.collect()
         gc.disable()
         try:
-            self._go_on(now_us() + int(warmup_s * SECOND))
-            self._renew()
-            began_us = now_us()
+            self._run_until(now_us() + int(warmup_s * SECOND))
+            self._next_phase()
+            start_us = now_us()
             thread_ns = time.thread_time_ns()
             process_ns = time.process_time_ns()
-            self._go_on(began_us + int(seconds * SECOND))
-            measured_s = (now_us() - began_us) / SECOND
+            self._run_until(start_us + int(seconds * SECOND))
+            measured_s = (now_us() - start_us) / SECOND
             thread_us = (time.thread_time_ns() - thread_ns) // 1_000
             process_us = (time.process_time_ns() - process_ns) // 1_000
-            puts, gets = self._renew()
+            puts, gets = self._next_phase()
             self._finish()
         finally:
             gc.enable()
             self.close()
-        return self._result(measured_s, puts, gets, thread_us, process_us)
+        return self._build_result(measured_s, puts, gets, thread_us, process_us)
 
-    def run_out(self, puts: int, patience_us: int) -> Result:
-        """Run until `puts` puts have succeeded. Gives up if none succeeds for `patience_us`."""
-        tally = self._tally
-        done = -1
-        since_us = now_us()
+    def run_puts(self, puts: int, timeout_us: int) -> LoadResult:
+        """Run until `puts` puts have succeeded. Gives up if none succeeds for `timeout_us`."""
+        counts = self._counts
+        completed = -1
+        last_progress_us = now_us()
         try:
-            while tally.puts.count < puts and not self._has_ended():
-                if tally.puts.count > done:
-                    done = tally.puts.count
-                    since_us = now_us()
-                elif now_us() - since_us > patience_us:
-                    message = f"the keys could not be written. {self._why_not()}"
-                    tally.fatal = request_error(Code.LOST, message, "no")
-                self._turn(sending=True)
+            while counts.puts.count < puts and not self._should_stop():
+                if counts.puts.count > completed:
+                    completed = counts.puts.count
+                    last_progress_us = now_us()
+                elif now_us() - last_progress_us > timeout_us:
+                    message = f"the keys could not be written. {self._describe_down_nodes()}"
+                    counts.fatal_error = request_error(Code.LOST, message, "no")
+                self._poll(sending=True)
             self._finish()
         finally:
             self.close()
-        return self._result(0.0, Latencies(), Latencies(), 0, 0)
+        return self._build_result(0.0, LatencyHistogram(), LatencyHistogram(), 0, 0)
 
-    def _has_ended(self) -> bool:
-        return self._stopped or self._tally.fatal is not None
+    def _should_stop(self) -> bool:
+        return self._stopped or self._counts.fatal_error is not None
 
-    def _go_on(self, until_us: int) -> None:
-        while now_us() < until_us and not self._has_ended():
-            self._turn(sending=True)
+    def _run_until(self, deadline_us: int) -> None:
+        while now_us() < deadline_us and not self._should_stop():
+            self._poll(sending=True)
 
-    def _renew(self) -> tuple[Latencies, Latencies]:
+    def _next_phase(self) -> tuple[LatencyHistogram, LatencyHistogram]:
         """Return the histograms since the last call, and begin new ones."""
-        tally = self._tally
-        past = tally.puts, tally.gets
-        self._over.append(past)
-        tally.puts = Latencies()
-        tally.gets = Latencies()
+        counts = self._counts
+        past = counts.puts, counts.gets
+        self._past_phases.append(past)
+        counts.puts = LatencyHistogram()
+        counts.gets = LatencyHistogram()
         return past
 
     def _finish(self) -> None:
         """Wait for the last answers, then close the sessions."""
-        until_us = now_us() + self._load.ttl_ms * MS + _GRACE_US
-        while any(c.under_way for c in self._connections) and now_us() < until_us:
-            self._turn(sending=False)
+        deadline_us = now_us() + self._load.ttl_ms * MS + _GRACE_US
+        while any(c.in_flight for c in self._connections) and now_us() < deadline_us:
+            self._poll(sending=False)
         closing = [c for c in self._connections if c.close_sessions()]
-        until_us = now_us() + _CLOSE_US
-        while any(c.has_sessions and c.up for c in closing) and now_us() < until_us:
-            self._turn(sending=False)
+        deadline_us = now_us() + _CLOSE_TIMEOUT_US
+        while any(c.has_sessions and c.is_connected for c in closing) and now_us() < deadline_us:
+            self._poll(sending=False)
 
-    def _result(
-        self, seconds: float, puts: Latencies, gets: Latencies, thread_us: int, process_us: int
-    ) -> Result:
-        self._renew()
-        tally = self._tally
-        return Result(
+    def _build_result(
+        self, seconds: float, puts: LatencyHistogram, gets: LatencyHistogram, thread_us: int, process_us: int
+    ) -> LoadResult:
+        self._next_phase()
+        counts = self._counts
+        return LoadResult(
             seconds,
             puts,
             gets,
             thread_us,
             process_us,
-            sum(p.count for p, _g in self._over),
-            sum(g.count for _p, g in self._over),
-            dict(tally.errors.most_common()),
-            tally.unknown,
-            tally.late,
-            self._moved,
-            tally.fatal,
-            self._why_not(),
+            sum(p.count for p, _g in self._past_phases),
+            sum(g.count for _p, g in self._past_phases),
+            dict(counts.errors.most_common()),
+            counts.unknown_puts,
+            counts.late_replies,
+            self._moved_connections,
+            counts.fatal_error,
+            self._describe_down_nodes(),
         )
 
     def close(self) -> None:
-        self._lines.close()
+        self._sockets.close()
 
     # -- a turn ----------------------------------------------------------------------------------
-    def _turn(self, *, sending: bool) -> None:
+    def _poll(self, *, sending: bool) -> None:
         """Wait for replies, read them, and send new requests."""
-        for socket, _event in zmq_poll(self._poll_set, _MAINTAIN_MS):
+        for socket, _event in zmq_poll(self._poll_set, _MAINTENANCE_INTERVAL_MS):
             connection = self._by_socket[socket]
             connection.read_one()
             if sending:
                 connection.fill()
-        if now_us() - self._maintained_us >= _MAINTAIN_MS * MS:
+        if now_us() - self._maintained_us >= _MAINTENANCE_INTERVAL_MS * MS:
             self._maintain(sending)
 
     def _maintain(self, sending: bool) -> None:
         """Do what depends on time, for all connections."""
         at_us = self._maintained_us = now_us()
-        for connection in (*self._connections, *self._scouts.values()):
+        for connection in (*self._connections, *self._probes.values()):
             connection.maintain(at_us)
-        self._ask_who_leads(at_us)
+        self._track_leader(at_us)
         for connection in self._connections:
-            self._place(connection, at_us)
+            self._reroute(connection, at_us)
             if sending:
                 connection.fill()
         self._by_socket = {c.socket: c for c in self._connections}  # scouts are not urgent
         self._poll_set = [(socket, _POLLIN) for socket in self._by_socket]
 
-    def _ask_who_leads(self, at_us: int) -> None:
-        for scout in self._scouts.values():
-            scout.read()
-            found = scout.members
-            scout.members = None
-            if found and found["leader"] in self._target.addresses and found["term"] >= self._term:
-                self._leader = found["leader"]
-                self._term = found["term"]
-        if at_us - self._asked_us > _MEMBERS_US:
-            self._asked_us = at_us
-            for scout in self._scouts.values():
-                scout.ask_members()
+    def _track_leader(self, at_us: int) -> None:
+        for probe in self._probes.values():
+            probe.read()
+            cluster = probe.members
+            probe.members = None
+            if cluster and cluster["leader"] in self._target.addresses and cluster["term"] >= self._term:
+                self._leader = cluster["leader"]
+                self._term = cluster["term"]
+        if at_us - self._leader_polled_us > _LEADER_POLL_INTERVAL_US:
+            self._leader_polled_us = at_us
+            for probe in self._probes.values():
+                probe.request_members()
 
-    def _place(self, connection: LoadConnection, at_us: int) -> None:
+    def _reroute(self, connection: LoadConnection, at_us: int) -> None:
         """Move the connection to the leader if that is wanted, or away from a node that is down."""
         if connection.target == connection.address:
-            better = self._better(connection, at_us)
-            if better != connection.address:
-                connection.target = better
-                connection.moving_us = at_us
-        waiting = connection.up and connection.under_way
+            preferred = self._preferred_address(connection, at_us)
+            if preferred != connection.address:
+                connection.target = preferred
+                connection.move_requested_us = at_us
+        is_draining = connection.is_connected and connection.in_flight
         if connection.target != connection.address and (
-            not waiting or at_us - connection.moving_us > _MOVING_US
+            not is_draining or at_us - connection.move_requested_us > _DRAIN_TIMEOUT_US
         ):
             connection.move(at_us)
-            self._moved += 1
+            self._moved_connections += 1
 
-    def _better(self, connection: LoadConnection, at_us: int) -> str:
-        here = connection.address
+    def _preferred_address(self, connection: LoadConnection, at_us: int) -> str:
+        current = connection.address
         if self._target.leader:
-            leader = self._scouts[self._leader]
-            return leader.address if leader.up else here
-        if connection.up or at_us - connection.down_us < _DOWN_US:
-            return here
-        others = [s.address for s in self._scouts.values() if s.up]
-        return others[self._moved % len(others)] if others else here
+            leader = self._probes[self._leader]
+            return leader.address if leader.is_connected else current
+        if connection.is_connected or at_us - connection.disconnected_us < _FAILOVER_DELAY_US:
+            return current
+        others = [s.address for s in self._probes.values() if s.is_connected]
+        return others[self._moved_connections % len(others)] if others else current
 
-    def _why_not(self) -> str:
+    def _describe_down_nodes(self) -> str:
         """Say what is wrong with the nodes that do not answer."""
-        down = {s.address: s.why_not for s in self._scouts.values() if not s.up}
-        return "; ".join(f"{address}: {why}" for address, why in down.items())
+        down = {s.address: s.down_reason for s in self._probes.values() if not s.is_connected}
+        return "; ".join(f"{address}: {reason}" for address, reason in down.items())

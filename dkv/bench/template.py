@@ -11,34 +11,34 @@ from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 
 KEY_DIGITS = 8
-KEYS_MAX = 10**KEY_DIGITS
+MAX_KEYS = 10**KEY_DIGITS
 # [2, id, session, first, lowest, ttl_ms, [operation, …]] up to the number of operations
-_HEAD = struct.Struct(">BBBQBQBQBQBIBH")
+_HEADER = struct.Struct(">BBBQBQBQBQBIBH")
 _ARRAY_OF_7 = 0x97
 _INT_64 = 0xCF
 _INT_32 = 0xCE
 _ARRAY = 0xDC
 
 
-def key_of(prefix: bytes, number: int) -> bytes:
+def format_key(prefix: bytes, number: int) -> bytes:
     return prefix + b"%0*d" % (KEY_DIGITS, number)
 
 
-class OperationBytes(NamedTuple):
+class OperationTemplate(NamedTuple):
     """An operation is `head` + key + `tail`."""
 
     head: bytes
     tail: bytes
 
-    def message(
-        self, number: int, session: int, first: int, lowest: int, ttl_ms: int, keys: list[bytes]
+    def build_message(
+        self, message_id: int, session: int, first: int, lowest: int, ttl_ms: int, keys: list[bytes]
     ) -> bytes:
-        """Return a message with this operation for each key. `number` is its id."""
-        start = _HEAD.pack(
+        """Return a message with this operation for each key. `message_id` is its id."""
+        header = _HEADER.pack(
             _ARRAY_OF_7,
             PROTOCOL_VERSION,
             _INT_64,
-            number,
+            message_id,
             _INT_64,
             session,
             _INT_64,
@@ -50,10 +50,10 @@ class OperationBytes(NamedTuple):
             _ARRAY,
             len(keys),
         )
-        return b"".join((start, self.head, (self.tail + self.head).join(keys), self.tail))
+        return b"".join((header, self.head, (self.tail + self.head).join(keys), self.tail))
 
 
-def bytes_of(name: str, key: bytes, **more: Any) -> OperationBytes:
+def build_template(name: str, key: bytes, **arguments: Any) -> OperationTemplate:
     """Return the template of an operation whose keys have the length of `key`."""
-    head, tail = pack(operation(name, key=b"", **more)).split(pack(b""), 1)
-    return OperationBytes(head + pack(key)[: -len(key)], tail)
+    head, tail = pack(operation(name, key=b"", **arguments)).split(pack(b""), 1)
+    return OperationTemplate(head + pack(key)[: -len(key)], tail)

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from dkv.linearizability.operation import Operation
-from dkv.linearizability.revisions import clash
-from dkv.linearizability.search import STATES_MAX, KeyVerdict, search
-from dkv.linearizability.window import Window, describe, shortest
+from dkv.linearizability.revisions import find_revision_violation
+from dkv.linearizability.search import MAX_STATES, KeyVerdict, search
+from dkv.linearizability.window import Window, describe, minimize
 
 
 class Report(NamedTuple):
@@ -23,7 +23,7 @@ class Report(NamedTuple):
     unknown: int
     states: int
     window: Window | None = None
-    undecided: tuple[bytes, ...] = ()  # keys whose search reached `states_max`
+    undecided: tuple[bytes, ...] = ()  # keys whose search reached `max_states`
 
     def lines(self) -> Iterator[str]:
         """Describe the window in words; no lines if there is none."""
@@ -32,21 +32,21 @@ class Report(NamedTuple):
 
 
 def check(
-    operations: Sequence[Operation], states_max: int = STATES_MAX, explain: bool = True
+    operations: Sequence[Operation], max_states: int = MAX_STATES, explain: bool = True
 ) -> Report:
-    """Check a history. `states_max` bounds the search per key. Without `explain` no window is
+    """Check a history. `max_states` bounds the search per key. Without `explain` no window is
     searched. A failure of any key outweighs a search that gave up. Of several failures the earliest
     is described."""
     by_key: dict[bytes, list[Operation]] = defaultdict(list)
     for operation in operations:
         by_key[operation.key].append(operation)
-    outcomes = {key: search(found, (), states_max) for key, found in by_key.items()}
+    outcomes = {key: search(found, (), max_states) for key, found in by_key.items()}
     failed = {k: o for k, o in outcomes.items() if o.verdict is KeyVerdict.NOT_LINEARIZABLE}
     undecided = tuple(k for k, o in outcomes.items() if o.verdict is KeyVerdict.GAVE_UP)
-    window = clash(operations)
+    window = find_revision_violation(operations)
     if explain and window is None and failed:
         key = min(failed, key=lambda k: failed[k].blocked_at)
-        window = shortest(by_key[key], failed[key].blocked_at)
+        window = minimize(by_key[key], failed[key].blocked_at)
     verdict = KeyVerdict.LINEARIZABLE
     if undecided:
         verdict = KeyVerdict.GAVE_UP

@@ -24,21 +24,21 @@ class KeyState(NamedTuple):
 ABSENT = KeyState()
 
 
-def step(operation: Operation, state: KeyState, counts: bool) -> KeyState | None:
+def step(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
     """Return the state after the operation, or None if its answer does not fit. An unknown outcome
-    counts as a success, because the search also tries that it never happened. `counts`: whether
+    counts as a success, because the search also tries that it never happened. `track_revisions`: whether
     revisions matter."""
     if operation.op == "get":
         return observe(state, operation.revision) if state.value == operation.out else None
     if operation.op == "put":
-        return _write(state, operation.value, operation, counts)
+        return _write(state, operation.value, operation, track_revisions)
     if operation.op == "append":
-        return _write(state, (state.value or b"") + (operation.value or b""), operation, counts)
+        return _write(state, (state.value or b"") + (operation.value or b""), operation, track_revisions)
     if operation.op == "cas":
-        return _compare_value(operation, state, counts)
+        return _compare_value(operation, state, track_revisions)
     if operation.expected is not None:
-        return _compare_revision(operation, state, counts)
-    return _delete(operation, state, counts)
+        return _compare_revision(operation, state, track_revisions)
+    return _delete(operation, state, track_revisions)
 
 
 def observe(state: KeyState, revision: int | None) -> KeyState | None:
@@ -58,54 +58,54 @@ def observe(state: KeyState, revision: int | None) -> KeyState | None:
 def _exclude(state: KeyState, revision: int) -> KeyState | None:
     """Return the state, knowing that the key is not at this revision (0: that it is not absent)."""
     if state.value is None or revision == 0:
-        is_there = state.value is None and revision == 0
-        return None if is_there else state
+        is_contradiction = state.value is None and revision == 0
+        return None if is_contradiction else state
     if state.exact:
         return None if revision == state.revision else state
     excluded = set(state.excluded) | ({revision} if revision >= state.revision else set())
-    least = state.revision
-    while least in excluded:
-        excluded.discard(least)
-        least += 1
-    return KeyState(state.value, least, False, frozenset(excluded))
+    lowest = state.revision
+    while lowest in excluded:
+        excluded.discard(lowest)
+        lowest += 1
+    return KeyState(state.value, lowest, False, frozenset(excluded))
 
 
 def _write(
-    state: KeyState, value: bytes | None, operation: Operation, counts: bool
+    state: KeyState, value: bytes | None, operation: Operation, track_revisions: bool
 ) -> KeyState | None:
-    if not counts:
+    if not track_revisions:
         return KeyState(value)
     if operation.revision is None:
         return KeyState(value, state.revision + 1, False)
     return KeyState(value, operation.revision) if operation.revision > state.revision else None
 
 
-def _compare_value(operation: Operation, state: KeyState, counts: bool) -> KeyState | None:
-    fits = state.value == operation.source
+def _compare_value(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
+    matches = state.value == operation.source
     if not operation.ok and operation.is_known:
-        return None if fits else observe(state, operation.revision)
-    return _write(state, operation.value, operation, counts) if fits else None
+        return None if matches else observe(state, operation.revision)
+    return _write(state, operation.value, operation, track_revisions) if matches else None
 
 
-def _compare_revision(operation: Operation, state: KeyState, counts: bool) -> KeyState | None:
+def _compare_revision(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
     assert operation.expected is not None
     if not operation.ok and operation.is_known:
-        left = _exclude(state, operation.expected)
-        return None if left is None else observe(left, operation.revision)
-    found = observe(state, operation.expected)
-    if found is None:
+        narrowed = _exclude(state, operation.expected)
+        return None if narrowed is None else observe(narrowed, operation.revision)
+    narrowed = observe(state, operation.expected)
+    if narrowed is None:
         return None
     return (
-        _delete(operation, found, counts)
+        _delete(operation, narrowed, track_revisions)
         if operation.op == "delete"
-        else (_write(found, operation.value, operation, counts))
+        else (_write(narrowed, operation.value, operation, track_revisions))
     )
 
 
-def _delete(operation: Operation, state: KeyState, counts: bool) -> KeyState | None:
+def _delete(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
     """Deleting an absent key changes nothing and gets no revision."""
-    if operation.found is not None and operation.found != (state.value is not None):
+    if operation.narrowed is not None and operation.narrowed != (state.value is not None):
         return None
     if state.value is None:
         return state
-    return _write(state, None, operation, counts)
+    return _write(state, None, operation, track_revisions)

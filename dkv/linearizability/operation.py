@@ -43,12 +43,12 @@ class Operation(NamedTuple):
         return self.ret is not None
 
     @property
-    def observes(self) -> bool:
+    def is_read_only(self) -> bool:
         """Whether it changed nothing, so that its answer only tells what the key was."""
         return self.op == "get" or not self.ok or self.found is False
 
     @property
-    def is_blind(self) -> bool:
+    def is_blind_write(self) -> bool:
         """Whether it changes the key unconditionally, with an answer that does not tell what was
         there."""
         if self.op == "put":
@@ -56,21 +56,21 @@ class Operation(NamedTuple):
         return self.op == "delete" and self.expected is None and self.found is None
 
 
-class BadLine(Misconfigured):
+class InvalidLineError(Misconfigured):
     """A line that is not an operation. The text names the line."""
 
 
 # -- reading -------------------------------------------------------------------------------------
 def read_history(lines: Iterable[str]) -> list[Operation]:
-    """Return the operations of a file. Empty lines are skipped. Raises `BadLine`."""
-    found = []
+    """Return the operations of a file. Empty lines are skipped. Raises `InvalidLineError`."""
+    operations = []
     for number, line in enumerate(lines, 1):
         if line.strip():
             try:
-                found.append(read_line(line))
+                operations.append(read_line(line))
             except ValueError as error:
-                raise BadLine(f"line {number}: {error}") from None
-    return found
+                raise InvalidLineError(f"line {number}: {error}") from None
+    return operations
 
 
 def read_line(line: str) -> Operation:
@@ -84,84 +84,84 @@ def read_line(line: str) -> Operation:
     op = fields.get("op")
     if op not in OPS:
         raise ValueError(f"`op` must be one of {', '.join(OPS)}")
-    call = _whole(fields, "call")
-    ret = _whole(fields, "ret")
+    call = _read_int(fields, "call")
+    ret = _read_int(fields, "ret")
     if call is None:
         raise ValueError("`call` is missing")
     if ret is not None and ret < call:
         raise ValueError(f"`ret` {ret} is before `call` {call}")
-    key = _bytes(fields, "key")
+    key = _read_bytes(fields, "key")
     if key is None:
         raise ValueError("`key` is missing")
-    known = Operation(
+    operation = Operation(
         op,
         key,
         call,
         ret,
-        value=_bytes(fields, "value"),
-        source=_bytes(fields, "from"),
-        out=_bytes(fields, "out"),
-        ok=_flag(fields, "ok") is not False,
-        expected=_count(fields, "expected"),
-        found=_flag(fields, "found"),
-        revision=_count(fields, "revision"),
-        store=_count(fields, "store"),
-        client=_client(fields),
+        value=_read_bytes(fields, "value"),
+        source=_read_bytes(fields, "from"),
+        out=_read_bytes(fields, "out"),
+        ok=_read_bool(fields, "ok") is not False,
+        expected=_read_revision(fields, "expected"),
+        found=_read_bool(fields, "found"),
+        revision=_read_revision(fields, "revision"),
+        store=_read_revision(fields, "store"),
+        client=_read_client(fields),
         node=str(fields.get("node", "")),
     )
-    _demand(known, fields)
-    return known
+    _validate(operation, fields)
+    return operation
 
 
-def _demand(known: Operation, fields: dict[str, Any]) -> None:
+def _validate(operation: Operation, fields: dict[str, Any]) -> None:
     """Check the fields that each op needs. `ok` and answers are ignored if the outcome is
     unknown."""
-    if known.op in ("put", "append", "cas", "cap") and known.value is None:
-        raise ValueError(f"a {known.op} needs `value`")
-    if known.op == "cap" and known.expected is None:
+    if operation.op in ("put", "append", "cas", "cap") and operation.value is None:
+        raise ValueError(f"a {operation.op} needs `value`")
+    if operation.op == "cap" and operation.expected is None:
         raise ValueError("a cap needs `expected`")
-    if known.op == "cas" and "from" not in fields:
+    if operation.op == "cas" and "from" not in fields:
         raise ValueError("a cas needs `from`")
-    if known.op == "get" and known.is_known and "out" not in fields:
+    if operation.op == "get" and operation.is_known and "out" not in fields:
         raise ValueError("a get that was answered needs `out`")
-    if known.op in ("cas", "cap") and known.is_known and _flag(fields, "ok") is None:
-        raise ValueError(f"a {known.op} that was answered needs `ok`")
-    conditional = known.op in ("cas", "cap") or known.expected is not None
-    if not known.ok and known.is_known and not conditional:
-        raise ValueError(f"a {known.op} without a condition cannot be `ok` false: leave it out")
-    if known.expected is not None and known.op not in ("cap", "delete"):
-        raise ValueError(f"a {known.op} has no `expected`: a put with one is a cap")
+    if operation.op in ("cas", "cap") and operation.is_known and _read_bool(fields, "ok") is None:
+        raise ValueError(f"a {operation.op} that was answered needs `ok`")
+    conditional = operation.op in ("cas", "cap") or operation.expected is not None
+    if not operation.ok and operation.is_known and not conditional:
+        raise ValueError(f"a {operation.op} without a condition cannot be `ok` false: leave it out")
+    if operation.expected is not None and operation.op not in ("cap", "delete"):
+        raise ValueError(f"a {operation.op} has no `expected`: a put with one is a cap")
 
 
-def _whole(fields: dict[str, Any], name: str) -> int | None:
+def _read_int(fields: dict[str, Any], name: str) -> int | None:
     value = fields.get(name)
     if value is not None and type(value) is not int:
         raise ValueError(f"`{name}` must be a whole number")
     return value
 
 
-def _count(fields: dict[str, Any], name: str) -> int | None:
-    value = _whole(fields, name)
+def _read_revision(fields: dict[str, Any], name: str) -> int | None:
+    value = _read_int(fields, name)
     if value is not None and value < 0:
         raise ValueError(f"`{name}` must not be negative")
     return value
 
 
-def _flag(fields: dict[str, Any], name: str) -> bool | None:
+def _read_bool(fields: dict[str, Any], name: str) -> bool | None:
     value = fields.get(name)
     if value is not None and type(value) is not bool:
         raise ValueError(f"`{name}` must be true or false")
     return value
 
 
-def _client(fields: dict[str, Any]) -> int | str:
+def _read_client(fields: dict[str, Any]) -> int | str:
     value = fields.get("client", 0)
     if type(value) is not int and type(value) is not str:
         raise ValueError("`client` must be a number or a string")
     return value
 
 
-def _bytes(fields: dict[str, Any], name: str) -> bytes | None:
+def _read_bytes(fields: dict[str, Any], name: str) -> bytes | None:
     value = fields.get(name)
     if value is None:
         return None
@@ -176,7 +176,7 @@ def _bytes(fields: dict[str, Any], name: str) -> bytes | None:
 
 
 # -- writing -------------------------------------------------------------------------------------
-_ALWAYS = {
+_REQUIRED_FIELDS = {
     "get": ("out",),
     "put": ("value",),
     "append": ("value",),
@@ -190,19 +190,19 @@ def write_line(operation: Operation) -> str:
     """Return the line without its newline. Reading it gives the same operation."""
     fields = operation._asdict()
     fields["from"] = fields.pop("source")
-    always = _ALWAYS[operation.op]
-    line = {"client": operation.client, "op": operation.op, "key": _text(operation.key)}
+    required = _REQUIRED_FIELDS[operation.op]
+    line = {"client": operation.client, "op": operation.op, "key": _encode_bytes(operation.key)}
     for name in ("expected", "from", "value", "out", "found", "ok", "revision", "store", "node"):
         value = fields[name]
         is_set = value is not None and value != "" and not (name == "ok" and value)
-        if is_set or name in always:
-            line[name] = _text(value) if isinstance(value, bytes) else value
+        if is_set or name in required:
+            line[name] = _encode_bytes(value) if isinstance(value, bytes) else value
     line["call"] = operation.call
     line["ret"] = operation.ret
     return json.dumps(line, ensure_ascii=True)
 
 
-def _text(value: bytes) -> Any:
+def _encode_bytes(value: bytes) -> Any:
     try:
         return value.decode()
     except UnicodeDecodeError:

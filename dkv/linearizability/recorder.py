@@ -28,13 +28,13 @@ from dkv.linearizability.operation import Operation
 class _Attempt:
     """One operation, from before it is sent until its outcome is known."""
 
-    def __init__(self, operation: Operation, ask: CallSpec[Any]) -> None:
+    def __init__(self, operation: Operation, spec: CallSpec[Any]) -> None:
         self.operation = operation._replace(call=time.monotonic_ns())
-        self.ask: CallSpec[CallResult] = CallSpec(ask.op, lambda answer: answer)
-        self.found: Operation | None = None  # what there is to record
+        self.spec: CallSpec[CallResult] = CallSpec(spec.op, lambda response: response)
+        self.outcome: Operation | None = None  # what there is to record
 
-    def answered(self, answer: CallResult) -> None:
-        o, (result, revision, node) = self.operation, answer
+    def record_result(self, response: CallResult) -> None:
+        o, (result, revision, node) = self.operation, response
         fields: dict[str, Any] = {"store": revision, "node": node}
         if o.op == "get":
             fields |= dict(zip(("out", "revision"), result or (None, 0), strict=False))
@@ -42,23 +42,23 @@ class _Attempt:
             fields |= {"found": result > 0, "revision": result or None}
         else:
             fields["revision"] = result
-        self.found = o._replace(ret=time.monotonic_ns(), **fields)
+        self.outcome = o._replace(ret=time.monotonic_ns(), **fields)
 
-    def refused(self, error: RequestError) -> None:
+    def record_error(self, error: RequestError) -> None:
         """A definite refusal changed nothing. If a condition failed, it tells the key's
         revision."""
         if isinstance(error, ConditionFailed):
             ret = time.monotonic_ns()
-            self.found = self.operation._replace(ret=ret, ok=False, revision=error.key_revision)
+            self.outcome = self.operation._replace(ret=ret, ok=False, revision=error.key_revision)
         elif not isinstance(error, Rejected):
-            self.lost()
+            self.record_unknown()
 
-    def lost(self) -> None:
+    def record_unknown(self) -> None:
         """A write may have happened, or may still happen. A read is not recorded."""
-        self.found = self.operation if self.operation.op != "get" else None
+        self.outcome = self.operation if self.operation.op != "get" else None
 
 
-class _Book:
+class _BaseRecorder:
     """What both recorders share. `errors` has the errors of operations that did not succeed."""
 
     def __init__(self, number: int | str) -> None:
@@ -66,20 +66,20 @@ class _Book:
         self.errors: list[RequestError] = []
         self._number = number
 
-    def _blank(self, op: str, key: bytes, **fields: Any) -> Operation:
+    def _new_operation(self, op: str, key: bytes, **fields: Any) -> Operation:
         return Operation(op, key, 0, None, client=self._number, **fields)
 
     def _get(self, key: bytes) -> _Attempt:
-        return _Attempt(self._blank("get", key), calls.get(key, "linearizable"))
+        return _Attempt(self._new_operation("get", key), calls.get(key, "linearizable"))
 
     def _put(self, key: bytes, value: bytes, expected: int | None) -> _Attempt:
         op = "put" if expected is None else "cap"
-        blank = self._blank(op, key, value=value, expected=expected)
-        return _Attempt(blank, calls.put(key, value, expected))
+        operation = self._new_operation(op, key, value=value, expected=expected)
+        return _Attempt(operation, calls.put(key, value, expected))
 
     def _delete(self, key: bytes, expected: int | None) -> _Attempt:
-        blank = self._blank("delete", key, expected=expected)
-        return _Attempt(blank, calls.delete(key, expected))
+        operation = self._new_operation("delete", key, expected=expected)
+        return _Attempt(operation, calls.delete(key, expected))
 
     @contextmanager
     def _recording(self, attempt: _Attempt) -> Iterator[None]:
@@ -88,17 +88,17 @@ class _Book:
         try:
             yield
         except RequestError as error:
-            attempt.refused(error)
+            attempt.record_error(error)
             self.errors.append(error)
         except BaseException:
-            attempt.lost()
+            attempt.record_unknown()
             raise
         finally:
-            if attempt.found is not None:
-                self.history.append(attempt.found)
+            if attempt.outcome is not None:
+                self.history.append(attempt.outcome)
 
 
-class Recorder(_Book):
+class Recorder(_BaseRecorder):
     """Records the operations of a `Client`, which only one thread may use."""
 
     def __init__(self, client: Client, number: int | str = 0) -> None:
@@ -116,11 +116,11 @@ class Recorder(_Book):
 
     def _run(self, attempt: _Attempt) -> Operation | None:
         with self._recording(attempt):
-            attempt.answered(self._client._call(attempt.ask))
-        return attempt.found
+            attempt.record_result(self._client._call(attempt.spec))
+        return attempt.outcome
 
 
-class AsyncRecorder(_Book):
+class AsyncRecorder(_BaseRecorder):
     """Records the operations of an `AsyncClient`."""
 
     def __init__(self, client: AsyncClient, number: int | str = 0) -> None:
@@ -138,10 +138,10 @@ class AsyncRecorder(_Book):
 
     async def _run(self, attempt: _Attempt) -> Operation | None:
         with self._recording(attempt):
-            attempt.answered(await self._client._call(attempt.ask))
-        return attempt.found
+            attempt.record_result(await self._client._call(attempt.spec))
+        return attempt.outcome
 
 
-def merged(*books: _Book) -> Iterator[Operation]:
+def merge_histories(*recorders: _BaseRecorder) -> Iterator[Operation]:
     """Return the operations of several recorders in the order in which they began."""
-    return iter(sorted((o for book in books for o in book.history), key=lambda o: o.call))
+    return iter(sorted((o for recorder in recorders for o in recorder.history), key=lambda o: o.call))

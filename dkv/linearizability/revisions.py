@@ -15,69 +15,69 @@ from dkv.linearizability.operation import Operation
 from dkv.linearizability.window import Window
 
 
-def clash(operations: Sequence[Operation]) -> Window | None:
+def find_revision_violation(operations: Sequence[Operation]) -> Window | None:
     """Return the first pair of answers that breaks a rule."""
-    done = [o for o in operations if o.is_known]
-    found = chain(_same(operations), _backwards(done), _unseen(done))
-    return next(found, None)
+    completed = [o for o in operations if o.is_known]
+    violations = chain(_find_duplicate_revisions(operations), _find_regressions(completed), _find_missed_writes(completed))
+    return next(violations, None)
 
 
-def _took(operation: Operation) -> int | None:
+def _write_revision(operation: Operation) -> int | None:
     """Return the revision that a write got, or None if it got none or its answer does not tell."""
-    return None if operation.observes else operation.revision or None
+    return None if operation.is_read_only else operation.revision or None
 
 
-def _same(operations: Sequence[Operation]) -> Iterator[Window]:
-    owners: dict[int, Operation] = {}
+def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Window]:
+    writes: dict[int, Operation] = {}
     for operation in operations:
-        revision = _took(operation)
+        revision = _write_revision(operation)
         if revision is not None:
-            if revision in owners:
-                yield Window("Two writes have the same revision:", (owners[revision], operation))
-            owners[revision] = operation
+            if revision in writes:
+                yield Window("Two writes have the same revision:", (writes[revision], operation))
+            writes[revision] = operation
 
 
-def _backwards(done: list[Operation]) -> Iterator[Window]:
+def _find_regressions(completed: list[Operation]) -> Iterator[Window]:
     """Go through time with the highest revision answered so far. An operation that begins later
     must not be at a lower one."""
-    ended = sorted(done, key=lambda o: o.ret or 0)
+    by_return_time = sorted(completed, key=lambda o: o.ret or 0)
     highest = 0
-    owner = None
-    place = 0
-    for operation in sorted(done, key=lambda o: o.call):
-        while place < len(ended) and (ended[place].ret or 0) < operation.call:
-            least = max(ended[place].store or 0, ended[place].revision or 0)
-            if least > highest:
-                highest = least
-                owner = ended[place]
-            place += 1
-        took = _took(operation)
-        at = operation.store if took is None else took
-        if owner is None or at is None:
+    witness = None
+    index = 0
+    for operation in sorted(completed, key=lambda o: o.call):
+        while index < len(by_return_time) and (by_return_time[index].ret or 0) < operation.call:
+            reported = max(by_return_time[index].store or 0, by_return_time[index].revision or 0)
+            if reported > highest:
+                highest = reported
+                witness = by_return_time[index]
+            index += 1
+        write_revision = _write_revision(operation)
+        revision = operation.store if write_revision is None else write_revision
+        if witness is None or revision is None:
             continue
-        if at < highest or (took is not None and at == highest):
+        if revision < highest or (write_revision is not None and revision == highest):
             message = "The second began after the first had ended, and is not at a later revision:"
-            if took is None:
+            if write_revision is None:
                 message = (
                     "The second began after the first had ended, and is at an earlier revision:"
                 )
-            yield Window(message, (owner, operation))
+            yield Window(message, (witness, operation))
 
 
-def _unseen(done: list[Operation]) -> Iterator[Window]:
+def _find_missed_writes(completed: list[Operation]) -> Iterator[Window]:
     writes: dict[bytes, list[tuple[int, Operation]]] = defaultdict(list)
-    for operation in done:
-        took = _took(operation)
-        if took is not None:
-            writes[operation.key].append((took, operation))
-    order = {key: sorted(found, key=lambda w: w[0]) for key, found in writes.items()}
-    for read in done:
-        if read.store is None or not read.revision or _took(read) is not None:
+    for operation in completed:
+        write_revision = _write_revision(operation)
+        if write_revision is not None:
+            writes[operation.key].append((write_revision, operation))
+    order = {key: sorted(violations, key=lambda w: w[0]) for key, violations in writes.items()}
+    for read in completed:
+        if read.store is None or not read.revision or _write_revision(read) is not None:
             continue
         known = order.get(read.key, [])
-        place = bisect_right(known, read.store, key=lambda w: w[0])
-        if place and known[place - 1][0] > read.revision:
+        index = bisect_right(known, read.store, key=lambda w: w[0])
+        if index and known[index - 1][0] > read.revision:
             message = (
                 "The second is as of a revision at which the first was done, and does not see it:"
             )
-            yield Window(message, (known[place - 1][1], read))
+            yield Window(message, (known[index - 1][1], read))

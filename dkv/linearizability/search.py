@@ -10,7 +10,7 @@ Three things keep the search short without changing a verdict:
   operation for which it makes a difference. Otherwise it might as well never have happened.
 - Of two equal writes with unknown outcomes, the earlier one comes first.
 
-A search that has met `states_max` configurations gives up. That is no verdict.
+A search that has met `max_states` configurations gives up. That is no verdict.
 """
 
 from bisect import bisect_right
@@ -21,7 +21,7 @@ from typing import NamedTuple
 from dkv.linearizability.model import ABSENT, KeyState, step
 from dkv.linearizability.operation import Operation
 
-STATES_MAX = 2_000_000
+MAX_STATES = 2_000_000
 
 
 class KeyVerdict(Enum):
@@ -31,233 +31,233 @@ class KeyVerdict(Enum):
 
 
 class SearchOutcome(NamedTuple):
-    """`blocked_at`: the lowest `ret` at which no order was left, if it failed."""
+    """`blocked_at`: the lowest `deadline` at which no order was left, if it failed."""
 
     verdict: KeyVerdict
     states: int
     blocked_at: int = 0
 
 
-class SearchState(NamedTuple):
+class Configuration(NamedTuple):
     """What has been ordered so far. Of the operations with known outcomes these are the first
-    `low`, and after them those whose bits are set in `window`. Of the others they are the bits of
-    `maybe`. `fresh`: the last operation has an unknown outcome, so the next one must depend on
+    `prefix`, and after them those whose bits are set in `known_mask`. Of the others they are the bits of
+    `unknown_mask`. `needs_dependent`: the last operation has an unknown outcome, so the next one must depend on
     it."""
 
-    low: int
-    window: int
-    maybe: int
+    prefix: int
+    known_mask: int
+    unknown_mask: int
     state: int
-    fresh: bool
+    needs_dependent: bool
 
 
 def search(
     operations: Sequence[Operation],
-    loose: Sequence[Operation] = (),
-    states_max: int = STATES_MAX,
-    starts: Sequence[KeyState] = (ABSENT,),
+    optional: Sequence[Operation] = (),
+    max_states: int = MAX_STATES,
+    initial_states: Sequence[KeyState] = (ABSENT,),
 ) -> SearchOutcome:
-    """Search an order of one key's operations. `loose` ones may have happened at any time, even
-    before their call, or never. The key begins in one of the states `starts`."""
-    return _Search(operations, loose, starts).run(states_max)
+    """Search an order of one key's operations. `optional` ones may have happened at any time, even
+    before their call, or never. The key begins in one of the states `initial_states`."""
+    return _Search(operations, optional, initial_states).run(max_states)
 
 
-def ends(operations: Sequence[Operation], states_max: int = STATES_MAX) -> list[KeyState] | None:
+def find_final_states(operations: Sequence[Operation], max_states: int = MAX_STATES) -> list[KeyState] | None:
     """Return all states in which the key may be after these operations, or None if the search gave
     up. Unknown outcomes on which no answer depends are left out."""
-    found: set[KeyState] = set()
-    outcome = _Search(operations, (), (ABSENT,)).run(states_max, found)
-    return None if outcome.verdict is KeyVerdict.GAVE_UP else sorted(found, key=repr)
+    final_states: set[KeyState] = set()
+    outcome = _Search(operations, (), (ABSENT,)).run(max_states, final_states)
+    return None if outcome.verdict is KeyVerdict.GAVE_UP else sorted(final_states, key=repr)
 
 
 class _Search:
     def __init__(
         self,
         operations: Sequence[Operation],
-        loose: Sequence[Operation],
-        starts: Sequence[KeyState],
+        optional: Sequence[Operation],
+        initial_states: Sequence[KeyState],
     ) -> None:
-        everything = (*operations, *loose)
-        self._counts = any(o.revision is not None or o.expected is not None for o in everything)
-        must = sorted((o for o in operations if o.is_known), key=lambda o: o.call)
-        may = sorted((o for o in operations if _may_matter(o)), key=lambda o: o.call)
-        may = [o for o in loose if not o.observes] + may
-        self._must = must
-        self._ops = must + may
-        self._calls = [o.call for o in must]
-        self._rets = [o.ret or 0 for o in must]
-        self._observes = [o.observes for o in must]
-        self._blind = [o.is_blind for o in self._ops]
-        self._wants = [_wanted(o) for o in self._ops]
-        free = len(may) - sum(_may_matter(o) for o in operations)
-        self._may_calls = [min(self._calls, default=0)] * free + [o.call for o in may[free:]]
-        self._twins = _twins(may)
-        self._states = list(starts)
-        self._ids = {state: number for number, state in enumerate(starts)}
-        self._steps: list[dict[int, int]] = [{} for _ in self._ops]  # state → next state, or -1
+        everything = (*operations, *optional)
+        self._track_revisions = any(o.revision is not None or o.expected is not None for o in everything)
+        known = sorted((o for o in operations if o.is_known), key=lambda o: o.call)
+        unknown = sorted((o for o in operations if _is_unknown_write(o)), key=lambda o: o.call)
+        unknown = [o for o in optional if not o.is_read_only] + unknown
+        self._known = known
+        self._ops = known + unknown
+        self._calls = [o.call for o in known]
+        self._rets = [o.ret or 0 for o in known]
+        self._read_only = [o.is_read_only for o in known]
+        self._blind = [o.is_blind_write for o in self._ops]
+        self._required_values = [_required_value(o) for o in self._ops]
+        optional_count = len(unknown) - sum(_is_unknown_write(o) for o in operations)
+        self._unknown_calls = [min(self._calls, default=0)] * optional_count + [o.call for o in unknown[optional_count:]]
+        self._duplicates = _find_duplicates(unknown)
+        self._states = list(initial_states)
+        self._state_ids = {state: state_id for state_id, state in enumerate(initial_states)}
+        self._transitions: list[dict[int, int]] = [{} for _ in self._ops]  # state → next state, or -1
 
-    def run(self, states_max: int, found: set[KeyState] | None = None) -> SearchOutcome:
-        """Search depth first, with a stack of configurations still to be tried. With `found`, go
+    def run(self, max_states: int, final_states: set[KeyState] | None = None) -> SearchOutcome:
+        """Search depth first, with a stack of configurations still to be tried. With `final_states`, go
         through all orders and add the last state of each."""
-        seen: set[int] = set()
-        stack = [SearchState(0, 0, 0, start, False) for start in range(len(self._states))]
+        visited: set[int] = set()
+        stack = [Configuration(0, 0, 0, start, False) for start in range(len(self._states))]
         furthest = -1
         while stack:
-            here, open_ids, ret = self._settle(stack.pop())
-            if here.low == len(self._must):
-                if found is None:
-                    return SearchOutcome(KeyVerdict.LINEARIZABLE, len(seen))
-                found.add(self._states[here.state])
+            config, candidates, deadline = self._consume_reads(stack.pop())
+            if config.prefix == len(self._known):
+                if final_states is None:
+                    return SearchOutcome(KeyVerdict.LINEARIZABLE, len(visited))
+                final_states.add(self._states[config.state])
                 continue
-            key = self._packed(here)
-            if key in seen:
+            key = self._cache_key(config)
+            if key in visited:
                 continue
-            seen.add(key)
-            if len(seen) > states_max:
-                return SearchOutcome(KeyVerdict.GAVE_UP, len(seen))
-            furthest = max(furthest, ret)
-            stack.extend(self._next(here, open_ids, ret))
-        return SearchOutcome(KeyVerdict.NOT_LINEARIZABLE, len(seen), furthest)
+            visited.add(key)
+            if len(visited) > max_states:
+                return SearchOutcome(KeyVerdict.GAVE_UP, len(visited))
+            furthest = max(furthest, deadline)
+            stack.extend(self._successors(config, candidates, deadline))
+        return SearchOutcome(KeyVerdict.NOT_LINEARIZABLE, len(visited), furthest)
 
-    def _packed(self, here: SearchState) -> int:
-        masks = ((here.window << len(self._may_calls)) | here.maybe) << 1 | here.fresh
-        return masks << 64 | here.low << 32 | here.state
+    def _cache_key(self, config: Configuration) -> int:
+        masks = ((config.known_mask << len(self._unknown_calls)) | config.unknown_mask) << 1 | config.needs_dependent
+        return masks << 64 | config.prefix << 32 | config.state
 
     # -- what may come next ----------------------------------------------------------------------
-    def _settle(self, here: SearchState) -> tuple[SearchState, list[int], int]:
+    def _consume_reads(self, config: Configuration) -> tuple[Configuration, list[int], int]:
         """Take every answer that fits and changes nothing. Returns the configuration after them,
-        the operations with known outcomes that may come next, and the `ret` before which the next
+        the operations with known outcomes that may come next, and the `deadline` before which the next
         begins."""
         while True:
-            open_ids, ret = self._open(here.low, here.window)
-            taken = 0
-            for i in open_ids:
-                if self._observes[i] and self._step(i, here.state) == here.state:
-                    taken |= 1 << (i - here.low)
-            if not taken:
-                return here, open_ids, ret
-            low, window = _slide(here.low, here.window | taken)
-            here = here._replace(low=low, window=window, fresh=False)
+            candidates, deadline = self._find_candidates(config.prefix, config.known_mask)
+            consumed_mask = 0
+            for i in candidates:
+                if self._read_only[i] and self._step(i, config.state) == config.state:
+                    consumed_mask |= 1 << (i - config.prefix)
+            if not consumed_mask:
+                return config, candidates, deadline
+            prefix, known_mask = _advance_prefix(config.prefix, config.known_mask | consumed_mask)
+            config = config._replace(prefix=prefix, known_mask=known_mask, needs_dependent=False)
 
-    def _open(self, low: int, window: int) -> tuple[list[int], int]:
+    def _find_candidates(self, prefix: int, known_mask: int) -> tuple[list[int], int]:
         """Return the pending operations that began before the first of them ended, and when that
         was."""
-        found: list[int] = []
+        candidates: list[int] = []
         total = len(self._calls)
         calls = self._calls
         rets = self._rets
-        first = -1
+        deadline = -1
         while True:
-            bit = ~window & (window + 1)
-            i = low + bit.bit_length() - 1
-            if i >= total or (found and calls[i] > first):
-                return found, first
-            if not found or rets[i] < first:
-                first = rets[i]
-            found.append(i)
-            window |= bit
+            bit = ~known_mask & (known_mask + 1)
+            i = prefix + bit.bit_length() - 1
+            if i >= total or (candidates and calls[i] > deadline):
+                return candidates, deadline
+            if not candidates or rets[i] < deadline:
+                deadline = rets[i]
+            candidates.append(i)
+            known_mask |= bit
 
-    def _next(self, here: SearchState, open_ids: list[int], ret: int) -> Iterator[SearchState]:
+    def _successors(self, config: Configuration, candidates: list[int], deadline: int) -> Iterator[Configuration]:
         """Yield the next configurations, the most promising last, as the stack needs it."""
-        yield from self._next_maybe(here, open_ids, ret)
-        open_ids.sort(key=self._rets.__getitem__, reverse=True)
-        for i in open_ids:
-            if here.fresh and self._blind[i]:
+        yield from self._unknown_write_successors(config, candidates, deadline)
+        candidates.sort(key=self._rets.__getitem__, reverse=True)
+        for i in candidates:
+            if config.needs_dependent and self._blind[i]:
                 continue
-            state = self._step(i, here.state)
+            state = self._step(i, config.state)
             if state >= 0:
-                yield self._taken(here, i, state)
+                yield self._linearize(config, i, state)
 
-    def _next_maybe(
-        self, here: SearchState, open_ids: list[int], ret: int
-    ) -> Iterator[SearchState]:
+    def _unknown_write_successors(
+        self, config: Configuration, candidates: list[int], deadline: int
+    ) -> Iterator[Configuration]:
         """Yield each write with an unknown outcome together with a next operation that depends on
         it."""
-        base = len(self._must)
-        count = bisect_right(self._may_calls, ret)
-        open_maybe = [
-            j for j in range(count) if not here.maybe >> j & 1 and self._is_first(j, here.maybe)
+        base = len(self._known)
+        count = bisect_right(self._unknown_calls, deadline)
+        unknown_candidates = [
+            j for j in range(count) if not config.unknown_mask >> j & 1 and self._is_earliest_duplicate(j, config.unknown_mask)
         ]
-        readers = self._readers([*open_ids, *(base + j for j in open_maybe)])
-        for j in open_maybe:
-            state = self._step(base + j, here.state)
-            if state < 0 or state == here.state or (here.fresh and self._blind[base + j]):
+        readers = self._group_by_required_value([*candidates, *(base + j for j in unknown_candidates)])
+        for j in unknown_candidates:
+            state = self._step(base + j, config.state)
+            if state < 0 or state == config.state or (config.needs_dependent and self._blind[base + j]):
                 continue
-            there = here._replace(maybe=here.maybe | 1 << j, state=state, fresh=True)
-            if here.fresh:  # this write is itself the one that depends on the last
-                yield there
+            after_write = config._replace(unknown_mask=config.unknown_mask | 1 << j, state=state, needs_dependent=True)
+            if config.needs_dependent:  # this write is itself the one that depends on the last
+                yield after_write
                 continue
-            for i in (*readers.get(self._states[state].value, ()), *readers[_SOMETHING]):
+            for i in (*readers.get(self._states[state].value, ()), *readers[_OTHER_REQUIREMENT]):
                 after = self._step(i, state)
-                if i != base + j and after >= 0 and after != self._step(i, here.state):
-                    yield self._taken(there, i, after)
+                if i != base + j and after >= 0 and after != self._step(i, config.state):
+                    yield self._linearize(after_write, i, after)
 
-    def _taken(self, here: SearchState, i: int, state: int) -> SearchState:
-        base = len(self._must)
+    def _linearize(self, config: Configuration, i: int, state: int) -> Configuration:
+        base = len(self._known)
         if i >= base:
-            return here._replace(maybe=here.maybe | 1 << (i - base), state=state)
-        low, window = _slide(here.low, here.window | 1 << (i - here.low))
-        return SearchState(low, window, here.maybe, state, False)
+            return config._replace(unknown_mask=config.unknown_mask | 1 << (i - base), state=state)
+        prefix, known_mask = _advance_prefix(config.prefix, config.known_mask | 1 << (i - config.prefix))
+        return Configuration(prefix, known_mask, config.unknown_mask, state, False)
 
-    def _readers(self, ids: list[int]) -> dict[object, list[int]]:
-        found: dict[object, list[int]] = {_SOMETHING: []}
+    def _group_by_required_value(self, ids: list[int]) -> dict[object, list[int]]:
+        groups: dict[object, list[int]] = {_OTHER_REQUIREMENT: []}
         for i in ids:
             if not self._blind[i]:
-                found.setdefault(self._wants[i], []).append(i)
-        return found
+                groups.setdefault(self._required_values[i], []).append(i)
+        return groups
 
-    def _is_first(self, j: int, maybe: int) -> bool:
-        earlier = self._twins[j]
-        return earlier < 0 or bool(maybe >> earlier & 1)
+    def _is_earliest_duplicate(self, j: int, unknown_mask: int) -> bool:
+        earlier = self._duplicates[j]
+        return earlier < 0 or bool(unknown_mask >> earlier & 1)
 
     def _step(self, i: int, state: int) -> int:
-        known = self._steps[i]
-        found = known.get(state)
-        if found is None:
-            after = step(self._ops[i], self._states[state], self._counts)
-            found = -1 if after is None else self._number(after)
-            known[state] = found
-        return found
+        cache = self._transitions[i]
+        next_state = cache.get(state)
+        if next_state is None:
+            after = step(self._ops[i], self._states[state], self._track_revisions)
+            next_state = -1 if after is None else self._intern(after)
+            cache[state] = next_state
+        return next_state
 
-    def _number(self, state: KeyState) -> int:
-        number = self._ids.setdefault(state, len(self._states))
-        if number == len(self._states):
+    def _intern(self, state: KeyState) -> int:
+        state_id = self._state_ids.setdefault(state, len(self._states))
+        if state_id == len(self._states):
             self._states.append(state)
-        return number
+        return state_id
 
 
-def _slide(low: int, window: int) -> tuple[int, int]:
-    """Move `low` past the operations that are ordered without a gap."""
-    ones = (~window & (window + 1)).bit_length() - 1
-    return low + ones, window >> ones
+def _advance_prefix(prefix: int, known_mask: int) -> tuple[int, int]:
+    """Move `prefix` past the operations that are ordered without a gap."""
+    ones = (~known_mask & (known_mask + 1)).bit_length() - 1
+    return prefix + ones, known_mask >> ones
 
 
 # What an operation requires of the key: a value, something that only `step` can tell, or nothing.
-_SOMETHING = object()
-_NOTHING = object()
+_OTHER_REQUIREMENT = object()
+_NO_REQUIREMENT = object()
 
 
-def _wanted(operation: Operation) -> object:
-    if operation.is_blind:
-        return _NOTHING
+def _required_value(operation: Operation) -> object:
+    if operation.is_blind_write:
+        return _NO_REQUIREMENT
     if operation.op == "get":
         return operation.out
     if operation.op == "cas" and (operation.ok or not operation.is_known):
         return operation.source
-    return _SOMETHING
+    return _OTHER_REQUIREMENT
 
 
-def _may_matter(operation: Operation) -> bool:
+def _is_unknown_write(operation: Operation) -> bool:
     """Whether it has an unknown outcome and could have changed something."""
     return not operation.is_known and operation.op != "get"
 
 
-def _twins(operations: list[Operation]) -> list[int]:
+def _find_duplicates(operations: list[Operation]) -> list[int]:
     """Return for each the last earlier one that is equal but for its times, or -1."""
-    last: dict[Operation, int] = {}
-    found = []
+    last_index: dict[Operation, int] = {}
+    duplicates = []
     for j, operation in enumerate(operations):
-        same = operation._replace(call=0, ret=None, client=0, node="", store=None, ok=True)
-        found.append(last.get(same, -1))
-        last[same] = j
-    return found
+        normalized = operation._replace(call=0, ret=None, client=0, node="", store=None, ok=True)
+        duplicates.append(last_index.get(normalized, -1))
+        last_index[normalized] = j
+    return duplicates

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.bench.connection import Draw, Load
-from dkv.bench.generator import Generator, Shape, Target, within_window
-from dkv.bench.template import KEYS_MAX, bytes_of, key_of
+from dkv.bench.connection import LoadOperation, Load
+from dkv.bench.generator import LoadGenerator, Concurrency, Target, max_in_flight
+from dkv.bench.template import MAX_KEYS, build_template, format_key
 from dkv.client import Client, Denied, RequestError
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
@@ -74,7 +74,7 @@ class BenchPlan(NamedTuple):
     "A connection has at most 16 MiB of values under way.",
 )
 @click.option(
-    "--keys", type=click.IntRange(1, KEYS_MAX), default=10_000, help="How many different keys."
+    "--keys", type=click.IntRange(1, MAX_KEYS), default=10_000, help="How many different keys."
 )
 @click.option(
     "--value-size", type=Size(16 * MIB), default=256, help="Bytes per value, for example 4KiB."
@@ -141,10 +141,10 @@ def bench(
         raise click.UsageError("--gets can only be used with mixed")
     if no_session and what == "get":
         raise click.UsageError("--no-session cannot be used with get: gets have no session")
-    share = {"put": 0, "get": 100}.get(what, 50 if gets is None else gets)
-    chosen = BenchPlan(what=what, gets=share, session=not no_session, **plan)
+    fraction = {"put": 0, "get": 100}.get(what, 50 if gets is None else gets)
+    chosen = BenchPlan(what=what, gets=fraction, session=not no_session, **plan)
     _check(chosen)
-    most = chosen.clients * within_window(chosen.value_size)
+    most = chosen.clients * max_in_flight(chosen.value_size)
     chosen = chosen._replace(outstanding=min(chosen.outstanding, most))
     scratch = prefix + token_hex(4).encode() + b"/"
     options = global_options.client_options()
@@ -174,16 +174,16 @@ def _check(plan: BenchPlan) -> None:
         raise click.UsageError(f"{message}, which would have to be put before the measurement")
 
 
-def _conclude(measured: report.Measured) -> None:
+def _conclude(measured: report.Measurement) -> None:
     """End with an error if the run ended early or measured nothing."""
     result = measured.result
-    if result.fatal is not None:
-        raise result.fatal
+    if result.fatal_error is not None:
+        raise result.fatal_error
     if measured.interrupted:
         message = "interrupted: the figures are for the time until then"
         raise CommandError(message, Exit.INTERRUPTED)
     if not result.puts.count + result.gets.count:
-        why = result.why_not or "the errors are counted in the report"
+        why = result.down_reason or "the errors are counted in the report"
         raise CommandError(f"no operation succeeded in the measured time: {why}", Exit.UNAVAILABLE)
 
 
@@ -197,7 +197,7 @@ class _Bench:
         self._touched = False
         self._interrupted = False
 
-    def run(self) -> report.Measured:
+    def run(self) -> report.Measurement:
         """Put the keys if needed, then measure, and ask each node for its status before and
         after."""
         plan = self._plan
@@ -207,12 +207,12 @@ class _Bench:
             self._fill(target)
         before = self._ask_all(target)
         print_note(f"measuring {plan.seconds:g} s after {plan.warmup:g} s of warm-up ...")
-        shape = Shape(plan.clients, plan.outstanding, plan.puts and plan.session)
-        generator = Generator(target, shape, self._load())
+        shape = Concurrency(plan.clients, plan.outstanding, plan.puts and plan.session)
+        generator = LoadGenerator(target, shape, self._load())
         with self._interruptible(generator):
             result = generator.run(plan.warmup, plan.seconds)
         after = self._ask_all(target)
-        return report.Measured(result, before, after, self._interrupted)
+        return report.Measurement(result, before, after, self._interrupted)
 
     def _ask_all(self, target: Target) -> dict[str, Status]:
         found = asyncio.run(_statuses(self._options, target.addresses.values()))
@@ -262,7 +262,7 @@ class _Bench:
                 raise Misconfigured(f"{message}: the limit of this cluster is {limits[name]}")
 
     def _key(self, number: int) -> bytes:
-        return key_of(self._scratch, number)
+        return format_key(self._scratch, number)
 
     def _load(self) -> Load:
         """The measured load: evenly drawn keys, and gets and puts in the requested share."""
@@ -270,34 +270,34 @@ class _Bench:
         rng = self._rng
         numbers = rng.choices(range(plan.keys), k=_DRAWS)
         draws = cycle([(rng.random() * 100 >= plan.gets, self._key(n)) for n in numbers])
-        return self._load_of(draws.__next__, lambda _draw: None, single=plan.single)
+        return self._load_of(draws.__next__, lambda _operation: None, single=plan.single)
 
     def _fill(self, target: Target) -> None:
         """Put each key once. A refused put is repeated."""
         plan = self._plan
-        waiting: deque[Draw] = deque()
+        waiting: deque[LoadOperation] = deque()
         numbers = iter(range(plan.keys))
 
-        def draw() -> Draw | None:
+        def next_operation() -> LoadOperation | None:
             if waiting:
                 return waiting.popleft()
             number = next(numbers, None)
             return None if number is None else (True, self._key(number))
 
-        load = self._load_of(draw, waiting.append, single=False)
-        outstanding = min(_FILL_OUTSTANDING, 8 * load.together)
-        generator = Generator(target, Shape(1, outstanding, plan.session), load)
+        load = self._load_of(next_operation, waiting.append, single=False)
+        outstanding = min(_FILL_OUTSTANDING, 8 * load.batch_size)
+        generator = LoadGenerator(target, Concurrency(1, outstanding, plan.session), load)
         with self._interruptible(generator):
-            filled = generator.run_out(plan.keys, int(_FILL_PATIENCE_S * SECOND))
-        if filled.fatal is not None:
-            raise filled.fatal
+            filled = generator.run_puts(plan.keys, int(_FILL_PATIENCE_S * SECOND))
+        if filled.fatal_error is not None:
+            raise filled.fatal_error
         if self._interrupted:
             raise KeyboardInterrupt
 
     def _load_of(
         self,
-        draw: Callable[[], Draw | None],
-        give_back: Callable[[Draw], None],
+        next_operation: Callable[[], LoadOperation | None],
+        on_failure: Callable[[LoadOperation], None],
         *,
         single: bool,
     ) -> Load:
@@ -305,16 +305,16 @@ class _Bench:
         key = self._key(0)
         ttl_ms = max(int(self._options["timeout"] * 1_000), 1)
         value = self._rng.randbytes(plan.value_size)
-        put = bytes_of("put", key, value=value)
-        get = bytes_of("get", key)
+        put = build_template("put", key, value=value)
+        get = build_template("get", key)
         if self._options["consistency"] == "serializable":
-            get = bytes_of("get", key, serializable=True)
+            get = build_template("get", key, serializable=True)
         size = len(key) + len(value)
-        together = 1 if single else min(max(MAX_GROUP_BYTES // size, 1), MAX_GROUP_CALLS)
-        return Load(draw, give_back, put, get, plan.value_size, together, ttl_ms)
+        batch_size = 1 if single else min(max(MAX_GROUP_BYTES // size, 1), MAX_GROUP_CALLS)
+        return Load(next_operation, on_failure, put, get, plan.value_size, batch_size, ttl_ms)
 
     @contextmanager
-    def _interruptible(self, generator: Generator) -> Iterator[None]:
+    def _interruptible(self, generator: LoadGenerator) -> Iterator[None]:
         """Within this context, Ctrl-C ends the load, not the program."""
 
         def end(_number: int, _frame: Any) -> None:

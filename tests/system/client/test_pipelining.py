@@ -8,7 +8,7 @@ import pytest
 
 from dkv.client import AsyncClient, ConditionFailed, RequestError, Written
 from dkv.linearizability import KeyVerdict, Operation, check
-from dkv.linearizability.recorder import AsyncRecorder, merged
+from dkv.linearizability.recorder import AsyncRecorder, merge_histories
 from tests.support.processes.cluster import Cluster
 
 COUNT = 10_000
@@ -102,7 +102,7 @@ def test_a_recorded_history_of_pipelined_calls_is_linearizable(cluster: Cluster)
                     )
                 await asyncio.gather(*calls)
             assert all(recorder.errors == [] for recorder in recorders)
-            return merged(*recorders)
+            return merge_histories(*recorders)
 
     history = list(asyncio.run(record()))
     assert len(history) == 12 * 16

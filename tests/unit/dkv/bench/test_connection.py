@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.bench.connection import Draw, Load, LoadConnection, LoadCounts, now_us
-from dkv.bench.template import bytes_of, key_of
+from dkv.bench.connection import LoadOperation, Load, LoadConnection, LoadCounts, now_us
+from dkv.bench.template import build_template, format_key
 from dkv.client.node_socket import NodeSocket
 from dkv.errors import Code, Denied
 from dkv.host.resolver import Resolver
@@ -16,131 +16,131 @@ from dkv.limits import SECOND
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
 
-KEY = key_of(b"k", 1)
+KEY = format_key(b"k", 1)
 VALUE = b"v" * 10
-GET = (VALUE, 4, 4, 1, "anna", 0)
+GET_RESULT = (VALUE, 4, 4, 1, "anna", 0)
 
 
-def error(code: Code, applied: str = "no", retry: str = "never", **more: int) -> dict[str, Any]:
+def build_error(code: Code, applied: str = "no", retry: str = "never", **extra: int) -> dict[str, Any]:
     fields = {"code": code.name.lower(), "applied": applied, "retry": retry, "words": "why"}
-    return {**fields, **more}
+    return {**fields, **extra}
 
 
-class Bench:
+class FakeNode:
     """The connection, and the node at its other end, which reads every message."""
 
     def __init__(self, context: "zmq.Context[Any]") -> None:
         self._context = context
-        self._node = context.socket(zmq.ROUTER)
-        self._node.set(zmq.LINGER, 0)
-        self._node.set(zmq.RCVTIMEO, 10_000)
-        self.port = self._node.bind_to_random_port("tcp://127.0.0.1")
+        self._router = context.socket(zmq.ROUTER)
+        self._router.set(zmq.LINGER, 0)
+        self._router.set(zmq.RCVTIMEO, 10_000)
+        self.port = self._router.bind_to_random_port("tcp://127.0.0.1")
         self._sender = b""
         self.counts = LoadCounts()
-        self.back: list[Draw] = []
+        self.failed_operations: list[LoadOperation] = []
 
     def open(
-        self, *, puts: bool = True, together: int = 1, room: int = 4, sessions: int = 0
+        self, *, puts: bool = True, batch_size: int = 1, capacity: int = 4, sessions: int = 0
     ) -> LoadConnection:
         load = Load(
             cycle([(puts, KEY)]).__next__,
-            self.back.append,
-            bytes_of("put", KEY, value=VALUE),
-            bytes_of("get", KEY),
+            self.failed_operations.append,
+            build_template("put", KEY, value=VALUE),
+            build_template("get", KEY),
             len(VALUE),
-            together,
+            batch_size,
             5_000,
         )
         address = f"127.0.0.1:{self.port}"
         self.connection = LoadConnection(
-            self._line, address, b"certificate", load, self.counts, room, sessions
+            self._open_socket, address, b"certificate", load, self.counts, capacity, sessions
         )
-        while not self.connection.up:
+        while not self.connection.is_connected:
             self.connection.maintain(now_us())
-        assert self.hear().ops == (("present", b"certificate"),)
+        assert self.receive().ops == (("present", b"certificate"),)
         return self.connection
 
-    def _line(self, address: str) -> NodeSocket:
+    def _open_socket(self, address: str) -> NodeSocket:
         return NodeSocket(self._context, Resolver(), address, None, -1)
 
-    def hear(self) -> RequestMessage:
+    def receive(self) -> RequestMessage:
         """The next message."""
-        self._sender, frame = self._node.recv_multipart()
+        self._sender, frame = self._router.recv_multipart()
         _number, message = read_message(frame)
         assert isinstance(message, RequestMessage)
         return message
 
-    def say(self, frame: bytes) -> None:
+    def send(self, frame: bytes) -> None:
         """Send a message, and wait until it has arrived."""
-        self._node.send_multipart([self._sender, frame])
+        self._router.send_multipart([self._sender, frame])
         assert self.connection.socket.poll(10_000)
         self.connection.read()
 
     def reply(self, message: RequestMessage, *results: Any, place: int = 0) -> None:
-        self.say(pack((PROTOCOL_VERSION, (message.id, place, None, 4, results))))
+        self.send(pack((PROTOCOL_VERSION, (message.id, place, None, 4, results))))
 
-    def refuse(self, message: RequestMessage, *errors: dict[str, Any], results: Any = ()) -> None:
-        self.say(pack((PROTOCOL_VERSION, (message.id, 0, errors, 4, results))))
+    def reject(self, message: RequestMessage, *errors: dict[str, Any], results: Any = ()) -> None:
+        self.send(pack((PROTOCOL_VERSION, (message.id, 0, errors, 4, results))))
 
-    def lose(self) -> None:
+    def disconnect(self) -> None:
         """End the node, and wait until the connection's pipe has gone with it."""
-        self._node.close()
+        self._router.close()
         while self.connection.socket.poll(10, zmq.POLLOUT):
             pass
 
 
 @pytest.fixture
-def bench() -> Iterator[Bench]:
+def node() -> Iterator[FakeNode]:
     context: zmq.Context[Any] = zmq.Context()
-    yield Bench(context)
+    yield FakeNode(context)
     context.destroy(0)
 
 
-def test_a_connection_stays_full_and_counts_each_answer_once(bench: Bench) -> None:
-    connection = bench.open(room=3)
+def test_connection_refills_and_counts_each_reply_once(node: FakeNode) -> None:
+    connection = node.open(capacity=3)
     connection.fill()
-    sent = [bench.hear() for _ in range(3)]
-    assert len({message.id for message in sent}) == connection.under_way == 3
-    bench.reply(sent[1], 4)
-    bench.reply(sent[1], 4)  # a second answer belongs to no message
-    assert (bench.counts.puts.count, bench.counts.late, connection.room) == (1, 1, 1)
+    sent = [node.receive() for _ in range(3)]
+    assert len({message.id for message in sent}) == connection.in_flight == 3
+    node.reply(sent[1], 4)
+    node.reply(sent[1], 4)  # a second answer belongs to no message
+    assert (node.counts.puts.count, node.counts.late_replies, connection.capacity) == (1, 1, 1)
     connection.fill()
-    assert bench.hear().id not in [message.id for message in sent]
-    assert connection.under_way == 3
+    assert node.receive().id not in [message.id for message in sent]
+    assert connection.in_flight == 3
 
 
-def test_operations_share_messages_and_each_result_is_counted(bench: Bench) -> None:
-    connection = bench.open(together=3, room=5)
+def test_operations_share_messages_and_each_result_is_counted(node: FakeNode) -> None:
+    connection = node.open(batch_size=3, capacity=5)
     connection.fill()
-    sent = [bench.hear() for _ in range(2)]
+    sent = [node.receive() for _ in range(2)]
     assert [len(message.ops) for message in sent] == [3, 2]
-    bench.refuse(sent[0], error(Code.CONDITION_FAILED, place=1), results=(4, None, 4))
-    assert (bench.counts.puts.count, connection.under_way) == (2, 2)
-    assert bench.counts.errors == {"condition_failed": 1}
-    assert bench.back == [(True, KEY)]
-    bench.refuse(sent[1], error(Code.BUSY, retry="later"))
-    assert bench.counts.errors["busy"] == 2
-    assert (connection.under_way, connection.room) == (0, 5)
+    node.reject(sent[0], build_error(Code.CONDITION_FAILED, place=1), results=(4, None, 4))
+    assert (node.counts.puts.count, connection.in_flight) == (2, 2)
+    assert node.counts.errors == {"condition_failed": 1}
+    assert node.failed_operations == [(True, KEY)]
+    node.reject(sent[1], build_error(Code.BUSY, retry="later"))
+    assert node.counts.errors["busy"] == 2
+    assert (connection.in_flight, connection.capacity) == (0, 5)
 
 
-def test_gets_may_be_answered_in_pieces(bench: Bench) -> None:
-    connection = bench.open(puts=False, together=4, room=4)
+def test_gets_accept_partial_replies(node: FakeNode) -> None:
+    connection = node.open(puts=False, batch_size=4, capacity=4)
     connection.fill()
-    sent = bench.hear()
-    bench.reply(sent, GET, place=3)
-    bench.reply(sent, GET, GET)
-    assert (bench.counts.gets.count, connection.room) == (3, 3)
+    sent = node.receive()
+    node.reply(sent, GET_RESULT, place=3)
+    node.reply(sent, GET_RESULT, GET_RESULT)
+    assert (node.counts.gets.count, connection.capacity) == (3, 3)
     connection.move(now_us())
-    assert bench.counts.errors == {"lost": 1}
-    assert (bench.back, connection.room) == ([(False, KEY)], 4)
+    assert node.counts.errors == {"lost": 1}
+    assert (node.failed_operations, connection.capacity) == ([(False, KEY)], 4)
 
 
 @pytest.mark.parametrize("result", [None, (VALUE + b"v", 4), (b"", 4)])
-def test_a_get_with_another_value_than_was_put_is_an_error(bench: Bench, result: Any) -> None:
-    bench.open(puts=False, room=1).fill()
-    bench.reply(bench.hear(), result)
-    assert bench.counts.errors == {"wrong_answer": 1}
-    assert bench.counts.gets.count == 0
+def test_a_get_with_another_value_than_was_put_is_an_error(node: FakeNode, result: Any) -> None:
+    node.open(puts=False, capacity=1).fill()
+    node.reply(node.receive(), result)
+    assert node.counts.errors == {"wrong_answer": 1}
+    assert node.counts.gets.count == 0
 
 
 @pytest.mark.parametrize(
@@ -156,114 +156,114 @@ def test_a_get_with_another_value_than_was_put_is_an_error(bench: Bench, result:
         pack((PROTOCOL_VERSION, (2, 0, 7, 4, ()))),
     ],
 )
-def test_a_malformed_reply_is_counted_and_harmless(bench: Bench, frame: bytes) -> None:
-    connection = bench.open(room=1)
+def test_a_malformed_reply_is_counted_and_harmless(node: FakeNode, frame: bytes) -> None:
+    connection = node.open(capacity=1)
     connection.fill()
-    sent = bench.hear()
+    sent = node.receive()
     assert sent.id == 2
-    bench.say(frame)
-    assert bench.counts.errors == {"not_understood": 1}
-    bench.reply(sent, 4)
-    assert bench.counts.puts.count == 1
+    node.send(frame)
+    assert node.counts.errors == {"not_understood": 1}
+    node.reply(sent, 4)
+    assert node.counts.puts.count == 1
 
 
-def test_writes_wait_for_a_session_and_are_numbered_in_it(bench: Bench) -> None:
-    connection = bench.open(room=4, together=2, sessions=1)
+def test_writes_wait_for_a_session_and_are_numbered_in_it(node: FakeNode) -> None:
+    connection = node.open(capacity=4, batch_size=2, sessions=1)
     connection.fill()
-    assert connection.under_way == 0
+    assert connection.in_flight == 0
     connection.maintain(now_us())
-    asked = bench.hear()
-    assert asked.ops == (("open_session",),)
-    bench.reply(asked, (9, 1))
+    request = node.receive()
+    assert request.ops == (("open_session",),)
+    node.reply(request, (9, 1))
     connection.fill()
-    first = bench.hear()
-    second = bench.hear()
+    first = node.receive()
+    second = node.receive()
     assert [message[1:4] for message in (first, second)] == [(9, 1, 1), (9, 3, 1)]
-    bench.reply(second, 4, 4)
+    node.reply(second, 4, 4)
     connection.fill()
-    assert bench.hear().lowest == 1  # the first is still open
-    bench.refuse(first, error(Code.SESSION_LOST))
-    assert connection.room == 2
+    assert node.receive().lowest == 1  # the first is still open
+    node.reject(first, build_error(Code.SESSION_LOST))
+    assert connection.capacity == 2
     connection.fill()
-    assert connection.under_way == 2  # nothing new in a lost session
+    assert connection.in_flight == 2  # nothing new in a lost session
     connection.maintain(now_us())
-    assert bench.hear().ops == (("open_session",),)
+    assert node.receive().ops == (("open_session",),)
 
 
-def test_puts_that_find_no_room_in_the_window_wait_for_answers(bench: Bench) -> None:
-    connection = bench.open(room=2_000, together=1_000, sessions=1)
+def test_puts_wait_while_sequence_window_is_full(node: FakeNode) -> None:
+    connection = node.open(capacity=2_000, batch_size=1_000, sessions=1)
     connection.maintain(now_us())
-    bench.reply(bench.hear(), (9, 1))
+    node.reply(node.receive(), (9, 1))
     connection.fill()
-    assert (connection.under_way, len(bench.back)) == (1_000, 1_000)
-    bench.reply(bench.hear(), *[4] * 1_000)
+    assert (connection.in_flight, len(node.failed_operations)) == (1_000, 1_000)
+    node.reply(node.receive(), *[4] * 1_000)
     connection.fill()
-    assert bench.hear()[1:4] == (9, 1_001, 1_001)
+    assert node.receive()[1:4] == (9, 1_001, 1_001)
 
 
-def test_a_refusal_is_counted_by_code_and_by_whether_the_outcome_is_known(bench: Bench) -> None:
-    connection = bench.open(room=3)
+def test_errors_are_counted_by_code_and_outcome(node: FakeNode) -> None:
+    connection = node.open(capacity=3)
     connection.fill()
-    sent = [bench.hear() for _ in range(3)]
-    bench.refuse(sent[0], error(Code.TIMEOUT, "unknown", "same"))
-    bench.refuse(sent[1], error(Code.NO_LEADER, retry="later"))
-    assert bench.counts.errors == {"timeout": 1, "no_leader": 1}
-    assert bench.counts.unknown == 1
-    assert bench.back == [(True, KEY)] * 2
+    sent = [node.receive() for _ in range(3)]
+    node.reject(sent[0], build_error(Code.TIMEOUT, "unknown", "same"))
+    node.reject(sent[1], build_error(Code.NO_LEADER, retry="later"))
+    assert node.counts.errors == {"timeout": 1, "no_leader": 1}
+    assert node.counts.unknown_puts == 1
+    assert node.failed_operations == [(True, KEY)] * 2
     connection.fill()
-    assert connection.under_way == 1, "it pauses after a refusal that may pass"
-    assert bench.counts.fatal is None
-    bench.refuse(sent[2], error(Code.DENIED))
-    assert isinstance(bench.counts.fatal, Denied)
+    assert connection.in_flight == 1, "it pauses after a refusal that may pass"
+    assert node.counts.fatal_error is None
+    node.reject(sent[2], build_error(Code.DENIED))
+    assert isinstance(node.counts.fatal_error, Denied)
 
 
-def test_a_certificate_is_shown_again_if_the_node_has_forgotten_it(bench: Bench) -> None:
-    connection = bench.open(room=1)
+def test_certificate_is_presented_again_on_demand(node: FakeNode) -> None:
+    connection = node.open(capacity=1)
     connection.fill()
-    bench.refuse(bench.hear(), error(Code.CERTIFICATE_NEEDED, retry="same"))
-    assert bench.hear().ops[0][0] == "present"
-    assert bench.counts.fatal is None
+    node.reject(node.receive(), build_error(Code.CERTIFICATE_NEEDED, retry="same"))
+    assert node.receive().ops[0][0] == "present"
+    assert node.counts.fatal_error is None
 
 
-def test_a_refused_certificate_ends_the_run(bench: Bench) -> None:
-    bench.open()
-    bench.refuse(RequestMessage(1, 0, 0, 0, 0, ()), error(Code.CERTIFICATE_EXPIRED))
-    assert isinstance(bench.counts.fatal, Denied)
+def test_rejected_certificate_is_fatal(node: FakeNode) -> None:
+    node.open()
+    node.reject(RequestMessage(1, 0, 0, 0, 0, ()), build_error(Code.CERTIFICATE_EXPIRED))
+    assert isinstance(node.counts.fatal_error, Denied)
 
 
-def test_a_message_without_an_answer_is_given_up_after_its_deadline(bench: Bench) -> None:
-    connection = bench.open(room=2)
+def test_message_times_out_after_deadline(node: FakeNode) -> None:
+    connection = node.open(capacity=2)
     connection.fill()
-    sent = bench.hear()
+    sent = node.receive()
     at_us = now_us()
     connection.maintain(at_us + 5 * SECOND)
-    assert connection.under_way == 2  # a node answers at the deadline
+    assert connection.in_flight == 2  # a node answers at the deadline
     connection.maintain(at_us + 6 * SECOND)
-    assert (connection.under_way, connection.room) == (0, 2)
-    assert bench.counts.errors == {"timeout": 2}
-    assert bench.counts.unknown == 2
-    bench.reply(sent, 4)
-    assert (bench.counts.puts.count, bench.counts.late) == (0, 1)
+    assert (connection.in_flight, connection.capacity) == (0, 2)
+    assert node.counts.errors == {"timeout": 2}
+    assert node.counts.unknown_puts == 2
+    node.reply(sent, 4)
+    assert (node.counts.puts.count, node.counts.late_replies) == (0, 1)
 
 
-def test_moving_to_another_node_loses_the_operations_under_way(bench: Bench) -> None:
-    connection = bench.open(room=2)
+def test_moving_to_another_node_fails_in_flight_operations(node: FakeNode) -> None:
+    connection = node.open(capacity=2)
     connection.fill()
     connection.move(now_us())
-    assert not connection.up
-    assert bench.counts.errors == {"lost": 2}
-    assert (bench.counts.unknown, connection.room) == (2, 2)
+    assert not connection.is_connected
+    assert node.counts.errors == {"lost": 2}
+    assert (node.counts.unknown_puts, connection.capacity) == (2, 2)
 
 
 @pytest.mark.parametrize("together", [1, 2])
-def test_operations_that_the_connection_does_not_take_do_not_count_as_under_way(
-    bench: Bench, together: int
+def test_unsent_operations_are_not_in_flight(
+    node: FakeNode, batch_size: int
 ) -> None:
-    connection = bench.open(room=2, together=together)
-    bench.lose()
+    connection = node.open(capacity=2, batch_size=batch_size)
+    node.disconnect()
     connection.fill()
-    assert (connection.under_way, connection.room) == (0, 2)
-    assert bench.back == [(True, KEY)] * together
-    assert (bench.counts.errors, bench.counts.unknown) == ({}, 0)
+    assert (connection.in_flight, connection.capacity) == (0, 2)
+    assert node.failed_operations == [(True, KEY)] * batch_size
+    assert (node.counts.errors, node.counts.unknown_puts) == ({}, 0)
     connection.maintain(now_us())
-    assert not connection.up
+    assert not connection.is_connected

@@ -3,7 +3,7 @@
 from copy import deepcopy
 from typing import Any
 
-from dkv.bench.costs import cost_of, revision_of
+from dkv.bench.costs import compute_cost, highest_revision
 
 BEFORE: dict[str, Any] = {
     "node": {
@@ -29,8 +29,8 @@ AFTER: dict[str, Any] = {
 }
 
 
-def test_costs_are_the_growth_divided_by_the_operations() -> None:
-    cost = cost_of(BEFORE, AFTER, 100)
+def test_cost_is_counter_delta_per_operation() -> None:
+    cost = compute_cost(BEFORE, AFTER, 100)
     assert cost is not None
     assert cost.us == {"process": 20, "event_loop": 10, "io": 10}
     assert cost.entries == 10
@@ -40,26 +40,26 @@ def test_costs_are_the_growth_divided_by_the_operations() -> None:
 
 
 def test_a_restarted_or_silent_node_has_no_costs() -> None:
-    again = deepcopy(AFTER)
-    again["node"]["pid"] = 6
-    assert cost_of(BEFORE, again, 100) is None
-    assert cost_of(BEFORE, None, 100) is None
-    assert cost_of(None, AFTER, 100) is None
+    restarted = deepcopy(AFTER)
+    restarted["node"]["pid"] = 6
+    assert compute_cost(BEFORE, restarted, 100) is None
+    assert compute_cost(BEFORE, None, 100) is None
+    assert compute_cost(None, AFTER, 100) is None
 
 
-def test_facts_that_an_older_node_does_not_report_are_not_guessed() -> None:
+def test_missing_counters_give_none() -> None:
     older = [deepcopy(BEFORE), deepcopy(AFTER)]
     for status in older:
         del status["node"]["cpu"], status["log"]["syncs"], status["log"]["sync_us"]
         status["machine"]["counters"] = {"turns": 1}
-    cost = cost_of(older[0], older[1], 100)
+    cost = compute_cost(older[0], older[1], 100)
     assert cost is not None
     assert cost.us is cost.commands_per_entry is cost.syncs_per_entry is cost.us_per_sync is None
-    nothing = cost_of(BEFORE, BEFORE, 0)
-    assert nothing is not None
-    assert nothing.us is nothing.turns_per_entry is nothing.us_per_sync is None
+    idle = compute_cost(BEFORE, BEFORE, 0)
+    assert idle is not None
+    assert idle.us is idle.turns_per_entry is idle.us_per_sync is None
 
 
 def test_the_revision_is_the_highest_of_all_nodes() -> None:
-    assert revision_of({"n1": BEFORE, "n2": AFTER}) == 9
-    assert revision_of({}) == 0
+    assert highest_revision({"n1": BEFORE, "n2": AFTER}) == 9
+    assert highest_revision({}) == 0

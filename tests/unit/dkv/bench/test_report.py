@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from dkv.bench.generator import Result
-from dkv.bench.latency import Latencies
+from dkv.bench.generator import LoadResult
+from dkv.bench.latency import LatencyHistogram
 from dkv.formatting.text import format_duration
 from dkv_cli.bench import report
-from dkv_cli.bench.report import Measured, bars
+from dkv_cli.bench.report import Measurement, format_histogram
 from tests.unit.dkv.bench.test_costs import AFTER, BEFORE
 
 PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
@@ -49,32 +49,32 @@ no costs are known for n2: it was away, or was restarted during the run
 """
 
 
-def latencies(*times: int) -> Latencies:
-    made = Latencies()
+def build_histogram(*times: int) -> LatencyHistogram:
+    histogram = LatencyHistogram()
     for us in times:
-        made.add(us)
-    return made
+        histogram.add(us)
+    return histogram
 
 
-def measured(**changes: Any) -> Measured:
-    puts = latencies(*[100] * 14, *[1_000] * 6)
-    gets = latencies(*[50] * 10)
-    result = Result(2.0, puts, gets, 240, 300, 25, 15, {}, 0, 0, 0, None, "")
-    return Measured(result._replace(**changes), {"n1": BEFORE, "n2": BEFORE}, {"n1": AFTER}, False)
+def build_measurement(**changes: Any) -> Measurement:
+    puts = build_histogram(*[100] * 14, *[1_000] * 6)
+    gets = build_histogram(*[50] * 10)
+    result = LoadResult(2.0, puts, gets, 240, 300, 25, 15, {}, 0, 0, 0, None, "")
+    return Measurement(result._replace(**changes), {"n1": BEFORE, "n2": BEFORE}, {"n1": AFTER}, False)
 
 
-def shown(found: Measured, *, stages: bool = False) -> str:
-    return report.as_text(report.record(PLAN, found), found, stages=stages)
+def render(measurement: Measurement, *, stages: bool = False) -> str:
+    return report.format_report(report.report_to_json(PLAN, measurement), measurement, stages=stages)
 
 
-def test_a_run_in_words() -> None:
-    said = shown(measured())
-    assert said == EXPECTED.rstrip()
+def test_text_report() -> None:
+    text = render(build_measurement())
+    assert text == EXPECTED.rstrip()
 
 
 def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
-    found = measured(errors={"lost": 2_000, "no_leader": 1}, unknown=3, late=4, moved=1)
-    assert shown(found).splitlines()[-5:] == [
+    measurement = build_measurement(errors={"lost": 2_000, "no_leader": 1}, unknown_puts=3, late_replies=4, moved_connections=1)
+    assert render(measurement).splitlines()[-5:] == [
         "errors: lost 2,000, no_leader 1",
         "3 puts may or may not have been applied",
         "4 answers came after their deadline",
@@ -84,27 +84,27 @@ def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
 
 
 def test_a_run_without_operations_does_not_divide_by_zero() -> None:
-    nothing = measured(seconds=0.0, puts=Latencies(), gets=Latencies(), puts_all=0, gets_all=0)
-    record = report.record(PLAN, nothing)
+    empty = build_measurement(seconds=0.0, puts=LatencyHistogram(), gets=LatencyHistogram(), total_puts=0, total_gets=0)
+    record = report.report_to_json(PLAN, empty)
     assert (record["per_second"], record["client_us"]["thread"]) == (0.0, None)
-    assert "0 operations" in shown(nothing, stages=True)
+    assert "0 operations" in render(empty, stages=True)
 
 
 @pytest.mark.parametrize(
     ("us", "words"),
     [(0, "0 us"), (999, "999 us"), (1_500, "1.50 ms"), (250_000, "250 ms"), (2_500_000, "2.50 s")],
 )
-def test_a_time_has_a_unit_that_fits(us: int, words: str) -> None:
-    assert format_duration(us) == words
+def test_duration_uses_suitable_unit(us: int, expected: str) -> None:
+    assert format_duration(us) == expected
 
 
-def test_the_longest_bar_is_the_most_frequent_and_none_is_invisible() -> None:
-    found = Latencies()
+def test_bars_are_proportional_and_visible() -> None:
+    histogram = LatencyHistogram()
     for us, count in ((100, 1_000), (200, 500), (5_000, 1)):
         for _ in range(count):
-            found.add(us)
-    lines = bars(found)
-    drawn = {line.split("  ")[-1].strip(): line for line in lines if not line.endswith(" 0")}
-    assert "█" * 40 in drawn
-    assert "█" * 20 in drawn
+            histogram.add(us)
+    lines = format_histogram(histogram)
+    lines_by_bar = {line.split("  ")[-1].strip(): line for line in lines if not line.endswith(" 0")}
+    assert "█" * 40 in lines_by_bar
+    assert "█" * 20 in lines_by_bar
     assert lines[-1].endswith("1  ▏")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.bench.template import bytes_of, key_of
+from dkv.bench.template import build_template, format_key
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.protocol.frames import RequestMessage, read_message
 from dkv.protocol.validation import Validator
@@ -16,7 +16,7 @@ PREFIX = b"bench/0a1b2c3d/"
 NUMBERS = st.integers(1, INT_MAX)
 
 
-def read(frame: bytes) -> tuple[Any, ...]:
+def decode_message(frame: bytes) -> tuple[Any, ...]:
     """The fields of a message, as a node reads and checks them."""
     number, message = read_message(frame)
     assert isinstance(message, RequestMessage)
@@ -30,23 +30,23 @@ def read(frame: bytes) -> tuple[Any, ...]:
 def test_a_message_of_puts_has_the_expected_fields(
     value: bytes, numbers: list[int], session: int, first: int
 ) -> None:
-    made = bytes_of("put", key_of(PREFIX, 1), value=value)
-    keys = [key_of(PREFIX, number) for number in numbers]
-    fields = read(made.message(7, session, first, 1, 70_000, keys))
+    template = build_template("put", format_key(PREFIX, 1), value=value)
+    keys = [format_key(PREFIX, number) for number in numbers]
+    fields = decode_message(template.build_message(7, session, first, 1, 70_000, keys))
     assert fields == (session, first, 1, 70_000, tuple(("put", key, value) for key in keys))
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 1024])
-def test_a_message_of_gets_has_them_in_order(count: int) -> None:
-    keys = [key_of(PREFIX, number) for number in range(count)]
-    plain = bytes_of("get", keys[0]).message(7, 0, 0, 0, 5_000, keys)
-    assert read(plain) == (0, 0, 0, 5_000, tuple(("get", key) for key in keys))
-    old = bytes_of("get", keys[0], serializable=True).message(7, 0, 0, 0, 5_000, keys)
-    assert read(old)[-1] == tuple(("get", key, True) for key in keys)
+def test_get_message_preserves_key_order(count: int) -> None:
+    keys = [format_key(PREFIX, number) for number in range(count)]
+    linearizable = build_template("get", keys[0]).build_message(7, 0, 0, 0, 5_000, keys)
+    assert decode_message(linearizable) == (0, 0, 0, 5_000, tuple(("get", key) for key in keys))
+    serializable = build_template("get", keys[0], serializable=True).build_message(7, 0, 0, 0, 5_000, keys)
+    assert decode_message(serializable)[-1] == tuple(("get", key, True) for key in keys)
 
 
 def test_a_value_that_looks_like_the_key_is_kept() -> None:
-    key = key_of(PREFIX, 1)
-    made = bytes_of("put", key, value=key * 3)
-    frame = made.message(7, 1, 1, 1, 5_000, [key_of(PREFIX, 2)])
-    assert read(frame)[-1] == (("put", key_of(PREFIX, 2), key * 3),)
+    key = format_key(PREFIX, 1)
+    template = build_template("put", key, value=key * 3)
+    frame = template.build_message(7, 1, 1, 1, 5_000, [format_key(PREFIX, 2)])
+    assert decode_message(frame)[-1] == (("put", format_key(PREFIX, 2), key * 3),)

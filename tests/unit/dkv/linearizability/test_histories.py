@@ -17,8 +17,8 @@ from tests.support.registers import KINDS, MUTATIONS, record, spoil
 
 DIRECTORY = Path(__file__).resolve().with_name("histories")
 VERDICTS = {path.name: path.stem.endswith("-ok") for path in DIRECTORY.glob("*.jsonl")}
-GOOD = 1_000
-WRONG = 1_000
+VALID_HISTORIES = 1_000
+MUTATED_HISTORIES = 1_000
 
 
 @pytest.mark.parametrize("name", sorted(VERDICTS))
@@ -30,9 +30,9 @@ def test_recorded_histories_get_their_known_verdict(name: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_answers_of_an_atomic_store_are_linearizable(kind: str) -> None:
+def test_atomic_store_is_linearizable(kind: str) -> None:
     unknown = 0
-    for seed in range(GOOD // len(KINDS) + 1):
+    for seed in range(VALID_HISTORIES // len(KINDS) + 1):
         report = check(record(seed, kind))
         assert report.verdict is KeyVerdict.LINEARIZABLE, (kind, seed, list(report.lines()))
         unknown += report.unknown
@@ -43,19 +43,19 @@ def test_the_answers_of_an_atomic_store_are_linearizable(kind: str) -> None:
     ("kind", "number"), [(k, n) for k in KINDS for n in range(len(MUTATIONS[k]))]
 )
 @pytest.mark.slow
-def test_one_certainly_wrong_answer_is_found(kind: str, number: int) -> None:
+def test_single_wrong_response_is_detected(kind: str, number: int) -> None:
     total = sum(map(len, MUTATIONS.values()))
-    found = 0
+    detected = 0
     seed = 0
-    while found <= WRONG // total:
-        wrong = spoil(record(seed, kind), MUTATIONS[kind][number], Random(seed))
-        if wrong is not None:
-            report = check(wrong, explain=found % 10 == 0)
+    while detected <= MUTATED_HISTORIES // total:
+        mutated = spoil(record(seed, kind), MUTATIONS[kind][number], Random(seed))
+        if mutated is not None:
+            report = check(mutated, explain=detected % 10 == 0)
             assert report.verdict is KeyVerdict.NOT_LINEARIZABLE, (kind, seed)
-            assert found % 10 or list(report.lines())
-            found += 1
+            assert detected % 10 or list(report.lines())
+            detected += 1
         seed += 1
-        assert seed < 2 * WRONG, "this mutation hardly ever applies"
+        assert seed < 2 * MUTATED_HISTORIES, "this mutation hardly ever applies"
 
 
 def test_a_history_is_unchanged_after_writing_and_reading() -> None:
@@ -79,24 +79,24 @@ def test_a_history_is_unchanged_after_writing_and_reading() -> None:
         ('{"op": "put", "key": "k", "value": "v", "ok": false, "call": 1, "ret": 2}', "cannot be"),
     ],
 )
-def test_a_bad_line_is_named(tmp_path: Path, line: str, words: str) -> None:
+def test_invalid_line_is_reported_with_its_number(tmp_path: Path, line: str, message: str) -> None:
     file = tmp_path / "h.jsonl"
     file.write_text('{"op": "get", "key": "k", "call": 1, "ret": 2, "out": null}\n' + line + "\n")
     result = CliRunner().invoke(cli, ("check", "history", str(file)))
     assert result.exit_code == Exit.USAGE
     assert f"{file}: line 2: " in result.stderr
-    assert words in result.stderr
+    assert message in result.stderr
     assert result.stdout == ""
 
 
-def test_a_file_that_proves_nothing_is_refused(tmp_path: Path) -> None:
+def test_empty_or_unreadable_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty").write_text("\n")
     (tmp_path / "binary").write_bytes(b"\xff\xfe")
-    for name, words in (
+    for name, message in (
         ("empty", "no operation"),
         ("binary", "not UTF-8"),
         ("none", "does not exist"),
     ):
         result = CliRunner().invoke(cli, ("check", "history", str(tmp_path / name)))
         assert result.exit_code == Exit.USAGE
-        assert words in result.stderr
+        assert message in result.stderr

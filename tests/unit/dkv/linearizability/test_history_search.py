@@ -12,109 +12,109 @@ import pytest
 from dkv.linearizability import KeyVerdict, Operation, check
 from dkv.linearizability.model import ABSENT
 from dkv.linearizability.search import search
-from dkv.linearizability.window import Window, _without_head, describe
+from dkv.linearizability.window import Window, _drop_prefix, describe
 from tests.support.registers import record
 
 VALUES = (b"a", b"b")
-Key = tuple[bytes | None, int]  # value, and the revision of the last change
+State = tuple[bytes | None, int]  # value, and the revision of the last change
 
 
 # -- the definition ------------------------------------------------------------------------------
-def has_an_order(operations: Sequence[Operation], loose: Sequence[Operation] = ()) -> bool:
+def is_linearizable(operations: Sequence[Operation], optional: Sequence[Operation] = ()) -> bool:
     """Whether an order of all answered operations and some others explains every answer."""
-    top = max((o.revision or o.expected or 0 for o in (*operations, *loose)), default=0)
-    return _goes_on(tuple(operations), tuple(loose), (None, 0), top + len(operations) + 9)
+    revision_limit = max((operation.revision or operation.expected or 0 for operation in (*operations, *optional)), default=0)
+    return _can_linearize(tuple(operations), tuple(optional), (None, 0), revision_limit + len(operations) + 9)
 
 
-def _goes_on(rest: tuple[Operation, ...], loose: tuple[Operation, ...], at: Key, top: int) -> bool:
-    if not any(o.is_known for o in rest):
+def _can_linearize(pending: tuple[Operation, ...], optional: tuple[Operation, ...], state: State, revision_limit: int) -> bool:
+    if not any(operation.is_known for operation in pending):
         return True
-    for o in rest:
-        if any(p.ret is not None and p.ret < o.call for p in rest if p is not o):
+    for operation in pending:
+        if any(other.ret is not None and other.ret < operation.call for other in pending if other is not operation):
             continue
-        left = tuple(p for p in rest if p is not o)
-        if any(_goes_on(left, loose, after, top) for after in _effects(o, at, top)):
+        remaining = tuple(other for other in pending if other is not operation)
+        if any(_can_linearize(remaining, optional, after, revision_limit) for after in _next_states(operation, state, revision_limit)):
             return True
-    for o in loose:
-        left = tuple(p for p in loose if p is not o)
-        if any(_goes_on(rest, left, after, top) for after in _effects(o, at, top)):
+    for operation in optional:
+        remaining = tuple(other for other in optional if other is not operation)
+        if any(_can_linearize(pending, remaining, after, revision_limit) for after in _next_states(operation, state, revision_limit)):
             return True
     return False
 
 
-def _effects(o: Operation, at: Key, top: int) -> Iterator[Key]:
-    """The states of the key after `o`; none if the answer does not fit."""
-    value, revision = at
-    shown = revision if value is not None else 0
-    meets = o.expected in (None, shown) and (o.op != "cas" or value == o.source)
-    if o.op == "get" or (o.is_known and not o.ok):
-        fits = (value == o.out if o.op == "get" else not meets) and o.revision in (None, shown)
-        yield from [at] if fits else []
+def _next_states(operation: Operation, state: State, revision_limit: int) -> Iterator[State]:
+    """The states of the key after `operation`; none if the answer does not fit."""
+    value, revision = state
+    visible_revision = revision if value is not None else 0
+    condition_holds = operation.expected in (None, visible_revision) and (operation.op != "cas" or value == operation.source)
+    if operation.op == "get" or (operation.is_known and not operation.ok):
+        matches = (value == operation.out if operation.op == "get" else not condition_holds) and operation.revision in (None, visible_revision)
+        yield from [state] if matches else []
         return
-    if not meets or (o.found is not None and o.found != (value is not None)):
+    if not condition_holds or (operation.found is not None and operation.found != (value is not None)):
         return
-    if o.op == "delete" and value is None:
-        yield at
+    if operation.op == "delete" and value is None:
+        yield state
         return
-    new = {"append": (value or b"") + (o.value or b""), "delete": None}.get(o.op, o.value)
-    for taken in [o.revision] if o.revision is not None else range(revision + 1, top):
-        if taken > revision:
-            yield new, taken
+    new = {"append": (value or b"") + (operation.value or b""), "delete": None}.get(operation.op, operation.value)
+    for new_revision in [operation.revision] if operation.revision is not None else range(revision + 1, revision_limit):
+        if new_revision > revision:
+            yield new, new_revision
 
 
 # -- tiny histories ------------------------------------------------------------------------------
-def tiny(rng: Random, counted: bool) -> list[Operation]:
-    found = []
+def generate_history(rng: Random, with_revisions: bool) -> list[Operation]:
+    history = []
     for client in range(rng.randint(2, 6)):
         call = rng.randint(0, 8)
         ret = call + rng.randint(0, 4) if rng.random() < 0.75 else None
-        ops = ("get", "get", "put", "delete", *(("cap",) * 2 if counted else ("cas", "append")))
-        o = Operation(rng.choice(ops), b"k", call, ret, client=client)
-        found.append(_answer(o, rng, counted))
-    return found
+        ops = ("get", "get", "put", "delete", *(("cap",) * 2 if with_revisions else ("cas", "append")))
+        operation = Operation(rng.choice(ops), b"k", call, ret, client=client)
+        history.append(_randomize_fields(operation, rng, with_revisions))
+    return history
 
 
-def _answer(o: Operation, rng: Random, counted: bool) -> Operation:
-    if o.op in ("put", "append", "cas", "cap"):
-        o = o._replace(value=rng.choice(VALUES))
-    if o.op == "cas":
-        o = o._replace(source=rng.choice((None, *VALUES)))
-    if o.op == "cap" or (o.op == "delete" and counted and rng.random() < 0.3):
-        o = o._replace(expected=rng.randint(0, 4))
-    if not o.is_known:
-        return o
-    if o.op == "get":
-        o = o._replace(out=rng.choice((None, *VALUES, b"ab")))
-    if o.op in ("cas", "cap") or o.expected is not None:
-        o = o._replace(ok=rng.random() < 0.6)
-    if o.op == "delete" and o.ok and rng.random() < 0.5:
-        o = o._replace(found=rng.random() < 0.5)
-    if counted and rng.random() < 0.5 and o.found is not False:
-        least = 0 if o.op == "get" or not o.ok else 1
-        o = o._replace(revision=rng.randint(least, 4))
-    return o
+def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -> Operation:
+    if operation.op in ("put", "append", "cas", "cap"):
+        operation = operation._replace(value=rng.choice(VALUES))
+    if operation.op == "cas":
+        operation = operation._replace(source=rng.choice((None, *VALUES)))
+    if operation.op == "cap" or (operation.op == "delete" and with_revisions and rng.random() < 0.3):
+        operation = operation._replace(expected=rng.randint(0, 4))
+    if not operation.is_known:
+        return operation
+    if operation.op == "get":
+        operation = operation._replace(out=rng.choice((None, *VALUES, b"ab")))
+    if operation.op in ("cas", "cap") or operation.expected is not None:
+        operation = operation._replace(ok=rng.random() < 0.6)
+    if operation.op == "delete" and operation.ok and rng.random() < 0.5:
+        operation = operation._replace(found=rng.random() < 0.5)
+    if with_revisions and rng.random() < 0.5 and operation.found is not False:
+        lowest = 0 if operation.op == "get" or not operation.ok else 1
+        operation = operation._replace(revision=rng.randint(lowest, 4))
+    return operation
 
 
 @pytest.mark.parametrize("counted", [False, True])
 @pytest.mark.slow
-def test_the_search_agrees_with_the_definition(counted: bool) -> None:
-    good = 0
+def test_the_search_agrees_with_the_definition(with_revisions: bool) -> None:
+    linearizable_count = 0
     for seed in range(3_000):
-        history = tiny(Random(seed), counted)
-        expected = has_an_order(history)
+        history = generate_history(Random(seed), with_revisions)
+        expected = is_linearizable(history)
         verdict = search(history).verdict
         assert (verdict is KeyVerdict.LINEARIZABLE) == expected, (seed, history)
-        good += expected
-    assert 500 < good < 2_500, good
+        linearizable_count += expected
+    assert 500 < linearizable_count < 2_500, linearizable_count
 
 
 @pytest.mark.parametrize("counted", [False, True])
-def test_the_operations_of_a_reported_failure_have_no_order_whatever_the_others_did(
-    counted: bool,
+def test_counterexample_fails_regardless_of_omitted_writes(
+    with_revisions: bool,
 ) -> None:
     shorter = 0
     for seed in range(600):
-        history = tiny(Random(seed), counted)
+        history = generate_history(Random(seed), with_revisions)
         outcome = search(history)
         if outcome.verdict is KeyVerdict.LINEARIZABLE:
             continue
@@ -122,9 +122,9 @@ def test_the_operations_of_a_reported_failure_have_no_order_whatever_the_others_
         assert window is not None
         if "order" not in window.message:
             continue  # a clash of revisions
-        begun = [o for o in history if o.call <= outcome.blocked_at and not o.observes]
-        others = [o for o in begun if o not in window.operations]
-        assert not has_an_order(window.operations, others), (seed, history)
+        started = [operation for operation in history if operation.call <= outcome.blocked_at and not operation.is_read_only]
+        others = [operation for operation in started if operation not in window.operations]
+        assert not is_linearizable(window.operations, others), (seed, history)
         shorter += len(window.operations) < len(history)
     assert shorter > 50
 
@@ -132,7 +132,7 @@ def test_the_operations_of_a_reported_failure_have_no_order_whatever_the_others_
 def test_a_search_that_reaches_its_limit_gives_no_verdict() -> None:
     history = [Operation("append", b"k", 0, 9, value=b"%d" % n) for n in range(9)]
     history.append(Operation("get", b"k", 10, 11, out=b"x"))
-    outcome = search(history, (), states_max=50)
+    outcome = search(history, (), max_states=50)
     assert outcome.verdict is KeyVerdict.GAVE_UP
     assert check(history, 50).verdict is KeyVerdict.GAVE_UP
 
@@ -168,7 +168,7 @@ def test_a_long_report_shows_the_last_operations() -> None:
     assert lines[-1].startswith("  client 0  39 to 39")
 
 
-def test_a_report_of_a_long_history_shows_its_end_and_the_key_before() -> None:
+def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
     puts = [Operation("put", b"k", 3 * n, 3 * n + 1, value=b"%d" % n) for n in range(100)]
     stale = Operation("get", b"k", 400, 405, out=b"98")
     assert list(check([*puts, stale]).lines()) == [
@@ -179,8 +179,8 @@ def test_a_report_of_a_long_history_shows_its_end_and_the_key_before() -> None:
 
 
 @pytest.mark.parametrize("kind", ["revisions", "values"])
-def test_cutting_off_the_head_never_makes_a_good_history_fail(kind: str) -> None:
+def test_dropping_prefix_never_creates_a_violation(kind: str) -> None:
     """At any moment, the tail has an order from one of the states that the head leaves."""
     for seed in range(60):
-        history = [o for o in record(seed, kind, 200) if o.key == b"k0"]
-        assert _without_head(history) == (history, (ABSENT,))
+        history = [operation for operation in record(seed, kind, 200) if operation.key == b"k0"]
+        assert _drop_prefix(history) == (history, (ABSENT,))

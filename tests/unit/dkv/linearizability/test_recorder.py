@@ -6,62 +6,62 @@ import pytest
 
 from dkv.errors import Code, RequestError, request_error
 from dkv.linearizability import Operation
-from dkv.linearizability.recorder import _Attempt, _Book
+from dkv.linearizability.recorder import _Attempt, _BaseRecorder
 
-MAKE: dict[str, Callable[[_Book], _Attempt]] = {
-    "get": lambda book: book._get(b"k"),
-    "put": lambda book: book._put(b"k", b"v", None),
-    "cap": lambda book: book._put(b"k", b"v", 4),
-    "delete": lambda book: book._delete(b"k", 4),
+ATTEMPTS: dict[str, Callable[[_BaseRecorder], _Attempt]] = {
+    "get": lambda recorder: recorder._get(b"k"),
+    "put": lambda recorder: recorder._put(b"k", b"v", None),
+    "cap": lambda recorder: recorder._put(b"k", b"v", 4),
+    "delete": lambda recorder: recorder._delete(b"k", 4),
 }
 
 
-def recorded(op: str, error: BaseException | None = None, result: object = None) -> list[Operation]:
-    book = _Book("me")
-    attempt = MAKE[op](book)
+def record_call(op: str, error: BaseException | None = None, result: object = None) -> list[Operation]:
+    recorder = _BaseRecorder("me")
+    attempt = ATTEMPTS[op](recorder)
     try:
-        with book._recording(attempt):
+        with recorder._recording(attempt):
             if error is not None:
                 raise error
-            attempt.answered((result, 9, "n2"))
+            attempt.record_result((result, 9, "n2"))
     except KeyboardInterrupt:
         pass
-    assert book.errors == ([error] if isinstance(error, RequestError) else [])
-    return book.history
+    assert recorder.errors == ([error] if isinstance(error, RequestError) else [])
+    return recorder.history
 
 
-def test_an_answer_is_recorded_with_what_it_shows() -> None:
-    (get,) = recorded("get", result=(b"x", 7, 1, 1, "anna", 0))
+def test_response_fields_are_recorded() -> None:
+    (get,) = record_call("get", result=(b"x", 7, 1, 1, "anna", 0))
     assert (get.out, get.revision, get.store, get.node) == (b"x", 7, 9, "n2")
-    (absent,) = recorded("get")
+    (absent,) = record_call("get")
     assert (absent.out, absent.revision) == (None, 0)
-    (put,) = recorded("cap", result=9)
+    (put,) = record_call("cap", result=9)
     assert (put.op, put.expected, put.ok, put.revision) == ("cap", 4, True, 9)
-    (gone,) = recorded("delete", result=9)
-    assert (gone.found, gone.revision) == (True, 9)
-    (nothing,) = recorded("delete", result=0)
-    assert (nothing.found, nothing.revision) == (False, None)
-    assert all(o.ret is not None and o.ret >= o.call for o in (get, put, gone))
+    (delete,) = record_call("delete", result=9)
+    assert (delete.found, delete.revision) == (True, 9)
+    (noop_delete,) = record_call("delete", result=0)
+    assert (noop_delete.found, noop_delete.revision) == (False, None)
+    assert all(o.ret is not None and o.ret >= o.call for o in (get, put, delete))
 
 
 @pytest.mark.parametrize("op", ["cap", "delete"])
-def test_a_failed_condition_is_recorded_as_an_answer(op: str) -> None:
+def test_failed_condition_has_known_outcome(op: str) -> None:
     error = request_error(Code.CONDITION_FAILED, "", "no")
     error.key_revision = 6  # type: ignore[attr-defined]
-    (found,) = recorded(op, error)
-    assert (found.ok, found.revision, found.is_known) == (False, 6, True)
+    (operation,) = record_call(op, error)
+    assert (operation.ok, operation.revision, operation.is_known) == (False, 6, True)
 
 
-@pytest.mark.parametrize("op", MAKE)
+@pytest.mark.parametrize("op", ATTEMPTS)
 def test_a_definite_refusal_is_not_recorded(op: str) -> None:
-    assert recorded(op, request_error(Code.NO_LEADER, "", "no")) == []
+    assert record_call(op, request_error(Code.NO_LEADER, "", "no")) == []
 
 
 @pytest.mark.parametrize(
     "error", [request_error(Code.TIMEOUT, "", "unknown"), KeyboardInterrupt()], ids=str
 )
-def test_a_write_with_an_unknown_outcome_is_recorded_without_an_end(error: BaseException) -> None:
-    assert recorded("get", error) == []
+def test_write_with_unknown_outcome_has_no_return_time(error: BaseException) -> None:
+    assert record_call("get", error) == []
     for op in ("put", "cap", "delete"):
-        (found,) = recorded(op, error)
-        assert (found.ret, found.ok, found.client) == (None, True, "me")
+        (operation,) = record_call(op, error)
+        assert (operation.ret, operation.ok, operation.client) == (None, True, "me")
