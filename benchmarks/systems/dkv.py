@@ -25,7 +25,7 @@ from benchmarks.harness.workloads import (
     warmup_s,
 )
 from dkv.bench import connection
-from dkv.bench.generator import LoadGenerator, Concurrency, Target
+from dkv.bench.generator import Concurrency, LoadGenerator, Target
 from dkv.bench.template import build_template
 from dkv.client import AsyncClient
 from dkv.client.credentials import CredentialFiles
@@ -114,7 +114,9 @@ class Dkv:
         done = generator.run(warmup_s(seconds), seconds)
         waits = done.puts if load.work.operation == "put" else done.gets
         if done.fatal_error or not waits.count:
-            raise Broken(f"dkv, at {load.work.name}: {done.fatal_error or done.errors} {done.down_reason}")
+            raise Broken(
+                f"dkv, at {load.work.name}: {done.fatal_error or done.errors} {done.down_reason}"
+            )
         p50, p90, p99, most = (waits.percentile_us(share) / 1000 for share in (0.5, 0.9, 0.99, 1))
         errors = sum(done.errors.values())
         answered = done.total_puts + done.total_gets
@@ -130,7 +132,9 @@ class Dkv:
         files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
         keys, certificate = files.load(int(time.time()))
         sent = connection.Load(
-            next_operation=lambda: (is_put, key(scattered(next(turns), load.keys))),
+            next_operation=lambda: connection.LoadOperation(
+                is_put, key(scattered(next(turns), load.keys))
+            ),
             on_failure=lambda _operation: None,
             put=build_template("put", key(0), value=bytes(load.value_bytes)),
             get=build_template("get", key(0), serializable=work.level == "serializable"),
@@ -139,7 +143,9 @@ class Dkv:
             ttl_ms=_TTL_MS,
         )
         target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)
-        return LoadGenerator(target, Concurrency(work.lines, work.outstanding, in_session=is_put), sent)
+        return LoadGenerator(
+            target, Concurrency(work.lines, work.outstanding, in_session=is_put), sent
+        )
 
     def close(self) -> None:
         for name in list(self.cluster.processes):

@@ -1,12 +1,12 @@
-"""One connection of the load: its sessions, pending messages and replies.
+"""One connection of the load generator, with its sessions and in-flight messages.
 
-An operation is not retried. If it was refused, lost or not answered in time, its error code is
-counted, and the next operation takes its place.
+Operations are not retried. A rejected, lost or timed-out operation is counted under its error code.
 """
 
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -23,19 +23,33 @@ from dkv.protocol.frames import Reply, pack_message, read_replies
 
 _get_id = attrgetter("id")
 _NOBLOCK = int(zmq.NOBLOCK)
-_BACKOFF_US = 20 * MS  # after a refusal that allows a retry
+_BACKOFF_US = 20 * MS  # The pause after a retryable error.
 _OPEN_SESSION_RETRY_US = 1_000 * MS
-_GRACE_US = 250 * MS  # nodes answer until the deadline, and that answer needs time to arrive
+_GRACE_US = 250 * MS  # A node may reply right at the deadline, and the reply takes time to arrive.
 _SESSION_ERRORS = frozenset((Code.SESSION_LOST, Code.STALE))
-MAX_IN_FLIGHT_PER_SESSION = 512  # half a session's window, so that one slow answer does not stop others
+# Use half of a session's sequence window, so that one slow reply does not block other writes.
+MAX_IN_FLIGHT_PER_SESSION = 512
 
-LoadOperation = tuple[bool, bytes]  # whether it is a put, and the key
+
+class LoadOperation(NamedTuple):
+    """A put or a get of one key."""
+
+    is_put: bool
+    key: bytes
 
 
 class Load(NamedTuple):
-    """What is sent. `next_operation` returns the next operation, or None at the end. `on_failure` gets each
-    operation that did not succeed. `batch_size`: the most operations in a message. `ttl_ms`: the
-    deadline."""
+    """The operations to send.
+
+    Attributes:
+        next_operation: Returns the next operation, or None if there are no more.
+        on_failure: Receives each operation that failed or could not be sent.
+        put: The pre-encoded put.
+        get: The pre-encoded get.
+        value_bytes: The size of each value.
+        batch_size: The maximum number of operations per message.
+        ttl_ms: The request timeout.
+    """
 
     next_operation: Callable[[], LoadOperation | None]
     on_failure: Callable[[LoadOperation], None]
@@ -47,7 +61,7 @@ class Load(NamedTuple):
 
 
 class PendingMessage:
-    """A message that was sent. `keys` has None for each operation that was answered."""
+    """A message in flight. Each entry of `keys` is set to None when its operation completes."""
 
     __slots__ = ("first_sequence", "is_put", "keys", "remaining", "sent_us", "session")
 
@@ -62,24 +76,50 @@ class PendingMessage:
         self.sent_us = now_us()
 
 
-class LoadCounts:
-    """Results of all connections. The generator replaces `puts` and `gets` after the warm-up."""
+class _ControlRequest(NamedTuple):
+    name: str
+    session_index: int
 
-    def __init__(self) -> None:
-        self.puts = LatencyHistogram()
-        self.gets = LatencyHistogram()
-        self.errors: Counter[str] = Counter()
-        self.unknown_puts = 0  # puts that may have happened
-        self.late_replies = 0  # answers after the deadline
-        self.fatal_error: RequestError | None = None  # an error that every further message would get
+
+@dataclass
+class LoadCounts:
+    """Statistics shared by all connections.
+
+    Attributes:
+        puts: The latencies of successful puts in the current phase, such as the warm-up.
+        gets: The same for gets.
+        errors: The number of failed operations by error code.
+        unknown_puts: The number of failed puts that may have been applied.
+        late_replies: The number of replies that arrived after their deadline.
+        fatal_error: An error that every further message would also get, which stops the run.
+    """
+
+    puts: LatencyHistogram = field(default_factory=LatencyHistogram)
+    gets: LatencyHistogram = field(default_factory=LatencyHistogram)
+    errors: Counter[str] = field(default_factory=Counter)
+    unknown_puts: int = 0
+    late_replies: int = 0
+    fatal_error: RequestError | None = None
 
 
 def now_us() -> int:
+    """Return the monotonic time in microseconds."""
     return time.monotonic_ns() // 1_000
 
 
 class LoadConnection:
-    """`capacity`: how many more operations may be pending; 0 if it only asks for the members."""
+    """Keeps a fixed number of operations in flight to one node.
+
+    Attributes:
+        capacity: How many more operations may be sent. It is always 0 for a connection that only
+            polls the member list.
+        is_connected: Whether the handshake has completed.
+        disconnected_us: When the connection was last lost.
+        down_reason: Why the connection was lost or could not be established.
+        target: The desired address. Sending pauses while it differs from `address`.
+        move_requested_us: When `target` was last changed.
+        members: The latest response to `request_members`.
+    """
 
     def __init__(
         self,
@@ -93,34 +133,38 @@ class LoadConnection:
     ) -> None:
         self.capacity = capacity
         self.is_connected = False
-        self.disconnected_us = now_us()  # when it lost its connection
+        self.disconnected_us = now_us()
         self.down_reason = "no connection came about in time"
-        self.target = address  # where it should be connected; it moves when nothing is pending
+        self.target = address
         self.move_requested_us = 0
-        self.members: dict[str, Any] | None = None  # the last answer
+        self.members: dict[str, Any] | None = None
         self._connect = connect
         self._certificate = certificate
         self._load = load
         self._counts = counts
         self._socket = connect(address)
-        self._pending: dict[int, PendingMessage] = {}  # by the message's id
-        self._control_requests: dict[int, tuple[str, int]] = {}  # other operations, and for which session
+        # Both dictionaries are keyed by message id.
+        self._pending: dict[int, PendingMessage] = {}
+        self._control_requests: dict[int, _ControlRequest] = {}
         self._sessions = [SessionSequence() for _ in range(sessions)]
-        self._sessions_requested_us = 0  # when sessions were requested
+        self._sessions_requested_us = 0
         self._session_index = 0
         self._message_id = 0
         self._paused_until_us = 0
 
     @property
     def address(self) -> str:
+        """The current node's address."""
         return self._socket.address
 
     @property
     def socket(self) -> "zmq.Socket[bytes]":
+        """The ZeroMQ socket to poll for replies."""
         return self._socket.socket
 
     @property
     def in_flight(self) -> int:
+        """The number of operations that await a reply."""
         return sum(pending.remaining for pending in self._pending.values())
 
     @property
@@ -130,6 +174,7 @@ class LoadConnection:
 
     @property
     def has_sessions(self) -> bool:
+        """Whether any session is open."""
         return any(s.id for s in self._sessions)
 
     # -- sending ---------------------------------------------------------------------------------
@@ -141,7 +186,9 @@ class LoadConnection:
             gets: list[bytes] = []
             for is_put, key in operations:
                 (puts if is_put else gets).append(key)
-            if not operations or not (self._send_batch(True, puts) and self._send_batch(False, gets)):
+            if not operations or not (
+                self._send_batch(True, puts) and self._send_batch(False, gets)
+            ):
                 return
 
     def _may_send(self) -> bool:
@@ -154,7 +201,7 @@ class LoadConnection:
         return all(map(_get_id, self._sessions))
 
     def _take_operations(self, count: int) -> list[LoadOperation]:
-        """Return the next operations; fewer if no more are left."""
+        """Return up to `count` operations from the load."""
         next_operation = self._load.next_operation
         operations = []
         for _ in range(count):
@@ -168,11 +215,16 @@ class LoadConnection:
         """Send operations of one kind as a message. Returns False if that is not possible now."""
         if not keys:
             return True
-        session, first_sequence = self._allocate_sequences(len(keys)) if is_put and self._sessions else (None, 0)
-        session_id, lowest = (session.id, session.lowest) if session else (0, 0)
+        session, first_sequence = (
+            self._allocate_sequences(len(keys)) if is_put and self._sessions else (None, 0)
+        )
+        session_id = session.id if session else 0
+        lowest = session.lowest if session else 0
         self._message_id += 1
         op = self._load.put if is_put else self._load.get
-        frame = op.build_message(self._message_id, session_id, first_sequence, lowest, self._load.ttl_ms, keys)
+        frame = op.build_message(
+            self._message_id, session_id, first_sequence, lowest, self._load.ttl_ms, keys
+        )
         pending = PendingMessage(is_put, keys, session, first_sequence)
         self.capacity -= len(keys)
         fits_window = first_sequence or not is_put or not self._sessions
@@ -185,8 +237,11 @@ class LoadConnection:
         return False
 
     def _allocate_sequences(self, count: int) -> tuple[SessionSequence | None, int]:
-        """Return the next session that has room in its window, and the sequence of the first of
-        `count` writes."""
+        """Reserve `count` sequence numbers, using the sessions in round-robin order.
+
+        Returns:
+            The session and the first number, or (None, 0) if every session's window is full.
+        """
         for _ in self._sessions:
             self._session_index = (self._session_index + 1) % len(self._sessions)
             first_sequence = self._sessions[self._session_index].allocate(count, 0)
@@ -202,19 +257,20 @@ class LoadConnection:
             return False
         return True
 
-    def _send_control(self, *op: Any, session_index: int = 0) -> None:
-        """Send an operation that is not part of the load. `session_index` is that of its session."""
+    def _send_control(self, name: str, *arguments: Any, session_index: int = 0) -> None:
+        """Send an operation that is not part of the measured load."""
         self._message_id += 1
-        self._control_requests[self._message_id] = op[0], session_index
-        self._send(pack_message(self._message_id, (op,)))
+        self._control_requests[self._message_id] = _ControlRequest(name, session_index)
+        self._send(pack_message(self._message_id, ((name, *arguments),)))
 
     def request_members(self) -> None:
+        """Request the member list and the leader. The response is stored in `members`."""
         if self.is_connected:
             self._send_control("members")
 
     # -- replies ---------------------------------------------------------------------------------
     def read_one(self) -> None:
-        """Read a message that a poll has reported. The next poll reports further ones."""
+        """Read one frame after a poll has reported the socket as readable."""
         self.receive(Backend.recv(self._socket.socket, _NOBLOCK))
 
     def read(self) -> None:
@@ -238,7 +294,7 @@ class LoadConnection:
             self._counts.errors["not_understood"] += 1
 
     def _handle_reply(self, pending: PendingMessage, reply: Reply) -> None:
-        """Record the outcome of the operations that a reply answers."""
+        """Validate the results in a reply and record their latency."""
         if reply.errors:
             self._handle_error_reply(pending, reply)
             return
@@ -249,7 +305,8 @@ class LoadConnection:
             if pending.is_put:
                 succeeded += result >= 1
             elif result is not None:
-                succeeded += len(result[0]) == load.value_bytes
+                value = result[0]
+                succeeded += len(value) == load.value_bytes
         if succeeded < len(results):
             self._counts.errors["wrong_answer"] += len(results) - succeeded
         latencies = self._counts.puts if pending.is_put else self._counts.gets
@@ -257,7 +314,7 @@ class LoadConnection:
         self._complete(reply.id, pending, reply.place, len(results))
 
     def _complete(self, message_id: int, pending: PendingMessage, index: int, count: int) -> None:
-        """Note that operations of a message have an answer."""
+        """Mark `count` operations of a message as complete, starting at `index`."""
         self.capacity += count
         pending.remaining -= count
         if pending.remaining:
@@ -268,16 +325,20 @@ class LoadConnection:
             pending.session.release(pending.first_sequence)
 
     def _handle_error_reply(self, pending: PendingMessage, reply: Reply) -> None:
-        """Handle a reply with errors: of single operations, or one of the whole message."""
+        """Handle a reply with errors.
+
+        An error's "place" is the index of the failed operation. Without it, the message failed.
+        """
         for fields in reply.errors or ():
             error = parse_error(fields)
             index = fields.get("place")
             keys = [k for k in pending.keys if k] if index is None else [pending.keys[index]]
             self._counts.errors[error.name] += len(keys)
-            self._counts.unknown_puts += len(keys) * (error.applied != "no" and pending.is_put)
+            if pending.is_put and error.applied != "no":
+                self._counts.unknown_puts += len(keys)
             for key in keys:
                 if key is not None:
-                    self._load.on_failure((pending.is_put, key))
+                    self._load.on_failure(LoadOperation(pending.is_put, key))
             self._recover(error, pending.session)
         if reply.results:
             latencies = self._counts.puts if pending.is_put else self._counts.gets
@@ -286,7 +347,7 @@ class LoadConnection:
         self._complete(reply.id, pending, reply.place, len(reply.results) or pending.remaining)
 
     def _recover(self, error: RequestError, session: SessionSequence | None) -> None:
-        """Do what an error asks for: present the certificate, open a session, pause or end."""
+        """React to an error: authenticate again, replace the session, back off, or stop the run."""
         if error.code is Code.CERTIFICATE_NEEDED:
             self._present_certificate()
         elif error.code is Code.SESSION_LOST and session in self._sessions:
@@ -298,7 +359,7 @@ class LoadConnection:
             self._counts.fatal_error = self._counts.fatal_error or error
 
     def _handle_control_reply(self, reply: Reply) -> None:
-        """Handle a reply to an operation of `_send_control`, or one that came after the deadline."""
+        """Handle the reply to a control request, or count a late reply."""
         name, session_index = self._control_requests.pop(reply.id, ("", 0))
         error = parse_error(reply.errors[0]) if reply.errors else None
         if not name:
@@ -319,25 +380,26 @@ class LoadConnection:
 
     # -- lost messages ---------------------------------------------------------------------------
     def _abandon(self, pending: PendingMessage) -> None:
-        """End a pending message without an answer."""
+        """Release a message's capacity, and report its remaining operations as failed."""
         self.capacity += pending.remaining
         if pending.session is not None:
             pending.session.release(pending.first_sequence)
         for key in pending.keys:
             if key is not None:
-                self._load.on_failure((pending.is_put, key))
+                self._load.on_failure(LoadOperation(pending.is_put, key))
 
     def _fail_messages(self, message_ids: list[int], code: Code) -> None:
         for message_id in message_ids:
             pending = self._pending.pop(message_id)
             self._abandon(pending)
             self._counts.errors[code.name.lower()] += pending.remaining
-            self._counts.unknown_puts += pending.remaining * pending.is_put
+            if pending.is_put:
+                self._counts.unknown_puts += pending.remaining
 
     def maintain(self, at_us: int) -> None:
         """Handle changes of the connection, messages past their deadline, and missing sessions."""
         if self._socket.has_events():
-            self.read()  # replies that came before it
+            self.read()  # Replies that arrived before a disconnect still count.
             for is_connected, reason in self._socket.poll_events(at_us):
                 if is_connected:
                     self._on_connect()
@@ -345,7 +407,12 @@ class LoadConnection:
                     self._on_disconnect(at_us, reason)
         self._socket.maintain(at_us)
         limit_us = at_us - self._load.ttl_ms * MS - _GRACE_US
-        self._fail_messages([n for n, f in self._pending.items() if f.sent_us <= limit_us], Code.TIMEOUT)
+        expired = [
+            message_id
+            for message_id, pending in self._pending.items()
+            if pending.sent_us <= limit_us
+        ]
+        self._fail_messages(expired, Code.TIMEOUT)
         if self.is_connected and at_us - self._sessions_requested_us > _OPEN_SESSION_RETRY_US:
             self._open_sessions(at_us)
 

@@ -1,10 +1,7 @@
-"""CPU time per operation of each node, from its statuses before and after a run.
+"""Computes a node's resource usage from its status before and after a benchmark.
 
-If one of the two statuses lacks a number, because the node is older or was restarted meanwhile,
-the cost is None, never a guess.
-
-There are two stages: the thread of the `event_loop`, and `io`. That is the rest of the process:
-ZeroMQ's threads, where frames are encrypted, and those that write to the disk.
+CPU time is split into two stages. "event_loop" is the main thread. "io" is the rest of the process:
+ZeroMQ's threads, which encrypt frames, and the threads that write to disk.
 """
 
 from typing import NamedTuple
@@ -16,15 +13,25 @@ STAGES = ("event_loop", "io")
 
 
 class NodeCost(NamedTuple):
-    """The cost of one node. `us`: CPU time (µs) per operation, by stage, and as `process` in
-    all."""
+    """One node's resource usage. A field is None if the node does not report its counters.
+
+    Attributes:
+        node: The node's name.
+        role: The node's Raft role after the run.
+        us: CPU microseconds per operation, by stage. The total is under "process".
+        entries: The number of log entries written.
+        commands_per_entry: The mean number of commands batched into an applied entry.
+        turns_per_entry: How often each of the node's actors ran per log entry.
+        syncs_per_entry: The number of disk syncs per log entry.
+        us_per_sync: The mean duration of a sync.
+    """
 
     node: str
     role: str
     us: dict[str, float] | None
-    entries: int | None  # log entries written during the run
-    commands_per_entry: float | None  # of the entries applied
-    turns_per_entry: dict[str, float] | None  # by actor
+    entries: int | None
+    commands_per_entry: float | None
+    turns_per_entry: dict[str, float] | None
     syncs_per_entry: float | None
     us_per_sync: float | None
 
@@ -37,30 +44,33 @@ def compute_cost(before: Status | None, after: Status | None, operations: int) -
     turns = {
         actor: counter_delta(before, after, actor, "counters", "turns") for actor in ACTOR_NAMES
     }
-    applied = counter_delta(before, after, "machine", "counters", "entries")
+    turns_per_entry = None
+    if entries:
+        turns_per_entry = {
+            actor: count / entries for actor, count in turns.items() if count is not None
+        }
+    applied_entries = counter_delta(before, after, "machine", "counters", "entries")
+    commands = counter_delta(before, after, "machine", "counters", "commands")
+    syncs = counter_delta(before, after, "log", "syncs")
     return NodeCost(
-        after["node"]["name"],
-        after["consensus"]["role"],
-        _cpu(before["node"].get("cpu"), after["node"].get("cpu"), operations),
-        entries,
-        ratio(counter_delta(before, after, "machine", "counters", "commands"), applied),
-        {a: t / entries for a, t in turns.items() if t is not None} if entries else None,
-        ratio(counter_delta(before, after, "log", "syncs"), entries),
-        ratio(
-            counter_delta(before, after, "log", "sync_us"),
-            counter_delta(before, after, "log", "syncs"),
-        ),
+        node=after["node"]["name"],
+        role=after["consensus"]["role"],
+        us=_cpu_per_operation(before["node"].get("cpu"), after["node"].get("cpu"), operations),
+        entries=entries,
+        commands_per_entry=ratio(commands, applied_entries),
+        turns_per_entry=turns_per_entry,
+        syncs_per_entry=ratio(syncs, entries),
+        us_per_sync=ratio(counter_delta(before, after, "log", "sync_us"), syncs),
     )
 
 
-def _cpu(
+def _cpu_per_operation(
     before: dict[str, int] | None, after: dict[str, int] | None, operations: int
 ) -> dict[str, float] | None:
     if not before or not after or not operations or "event_loop_us" not in after:
         return None
-    process, loop = (
-        (after[us] - before[us]) / operations for us in ("process_us", "event_loop_us")
-    )
+    process = (after["process_us"] - before["process_us"]) / operations
+    loop = (after["event_loop_us"] - before["event_loop_us"]) / operations
     return {"process": process, "event_loop": loop, "io": process - loop}
 
 

@@ -1,10 +1,11 @@
-"""The loop of the load generator: it keeps every connection busy for a given time.
+"""The load generator's event loop, which keeps every connection busy.
 
-The load is closed: an operation begins when another one has ended, so a slow cluster gets fewer
-requests. docs/benchmarks.md says what that hides.
+The load is closed-loop: an operation starts only when another completes, so a slow cluster receives
+fewer requests. docs/benchmarks.md explains how this affects the reported latencies.
 """
 
 import gc
+import math
 import time
 from typing import Any, NamedTuple
 
@@ -19,18 +20,25 @@ from dkv.errors import Code, Misconfigured, RequestError, request_error
 from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
 
 _POLLIN = int(zmq.POLLIN)
-_MAINTENANCE_INTERVAL_MS = 50  # how often connections, leaders and deadlines are checked
-_LEADER_POLL_INTERVAL_US = 500 * MS  # how often the nodes are asked who leads
-_FAILOVER_DELAY_US = 500 * MS  # a connection that is down for so long moves to another node
-_DRAIN_TIMEOUT_US = 1_000 * MS
+_MAINTENANCE_INTERVAL_MS = 50
+_LEADER_POLL_INTERVAL_US = 500 * MS
+_FAILOVER_DELAY_US = 500 * MS
+_DRAIN_TIMEOUT_US = 1_000 * MS  # How long a connection waits for replies before it changes nodes.
 _CLOSE_TIMEOUT_US = 500 * MS
 _GRACE_US = 500 * MS
 _MAX_REPLY_BYTES = 32 * MIB
 
 
 class Target(NamedTuple):
-    """`addresses`: name → address. `leader`: if all connections shall go to the leader and follow
-    it, its name; if empty, they are spread over the nodes."""
+    """The cluster under test.
+
+    Attributes:
+        addresses: The client address of each node, by name.
+        leader: The current leader's name if all connections should follow the leader, or "" to
+            spread them over the nodes.
+        credentials: The keys for encryption, or None for an insecure cluster.
+        certificate: The client certificate, or b"".
+    """
 
     addresses: dict[str, str]
     leader: str
@@ -39,7 +47,13 @@ class Target(NamedTuple):
 
 
 class Concurrency(NamedTuple):
-    """How many connections, how many pending requests in all, and whether writes have sessions."""
+    """How the load is spread over connections.
+
+    Attributes:
+        clients: The number of connections.
+        outstanding: The number of operations in flight, across all connections.
+        in_session: Whether puts use client sessions.
+    """
 
     clients: int
     outstanding: int
@@ -47,14 +61,30 @@ class Concurrency(NamedTuple):
 
 
 def max_in_flight(value_bytes: int) -> int:
-    """How many operations with such values one connection may have under way."""
+    """Return how many values of this size fit into a connection's flow-control window."""
     return max(CLIENT_WINDOW_BYTES // max(value_bytes, 1), 1)
 
 
 class LoadResult(NamedTuple):
-    """The result of a run. `seconds`, `puts`, `gets`, `thread_us` and `process_us` cover the
-    measured time only. The other fields cover everything, including warm-up and the last
-    answers."""
+    """The result of a run.
+
+    The first five fields cover only the measurement. The others include the warm-up and the drain.
+
+    Attributes:
+        seconds: The duration of the measurement.
+        puts: The latencies of successful puts.
+        gets: The latencies of successful gets.
+        thread_us: The CPU time of the generator's thread.
+        process_us: The CPU time of the generator's process.
+        total_puts: The number of successful puts.
+        total_gets: The number of successful gets.
+        errors: The number of failed operations by error code.
+        unknown_puts: The number of failed puts that may have been applied.
+        late_replies: The number of replies that arrived after their deadline.
+        moved_connections: How often a connection switched to another node.
+        fatal_error: The error that stopped the run, if any.
+        down_reason: Which nodes were unreachable at the end and why, or "".
+    """
 
     seconds: float
     puts: LatencyHistogram
@@ -64,15 +94,20 @@ class LoadResult(NamedTuple):
     total_puts: int
     total_gets: int
     errors: dict[str, int]
-    unknown: int
+    unknown_puts: int
     late_replies: int
     moved_connections: int
     fatal_error: RequestError | None
     down_reason: str
 
 
+class _PhaseLatencies(NamedTuple):
+    puts: LatencyHistogram
+    gets: LatencyHistogram
+
+
 class LoadGenerator:
-    """One run. `stop` may be called from a signal handler."""
+    """Generates load for a single run, and closes its sockets afterwards."""
 
     def __init__(self, target: Target, concurrency: Concurrency, load: Load) -> None:
         self._target = target
@@ -82,18 +117,20 @@ class LoadGenerator:
         self._leader = target.leader
         self._term = 0
         self._connections: list[LoadConnection] = []
+        # One extra connection per node carries no load, and tracks liveness and leadership.
         self._probes: dict[str, LoadConnection] = {}
         try:
             self._connect_all(concurrency)
         except zmq.ZMQError as error:
             self._sockets.close(linger_ms=0)
             raise Misconfigured(describe_socket_error(error)) from None
-        self._leader_polled_us = self._maintained_us = 0
+        self._leader_polled_us = 0
+        self._maintained_us = 0
         self._stopped = False
         self._moved_connections = 0
         self._poll_set: list[tuple[zmq.Socket[bytes], int]] = []
         self._by_socket: dict[Any, LoadConnection] = {}
-        self._past_phases: list[tuple[LatencyHistogram, LatencyHistogram]] = []
+        self._past_phases: list[_PhaseLatencies] = []
 
     def _connect_all(self, concurrency: Concurrency) -> None:
         target = self._target
@@ -104,11 +141,12 @@ class LoadGenerator:
             address = target.addresses[name]
             share = capacity + (n < remainder)
             self._connections.append(self._connect(address, share, concurrency.in_session))
-        self._probes = {n: self._connect(a, 0, False) for n, a in target.addresses.items()}
+        for name, address in target.addresses.items():
+            self._probes[name] = self._connect(address, capacity=0, in_session=False)
 
     def _connect(self, address: str, capacity: int, in_session: bool) -> LoadConnection:
         capacity = min(capacity, max_in_flight(self._load.value_bytes))
-        sessions = -(-capacity // MAX_IN_FLIGHT_PER_SESSION) if in_session else 0
+        sessions = math.ceil(capacity / MAX_IN_FLIGHT_PER_SESSION) if in_session else 0
         certificate = self._target.certificate
         return LoadConnection(
             self._open_socket, address, certificate, self._load, self._counts, capacity, sessions
@@ -118,20 +156,19 @@ class LoadGenerator:
         return self._sockets.connect(len(self._sockets), address)
 
     def stop(self) -> None:
-        """End the run early."""
+        """Stop the run early. This is safe to call from a signal handler."""
         self._stopped = True
 
-    # -- a run -----------------------------------------------------------------------------------
     def wait_ready(self, timeout_us: int) -> None:
-        """Wait at most so long until all connections can send. For a run with a short warm-up."""
+        """Wait until all connections can send, or the timeout expires."""
         deadline_us = now_us() + timeout_us
         self._maintain(sending=False)
         while now_us() < deadline_us and not all(c.is_ready for c in self._connections):
             self._poll(sending=False)
 
     def run(self, warmup_s: float, seconds: float) -> LoadResult:
-        """Warm up, measure, then wait for the last answers. The garbage collector is off meanwhile:
-        this code creates no cycles, and the search for them would be measured."""
+        """Warm up for `warmup_s`, measure for `seconds`, and wait for the remaining replies."""
+        # This code creates no reference cycles, so collections would only distort the latencies.
         gc.collect()
         gc.disable()
         try:
@@ -177,17 +214,17 @@ class LoadGenerator:
         while now_us() < deadline_us and not self._should_stop():
             self._poll(sending=True)
 
-    def _next_phase(self) -> tuple[LatencyHistogram, LatencyHistogram]:
+    def _next_phase(self) -> _PhaseLatencies:
         """Return the histograms since the last call, and begin new ones."""
         counts = self._counts
-        past = counts.puts, counts.gets
+        past = _PhaseLatencies(counts.puts, counts.gets)
         self._past_phases.append(past)
         counts.puts = LatencyHistogram()
         counts.gets = LatencyHistogram()
         return past
 
     def _finish(self) -> None:
-        """Wait for the last answers, then close the sessions."""
+        """Wait for the remaining replies, then close the sessions."""
         deadline_us = now_us() + self._load.ttl_ms * MS + _GRACE_US
         while any(c.in_flight for c in self._connections) and now_us() < deadline_us:
             self._poll(sending=False)
@@ -197,7 +234,12 @@ class LoadGenerator:
             self._poll(sending=False)
 
     def _build_result(
-        self, seconds: float, puts: LatencyHistogram, gets: LatencyHistogram, thread_us: int, process_us: int
+        self,
+        seconds: float,
+        puts: LatencyHistogram,
+        gets: LatencyHistogram,
+        thread_us: int,
+        process_us: int,
     ) -> LoadResult:
         self._next_phase()
         counts = self._counts
@@ -207,20 +249,20 @@ class LoadGenerator:
             gets,
             thread_us,
             process_us,
-            sum(p.count for p, _g in self._past_phases),
-            sum(g.count for _p, g in self._past_phases),
-            dict(counts.errors.most_common()),
-            counts.unknown_puts,
-            counts.late_replies,
-            self._moved_connections,
-            counts.fatal_error,
-            self._describe_down_nodes(),
+            total_puts=sum(phase.puts.count for phase in self._past_phases),
+            total_gets=sum(phase.gets.count for phase in self._past_phases),
+            errors=dict(counts.errors.most_common()),
+            unknown_puts=counts.unknown_puts,
+            late_replies=counts.late_replies,
+            moved_connections=self._moved_connections,
+            fatal_error=counts.fatal_error,
+            down_reason=self._describe_down_nodes(),
         )
 
     def close(self) -> None:
+        """Close all sockets."""
         self._sockets.close()
 
-    # -- a turn ----------------------------------------------------------------------------------
     def _poll(self, *, sending: bool) -> None:
         """Wait for replies, read them, and send new requests."""
         for socket, _event in zmq_poll(self._poll_set, _MAINTENANCE_INTERVAL_MS):
@@ -232,8 +274,9 @@ class LoadGenerator:
             self._maintain(sending)
 
     def _maintain(self, sending: bool) -> None:
-        """Do what depends on time, for all connections."""
-        at_us = self._maintained_us = now_us()
+        """Handle timeouts, reconnects and leader changes."""
+        at_us = now_us()
+        self._maintained_us = at_us
         for connection in (*self._connections, *self._probes.values()):
             connection.maintain(at_us)
         self._track_leader(at_us)
@@ -241,7 +284,8 @@ class LoadGenerator:
             self._reroute(connection, at_us)
             if sending:
                 connection.fill()
-        self._by_socket = {c.socket: c for c in self._connections}  # scouts are not urgent
+        # Probes are left out of the poll set, because reading them during maintenance is enough.
+        self._by_socket = {connection.socket: connection for connection in self._connections}
         self._poll_set = [(socket, _POLLIN) for socket in self._by_socket]
 
     def _track_leader(self, at_us: int) -> None:
@@ -249,7 +293,11 @@ class LoadGenerator:
             probe.read()
             cluster = probe.members
             probe.members = None
-            if cluster and cluster["leader"] in self._target.addresses and cluster["term"] >= self._term:
+            if (
+                cluster
+                and cluster["leader"] in self._target.addresses
+                and cluster["term"] >= self._term
+            ):
                 self._leader = cluster["leader"]
                 self._term = cluster["term"]
         if at_us - self._leader_polled_us > _LEADER_POLL_INTERVAL_US:
@@ -258,7 +306,7 @@ class LoadGenerator:
                 probe.request_members()
 
     def _reroute(self, connection: LoadConnection, at_us: int) -> None:
-        """Move the connection to the leader if that is wanted, or away from a node that is down."""
+        """Move a connection to the new leader, or away from a node that is down."""
         if connection.target == connection.address:
             preferred = self._preferred_address(connection, at_us)
             if preferred != connection.address:
@@ -282,6 +330,6 @@ class LoadGenerator:
         return others[self._moved_connections % len(others)] if others else current
 
     def _describe_down_nodes(self) -> str:
-        """Say what is wrong with the nodes that do not answer."""
+        """List the unreachable nodes with their connection errors."""
         down = {s.address: s.down_reason for s in self._probes.values() if not s.is_connected}
         return "; ".join(f"{address}: {reason}" for address, reason in down.items())

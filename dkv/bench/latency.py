@@ -1,13 +1,22 @@
-"""A histogram of durations, whose memory does not grow with the number of operations.
+"""A latency histogram of constant size, in the style of HdrHistogram.
 
-A bucket is at most 1/64 of its time wide, so a percentile is exact to 1.6 %.
+A bucket's width is at most 1/64 of its lower bound, so percentiles are accurate to 1.6%.
 """
 
+import math
 from collections.abc import Iterator
+from typing import NamedTuple
 
-_PRECISION_BITS = 6  # 64 buckets per doubling of time
-_PARTS = 1 << _PRECISION_BITS
+_PRECISION_BITS = 6  # Each power of two is divided into 64 buckets.
 _BUCKETS = (64 - _PRECISION_BITS) << _PRECISION_BITS
+
+
+class Bucket(NamedTuple):
+    """The number of operations with a latency in the range [start_us, end_us)."""
+
+    start_us: int
+    end_us: int
+    operations: int
 
 
 def bucket_index(us: int) -> int:
@@ -41,12 +50,12 @@ class LatencyHistogram:
 
     @property
     def mean_us(self) -> float:
+        """The mean latency, or 0 if the histogram is empty."""
         return self._sum_us / self.count if self.count else 0.0
 
     def percentile_us(self, fraction: float) -> int:
-        """Return the time within which this share (0 to 1) of the operations ended: the upper edge
-        of its bucket, but at most the longest duration. 0 if there were no operations."""
-        rank = max(-int(-fraction * self.count // 1), 1)
+        """Return an upper bound for a quantile between 0 and 1, or 0 if the histogram is empty."""
+        rank = max(math.ceil(fraction * self.count), 1)
         cumulative = 0
         for bucket, count in enumerate(self._buckets):
             cumulative += count
@@ -54,22 +63,21 @@ class LatencyHistogram:
                 return min(bucket_start_us(bucket + 1) - 1, self.max_us)
         return 0
 
-    def buckets(self) -> Iterator[tuple[int, int, int]]:
-        """Yield (from, to, count) for each bucket that is not empty; `to` is excluded."""
-        for bucket, count in enumerate(self._buckets):
+    def buckets(self) -> Iterator[Bucket]:
+        """Yield the non-empty buckets in ascending order."""
+        for index, count in enumerate(self._buckets):
             if count:
-                yield bucket_start_us(bucket), bucket_start_us(bucket + 1), count
+                yield Bucket(bucket_start_us(index), bucket_start_us(index + 1), count)
 
-    def bars(self, max_bars: int) -> list[tuple[int, int, int]]:
-        """Return the same as at most `max_bars` wider bars without gaps. Their widths grow by a
-        constant factor."""
+    def bars(self, max_bars: int) -> list[Bucket]:
+        """Merge the buckets into at most `max_bars` contiguous bars on a logarithmic scale."""
         buckets = list(self.buckets())
         if not buckets:
             return []
-        low = max(buckets[0][0], 1)
-        high = max(buckets[-1][1], 2)
+        low = max(buckets[0].start_us, 1)
+        high = max(buckets[-1].end_us, 2)
         step = (high / low) ** (1 / max_bars)
-        edges = [buckets[0][0]]
+        edges = [buckets[0].start_us]
         while edges[-1] < high:
             edge = max(round(low * step ** len(edges)), edges[-1] + 1)
             edges.append(high if len(edges) == max_bars else min(edge, high))
@@ -79,4 +87,4 @@ class LatencyHistogram:
             while start >= edges[bar + 1]:
                 bar += 1
             heights[bar] += count
-        return [(edges[n], edges[n + 1], height) for n, height in enumerate(heights)]
+        return [Bucket(edges[n], edges[n + 1], height) for n, height in enumerate(heights)]

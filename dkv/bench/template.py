@@ -1,6 +1,6 @@
-"""Messages as bytes: msgpack packs an operation once, and only the key is replaced.
+"""Pre-encoded requests: an operation is encoded once, and only its key is substituted.
 
-Varying integers always have eight bytes; msgpack allows that, and a reader gets the same number.
+The header's integers have a fixed width, because msgpack does not require the shortest encoding.
 """
 
 import struct
@@ -12,8 +12,9 @@ from dkv.protocol.ops import operation
 
 KEY_DIGITS = 8
 MAX_KEYS = 10**KEY_DIGITS
-# [2, id, session, first, lowest, ttl_ms, [operation, …]] up to the number of operations
+# The encoding of [version, id, session, first, lowest, ttl_ms, [...]], up to the first operation.
 _HEADER = struct.Struct(">BBBQBQBQBQBIBH")
+# These are msgpack's type markers.
 _ARRAY_OF_7 = 0x97
 _INT_64 = 0xCF
 _INT_32 = 0xCE
@@ -21,11 +22,12 @@ _ARRAY = 0xDC
 
 
 def format_key(prefix: bytes, number: int) -> bytes:
+    """Return a test key. Zero padding gives all keys the same length, as templates require."""
     return prefix + b"%0*d" % (KEY_DIGITS, number)
 
 
 class OperationTemplate(NamedTuple):
-    """An operation is `head` + key + `tail`."""
+    """An encoded operation, split into the bytes before and after its key."""
 
     head: bytes
     tail: bytes
@@ -33,7 +35,10 @@ class OperationTemplate(NamedTuple):
     def build_message(
         self, message_id: int, session: int, first: int, lowest: int, ttl_ms: int, keys: list[bytes]
     ) -> bytes:
-        """Return a message with this operation for each key. `message_id` is its id."""
+        """Encode a message with one operation per key.
+
+        `dkv.protocol.frames.RequestMessage` describes the other arguments.
+        """
         header = _HEADER.pack(
             _ARRAY_OF_7,
             PROTOCOL_VERSION,

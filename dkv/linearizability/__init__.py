@@ -1,13 +1,15 @@
-"""Checks recorded histories for linearizability (docs/correctness.md).
+"""A linearizability checker for recorded histories. See docs/correctness.md.
 
-    operation  an operation and its answer, as a line of a file
-    model      what an operation does to one key
-    search     searches an order that explains all answers (Wing and Gong, Lowe)
-    revisions  what the revisions in the answers must obey across keys
-    window     the shortest part of a history that has no such order
-    checking   puts these together: takes a history, returns a verdict
+    operation  Operations and their JSON Lines format.
+    model      The sequential specification of one key.
+    search     The search for a linearization (Wing and Gong, Lowe).
+    revisions  Consistency rules for revisions across keys.
+    window     Minimizes and formats a counterexample.
+    checking   The entry point, `check`.
+    recorder   Client wrappers that record a history.
+    workload   A random workload for a live cluster.
 
-Nothing here waits, reads a file or knows a cluster.
+Only `recorder` and `workload` perform I/O.
 """
 
 from dkv.linearizability.checking import Report, check

@@ -15,7 +15,17 @@ from dkv.linearizability.window import Window, describe, minimize
 
 
 class Report(NamedTuple):
-    """The verdict, and how much was checked."""
+    """The result of checking a history.
+
+    Attributes:
+        verdict: The combined verdict for all keys.
+        operations: The number of operations.
+        keys: The number of distinct keys.
+        unknown: The number of operations with an unknown outcome.
+        states: The number of search states visited.
+        window: A counterexample, if there is one.
+        undecided: The keys whose search reached the state limit.
+    """
 
     verdict: KeyVerdict
     operations: int
@@ -23,10 +33,10 @@ class Report(NamedTuple):
     unknown: int
     states: int
     window: Window | None = None
-    undecided: tuple[bytes, ...] = ()  # keys whose search reached `max_states`
+    undecided: tuple[bytes, ...] = ()
 
     def lines(self) -> Iterator[str]:
-        """Describe the window in words; no lines if there is none."""
+        """Yield a readable description of the counterexample, if there is one."""
         if self.window is not None:
             yield from describe(self.window)
 
@@ -34,13 +44,20 @@ class Report(NamedTuple):
 def check(
     operations: Sequence[Operation], max_states: int = MAX_STATES, explain: bool = True
 ) -> Report:
-    """Check a history. `max_states` bounds the search per key. Without `explain` no window is
-    searched. A failure of any key outweighs a search that gave up. Of several failures the earliest
-    is described."""
+    """Check whether a history is linearizable.
+
+    Args:
+        operations: The history, in any order.
+        max_states: The number of search states per key after which the search gives up.
+        explain: Whether to compute a minimal counterexample for the earliest violation.
+
+    Returns:
+        The report. A violation on one key takes precedence over an inconclusive search on another.
+    """
     by_key: dict[bytes, list[Operation]] = defaultdict(list)
     for operation in operations:
         by_key[operation.key].append(operation)
-    outcomes = {key: search(found, (), max_states) for key, found in by_key.items()}
+    outcomes = {key: search(history, (), max_states) for key, history in by_key.items()}
     failed = {k: o for k, o in outcomes.items() if o.verdict is KeyVerdict.NOT_LINEARIZABLE}
     undecided = tuple(k for k, o in outcomes.items() if o.verdict is KeyVerdict.GAVE_UP)
     window = find_revision_violation(operations)

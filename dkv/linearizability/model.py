@@ -1,9 +1,8 @@
-"""The state of one key, and how an operation changes it.
+"""The sequential specification of one key.
 
-If the answer of a write was lost, its revision is unknown. It is higher than the one before and
-lower than the next, it is none that a failed condition has excluded, and it becomes exact as soon
-as an answer names it. So one state stands for all revisions that are still possible, and a step has
-at most one successor.
+If the response to a write was lost, the write's revision is unknown. The model then tracks a lower
+bound and the revisions that failed conditions have ruled out, until a later response reveals the
+exact revision. One state thus represents all possible revisions, which keeps `step` deterministic.
 """
 
 from typing import NamedTuple
@@ -12,28 +11,45 @@ from dkv.linearizability.operation import Operation
 
 
 class KeyState(NamedTuple):
-    """`revision` is exact, or the lowest possible one. For an absent key (`value` None) it is the
-    revision of the deletion, while a read answers 0."""
+    """What is known about a key at one point in a linearization.
+
+    Attributes:
+        value: The value, or None if the key is absent.
+        revision: The revision of the last write. For an absent key this is the revision of the
+            delete, although reads report 0.
+        exact: False if `revision` is only a lower bound.
+        excluded: The revisions above the lower bound that have been ruled out.
+    """
 
     value: bytes | None = None
     revision: int = 0
     exact: bool = True
-    excluded: frozenset[int] = frozenset()  # impossible ones above `revision`, if not exact
+    excluded: frozenset[int] = frozenset()
 
 
 ABSENT = KeyState()
 
 
 def step(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
-    """Return the state after the operation, or None if its answer does not fit. An unknown outcome
-    counts as a success, because the search also tries that it never happened. `track_revisions`: whether
-    revisions matter."""
+    """Apply an operation to a state.
+
+    Args:
+        operation: The operation. An unknown outcome is treated as success, because the search
+            separately considers that the operation never took effect.
+        state: The state before the operation.
+        track_revisions: False if the history contains no revisions.
+
+    Returns:
+        The next state, or None if the recorded response is impossible in `state`.
+    """
     if operation.op == "get":
         return observe(state, operation.revision) if state.value == operation.out else None
     if operation.op == "put":
         return _write(state, operation.value, operation, track_revisions)
     if operation.op == "append":
-        return _write(state, (state.value or b"") + (operation.value or b""), operation, track_revisions)
+        return _write(
+            state, (state.value or b"") + (operation.value or b""), operation, track_revisions
+        )
     if operation.op == "cas":
         return _compare_value(operation, state, track_revisions)
     if operation.expected is not None:
@@ -42,8 +58,7 @@ def step(operation: Operation, state: KeyState, track_revisions: bool) -> KeySta
 
 
 def observe(state: KeyState, revision: int | None) -> KeyState | None:
-    """Return the state after an answer that named the key's revision, or None if it does not
-    fit."""
+    """Narrow the state to a reported revision, or return None on a contradiction."""
     if revision is None:
         return state
     if state.value is None or revision == 0:
@@ -56,7 +71,7 @@ def observe(state: KeyState, revision: int | None) -> KeyState | None:
 
 
 def _exclude(state: KeyState, revision: int) -> KeyState | None:
-    """Return the state, knowing that the key is not at this revision (0: that it is not absent)."""
+    """Rule out a revision (0 means absent), or return None on a contradiction."""
     if state.value is None or revision == 0:
         is_contradiction = state.value is None and revision == 0
         return None if is_contradiction else state
@@ -87,7 +102,9 @@ def _compare_value(operation: Operation, state: KeyState, track_revisions: bool)
     return _write(state, operation.value, operation, track_revisions) if matches else None
 
 
-def _compare_revision(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
+def _compare_revision(
+    operation: Operation, state: KeyState, track_revisions: bool
+) -> KeyState | None:
     assert operation.expected is not None
     if not operation.ok and operation.is_known:
         narrowed = _exclude(state, operation.expected)
@@ -95,11 +112,9 @@ def _compare_revision(operation: Operation, state: KeyState, track_revisions: bo
     narrowed = observe(state, operation.expected)
     if narrowed is None:
         return None
-    return (
-        _delete(operation, narrowed, track_revisions)
-        if operation.op == "delete"
-        else (_write(narrowed, operation.value, operation, track_revisions))
-    )
+    if operation.op == "delete":
+        return _delete(operation, narrowed, track_revisions)
+    return _write(narrowed, operation.value, operation, track_revisions)
 
 
 def _delete(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:

@@ -1,8 +1,7 @@
-"""An operation of a history, and the line that holds it (docs/correctness.md#a-history).
+"""The operations of a history, and their JSON Lines format (docs/correctness.md#a-history).
 
-A line is a JSON object. Times are integers of any unit. Intervals include their ends, so equal
-times are concurrent. `ret` null means an unknown outcome: the operation may have happened at any
-later time, or never. Bytes are strings if they are UTF-8, otherwise {"base64": "..."}.
+Times are integers in any unit. Intervals are closed, so operations whose times touch are
+concurrent. Bytes are stored as a string if they are UTF-8, and otherwise as {"base64": "..."}.
 """
 
 import json
@@ -16,23 +15,38 @@ OPS = ("get", "put", "append", "delete", "cas", "cap")
 
 
 class Operation(NamedTuple):
-    """What one client asked about one key, and the answer. A field that was not given is None.
+    """A request for one key, with its response. Fields that were not recorded are None.
 
-    `revision` is the key's revision: for a get the one in the answer (0: absent), for a write the
-    new one, for a condition that failed the one that the key has. `store` is the revision of the
-    store when it answered.
+    Attributes:
+        op: One of `OPS`. "cas" (compare-and-set) is conditional on the key's value, and "cap"
+            (compare-and-put) on its revision.
+        key: The key.
+        call: When the client invoked the operation.
+        ret: When the operation returned. None means that the outcome is unknown: the operation
+            may take effect at any later time, or never.
+        value: The value to write or append.
+        source: The value that a cas expects, or None for an absent key. It is "from" in JSON.
+        out: The value that a get returned, or None for an absent key.
+        ok: False if the condition failed, so that nothing changed.
+        expected: The revision that a cap or delete expects, or 0 for an absent key.
+        found: Whether a delete found the key.
+        revision: The new revision for a write. For a get or a failed condition, the key's current
+            revision, or 0 if the key is absent.
+        store: The revision of the whole store in the response.
+        client: The client's id.
+        node: The node that responded.
     """
 
     op: str
     key: bytes
     call: int
     ret: int | None
-    value: bytes | None = None  # what put, append, cap and cas write
-    source: bytes | None = None  # `from`: the value that a cas requires; None: an absent key
-    out: bytes | None = None  # the value that a get returned; None: an absent key
-    ok: bool = True  # False: the condition was not met, so nothing was changed
-    expected: int | None = None  # the revision that a cap or delete requires; 0: an absent key
-    found: bool | None = None  # whether a delete found the key
+    value: bytes | None = None
+    source: bytes | None = None
+    out: bytes | None = None
+    ok: bool = True
+    expected: int | None = None
+    found: bool | None = None
     revision: int | None = None
     store: int | None = None
     client: int | str = 0
@@ -40,29 +54,33 @@ class Operation(NamedTuple):
 
     @property
     def is_known(self) -> bool:
+        """Whether the outcome is known, because the client received a response."""
         return self.ret is not None
 
     @property
     def is_read_only(self) -> bool:
-        """Whether it changed nothing, so that its answer only tells what the key was."""
+        """Whether this is a get, a write whose condition failed, or a delete of an absent key."""
         return self.op == "get" or not self.ok or self.found is False
 
     @property
     def is_blind_write(self) -> bool:
-        """Whether it changes the key unconditionally, with an answer that does not tell what was
-        there."""
+        """Whether this is a write that neither depends on nor reveals the previous value."""
         if self.op == "put":
             return self.expected is None
         return self.op == "delete" and self.expected is None and self.found is None
 
 
 class InvalidLineError(Misconfigured):
-    """A line that is not an operation. The text names the line."""
+    """A line of a history is not a valid operation. The message includes the line number."""
 
 
 # -- reading -------------------------------------------------------------------------------------
 def read_history(lines: Iterable[str]) -> list[Operation]:
-    """Return the operations of a file. Empty lines are skipped. Raises `InvalidLineError`."""
+    """Parse the lines of a history file, skipping blank lines.
+
+    Raises:
+        InvalidLineError: A line is not a valid operation.
+    """
     operations = []
     for number, line in enumerate(lines, 1):
         if line.strip():
@@ -74,7 +92,11 @@ def read_history(lines: Iterable[str]) -> list[Operation]:
 
 
 def read_line(line: str) -> Operation:
-    """Return the operation of a line. Raises ValueError with a sentence."""
+    """Parse one operation.
+
+    Raises:
+        ValueError: The line is not a valid operation.
+    """
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError):
@@ -114,8 +136,7 @@ def read_line(line: str) -> Operation:
 
 
 def _validate(operation: Operation, fields: dict[str, Any]) -> None:
-    """Check the fields that each op needs. `ok` and answers are ignored if the outcome is
-    unknown."""
+    """Check for required fields. Response fields are optional if the outcome is unknown."""
     if operation.op in ("put", "append", "cas", "cap") and operation.value is None:
         raise ValueError(f"a {operation.op} needs `value`")
     if operation.op == "cap" and operation.expected is None:
@@ -187,7 +208,7 @@ _REQUIRED_FIELDS = {
 
 
 def write_line(operation: Operation) -> str:
-    """Return the line without its newline. Reading it gives the same operation."""
+    """Serialize an operation, without a newline. This is the inverse of `read_line`."""
     fields = operation._asdict()
     fields["from"] = fields.pop("source")
     required = _REQUIRED_FIELDS[operation.op]

@@ -1,7 +1,7 @@
 """Clients that record each operation in a history, to be checked afterwards.
 
-An answer is recorded as an observation, and so is a condition that failed. A definite refusal is
-not recorded. Any other error means that the operation may still happen.
+Successes and failed conditions are recorded with their responses. Other rejected requests had no
+effect and are omitted. After any other error, a write is recorded with an unknown outcome.
 
     recorder = Recorder(client, number=3)
     recorder.put(b"k", b"v")
@@ -31,22 +31,23 @@ class _Attempt:
     def __init__(self, operation: Operation, spec: CallSpec[Any]) -> None:
         self.operation = operation._replace(call=time.monotonic_ns())
         self.spec: CallSpec[CallResult] = CallSpec(spec.op, lambda response: response)
-        self.outcome: Operation | None = None  # what there is to record
+        self.outcome: Operation | None = None  # None if nothing is to be added to the history.
 
     def record_result(self, response: CallResult) -> None:
-        o, (result, revision, node) = self.operation, response
-        fields: dict[str, Any] = {"store": revision, "node": node}
-        if o.op == "get":
-            fields |= dict(zip(("out", "revision"), result or (None, 0), strict=False))
-        elif o.op == "delete":
-            fields |= {"found": result > 0, "revision": result or None}
+        result = response.result
+        operation = self.operation._replace(
+            ret=time.monotonic_ns(), store=response.revision, node=response.node
+        )
+        if operation.op == "get":
+            value, revision, *_ = result or (None, 0)
+            self.outcome = operation._replace(out=value, revision=revision)
+        elif operation.op == "delete":
+            self.outcome = operation._replace(found=result > 0, revision=result or None)
         else:
-            fields["revision"] = result
-        self.outcome = o._replace(ret=time.monotonic_ns(), **fields)
+            self.outcome = operation._replace(revision=result)
 
     def record_error(self, error: RequestError) -> None:
-        """A definite refusal changed nothing. If a condition failed, it tells the key's
-        revision."""
+        """Record a failed condition or an unknown outcome, and ignore other rejections."""
         if isinstance(error, ConditionFailed):
             ret = time.monotonic_ns()
             self.outcome = self.operation._replace(ret=ret, ok=False, revision=error.key_revision)
@@ -54,12 +55,17 @@ class _Attempt:
             self.record_unknown()
 
     def record_unknown(self) -> None:
-        """A write may have happened, or may still happen. A read is not recorded."""
+        """Record a write as possibly applied. A read without a response carries no information."""
         self.outcome = self.operation if self.operation.op != "get" else None
 
 
 class _BaseRecorder:
-    """What both recorders share. `errors` has the errors of operations that did not succeed."""
+    """The state shared by both recorders.
+
+    Attributes:
+        history: The recorded operations.
+        errors: The errors of failed operations, which are collected instead of raised.
+    """
 
     def __init__(self, number: int | str) -> None:
         self.history: list[Operation] = []
@@ -83,8 +89,7 @@ class _BaseRecorder:
 
     @contextmanager
     def _recording(self, attempt: _Attempt) -> Iterator[None]:
-        """Record the attempt when it ends. Any other exception, such as an interruption, leaves its
-        outcome unknown."""
+        """Add the attempt to the history on exit. An interruption leaves its outcome unknown."""
         try:
             yield
         except RequestError as error:
@@ -106,12 +111,15 @@ class Recorder(_BaseRecorder):
         self._client = client
 
     def get(self, key: bytes) -> Operation | None:
+        """Perform and record a linearizable read."""
         return self._run(self._get(key))
 
     def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation | None:
+        """Perform and record a put, optionally conditional on the revision `expected`."""
         return self._run(self._put(key, value, expected))
 
     def delete(self, key: bytes, expected: int | None = None) -> Operation | None:
+        """Perform and record a delete, optionally conditional on the revision `expected`."""
         return self._run(self._delete(key, expected))
 
     def _run(self, attempt: _Attempt) -> Operation | None:
@@ -128,12 +136,15 @@ class AsyncRecorder(_BaseRecorder):
         self._client = client
 
     async def get(self, key: bytes) -> Operation | None:
+        """Perform and record a linearizable read."""
         return await self._run(self._get(key))
 
     async def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation | None:
+        """Perform and record a put, optionally conditional on the revision `expected`."""
         return await self._run(self._put(key, value, expected))
 
     async def delete(self, key: bytes, expected: int | None = None) -> Operation | None:
+        """Perform and record a delete, optionally conditional on the revision `expected`."""
         return await self._run(self._delete(key, expected))
 
     async def _run(self, attempt: _Attempt) -> Operation | None:
@@ -144,4 +155,6 @@ class AsyncRecorder(_BaseRecorder):
 
 def merge_histories(*recorders: _BaseRecorder) -> Iterator[Operation]:
     """Return the operations of several recorders in the order in which they began."""
-    return iter(sorted((o for recorder in recorders for o in recorder.history), key=lambda o: o.call))
+    return iter(
+        sorted((o for recorder in recorders for o in recorder.history), key=lambda o: o.call)
+    )

@@ -1,9 +1,9 @@
-"""Checks the revisions in the answers across all keys.
+"""Checks that revisions are consistent across keys.
 
 1. No two writes have the same revision.
-2. Time and revisions agree: if an operation began after an answer, its revision is not lower than
-   the one in that answer. The revision of a write is higher.
-3. A read at the store's revision s sees every known write of its key up to s.
+2. Revisions respect real time. If operation B starts after A returned, B's revision is at least
+   A's, and strictly higher if B is a write.
+3. A read at store revision R reflects every acknowledged write of its key up to R.
 """
 
 from bisect import bisect_right
@@ -16,14 +16,18 @@ from dkv.linearizability.window import Window
 
 
 def find_revision_violation(operations: Sequence[Operation]) -> Window | None:
-    """Return the first pair of answers that breaks a rule."""
+    """Return the first pair of operations that violates a rule, or None."""
     completed = [o for o in operations if o.is_known]
-    violations = chain(_find_duplicate_revisions(operations), _find_regressions(completed), _find_missed_writes(completed))
+    violations = chain(
+        _find_duplicate_revisions(operations),
+        _find_regressions(completed),
+        _find_missed_writes(completed),
+    )
     return next(violations, None)
 
 
 def _write_revision(operation: Operation) -> int | None:
-    """Return the revision that a write got, or None if it got none or its answer does not tell."""
+    """Return the revision that a write created, or None if there is none or it is unknown."""
     return None if operation.is_read_only else operation.revision or None
 
 
@@ -38,8 +42,7 @@ def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Windo
 
 
 def _find_regressions(completed: list[Operation]) -> Iterator[Window]:
-    """Go through time with the highest revision answered so far. An operation that begins later
-    must not be at a lower one."""
+    """Find operations whose revision is behind one that was reported before they started."""
     by_return_time = sorted(completed, key=lambda o: o.ret or 0)
     highest = 0
     witness = None
@@ -65,19 +68,18 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Window]:
 
 
 def _find_missed_writes(completed: list[Operation]) -> Iterator[Window]:
-    writes: dict[bytes, list[tuple[int, Operation]]] = defaultdict(list)
-    for operation in completed:
-        write_revision = _write_revision(operation)
-        if write_revision is not None:
-            writes[operation.key].append((write_revision, operation))
-    order = {key: sorted(violations, key=lambda w: w[0]) for key, violations in writes.items()}
+    """Find reads that miss a write at or below the store revision that they report."""
+    writes_by_key: dict[bytes, list[Operation]] = defaultdict(list)
+    for operation in sorted(completed, key=lambda operation: operation.revision or 0):
+        if _write_revision(operation) is not None:
+            writes_by_key[operation.key].append(operation)
     for read in completed:
         if read.store is None or not read.revision or _write_revision(read) is not None:
             continue
-        known = order.get(read.key, [])
-        index = bisect_right(known, read.store, key=lambda w: w[0])
-        if index and known[index - 1][0] > read.revision:
+        writes = writes_by_key[read.key]
+        index = bisect_right(writes, read.store, key=lambda write: write.revision or 0)
+        if index and (writes[index - 1].revision or 0) > read.revision:
             message = (
                 "The second is as of a revision at which the first was done, and does not see it:"
             )
-            yield Window(message, (known[index - 1][1], read))
+            yield Window(message, (writes[index - 1], read))

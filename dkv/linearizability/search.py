@@ -1,16 +1,15 @@
-"""Searches an order of one key's operations that explains every answer.
+"""Searches for a linearization of one key's operations.
 
-This is the search of Wing and Gong (1993) with Lowe's cache of configurations (2017). An operation
-may come next if no other pending one had ended before it began.
+This is the algorithm of Wing and Gong (1993), with Lowe's cache of configurations (2017). An
+operation is a candidate for the next position if no other remaining operation returned before it
+was called. Operations are called known or unknown according to their outcome.
 
-Three things keep the search short without changing a verdict:
+Three optimizations prune the search without affecting the verdict:
 
-- An answer that fits and changes nothing is taken at once. No other order is lost by that.
-- A write with an unknown outcome need not have happened. It is taken only together with a later
-  operation for which it makes a difference. Otherwise it might as well never have happened.
-- Of two equal writes with unknown outcomes, the earlier one comes first.
-
-A search that has met `max_states` configurations gives up. That is no verdict.
+- A read that is consistent with the current state is linearized immediately.
+- An unknown write is linearized only together with a following operation that depends on it.
+  Without such a dependent, the write can be assumed never to have happened.
+- Identical unknown writes are linearized in the order of their calls.
 """
 
 from bisect import bisect_right
@@ -25,13 +24,21 @@ MAX_STATES = 2_000_000
 
 
 class KeyVerdict(Enum):
+    """Whether a history is linearizable. `GAVE_UP` means that the search hit its state limit."""
+
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "NOT linearizable"
     GAVE_UP = "not decided"
 
 
 class SearchOutcome(NamedTuple):
-    """`blocked_at`: the lowest `deadline` at which no order was left, if it failed."""
+    """The result of a search.
+
+    Attributes:
+        verdict: Whether a linearization exists.
+        states: The number of configurations visited.
+        blocked_at: On a violation, the earliest return time that no linearization gets past.
+    """
 
     verdict: KeyVerdict
     states: int
@@ -39,10 +46,15 @@ class SearchOutcome(NamedTuple):
 
 
 class Configuration(NamedTuple):
-    """What has been ordered so far. Of the operations with known outcomes these are the first
-    `prefix`, and after them those whose bits are set in `known_mask`. Of the others they are the bits of
-    `unknown_mask`. `needs_dependent`: the last operation has an unknown outcome, so the next one must depend on
-    it."""
+    """A node of the search tree: the set of linearized operations, and the resulting state.
+
+    Attributes:
+        prefix: The first `prefix` known operations, by call time, are all linearized.
+        known_mask: Bit i is set if known operation `prefix + i` is linearized.
+        unknown_mask: Bit j is set if unknown write j is linearized.
+        state: The id of the key's state.
+        needs_dependent: The last operation was an unknown write, so the next must depend on it.
+    """
 
     prefix: int
     known_mask: int
@@ -57,20 +69,40 @@ def search(
     max_states: int = MAX_STATES,
     initial_states: Sequence[KeyState] = (ABSENT,),
 ) -> SearchOutcome:
-    """Search an order of one key's operations. `optional` ones may have happened at any time, even
-    before their call, or never. The key begins in one of the states `initial_states`."""
+    """Search for a linearization.
+
+    Args:
+        operations: The history of one key.
+        optional: Additional writes that may take effect at any time, even before their call, or
+            never.
+        max_states: The number of configurations after which to give up.
+        initial_states: The states in which the key may start.
+
+    Returns:
+        The verdict and the size of the search.
+    """
     return _Search(operations, optional, initial_states).run(max_states)
 
 
-def find_final_states(operations: Sequence[Operation], max_states: int = MAX_STATES) -> list[KeyState] | None:
-    """Return all states in which the key may be after these operations, or None if the search gave
-    up. Unknown outcomes on which no answer depends are left out."""
+def find_final_states(
+    operations: Sequence[Operation], max_states: int = MAX_STATES
+) -> list[KeyState] | None:
+    """Return every state that a linearization can end in, or None if the search gave up.
+
+    Unknown writes are not applied unless a response depends on them.
+    """
     final_states: set[KeyState] = set()
     outcome = _Search(operations, (), (ABSENT,)).run(max_states, final_states)
     return None if outcome.verdict is KeyVerdict.GAVE_UP else sorted(final_states, key=repr)
 
 
 class _Search:
+    """A depth-first search in which operations and key states are represented by integers.
+
+    `i` indexes `_ops`, which lists the known operations and then the unknown writes. `j` indexes
+    only the unknown writes.
+    """
+
     def __init__(
         self,
         operations: Sequence[Operation],
@@ -78,7 +110,9 @@ class _Search:
         initial_states: Sequence[KeyState],
     ) -> None:
         everything = (*operations, *optional)
-        self._track_revisions = any(o.revision is not None or o.expected is not None for o in everything)
+        self._track_revisions = any(
+            o.revision is not None or o.expected is not None for o in everything
+        )
         known = sorted((o for o in operations if o.is_known), key=lambda o: o.call)
         unknown = sorted((o for o in operations if _is_unknown_write(o)), key=lambda o: o.call)
         unknown = [o for o in optional if not o.is_read_only] + unknown
@@ -90,15 +124,17 @@ class _Search:
         self._blind = [o.is_blind_write for o in self._ops]
         self._required_values = [_required_value(o) for o in self._ops]
         optional_count = len(unknown) - sum(_is_unknown_write(o) for o in operations)
-        self._unknown_calls = [min(self._calls, default=0)] * optional_count + [o.call for o in unknown[optional_count:]]
+        self._unknown_calls = [min(self._calls, default=0)] * optional_count + [
+            o.call for o in unknown[optional_count:]
+        ]
         self._duplicates = _find_duplicates(unknown)
         self._states = list(initial_states)
         self._state_ids = {state: state_id for state_id, state in enumerate(initial_states)}
-        self._transitions: list[dict[int, int]] = [{} for _ in self._ops]  # state → next state, or -1
+        # For each operation, this caches the results of `_step` by state id.
+        self._transitions: list[dict[int, int]] = [{} for _ in self._ops]
 
     def run(self, max_states: int, final_states: set[KeyState] | None = None) -> SearchOutcome:
-        """Search depth first, with a stack of configurations still to be tried. With `final_states`, go
-        through all orders and add the last state of each."""
+        """Find one linearization or, if `final_states` is given, collect the end states of all."""
         visited: set[int] = set()
         stack = [Configuration(0, 0, 0, start, False) for start in range(len(self._states))]
         furthest = -1
@@ -120,14 +156,17 @@ class _Search:
         return SearchOutcome(KeyVerdict.NOT_LINEARIZABLE, len(visited), furthest)
 
     def _cache_key(self, config: Configuration) -> int:
-        masks = ((config.known_mask << len(self._unknown_calls)) | config.unknown_mask) << 1 | config.needs_dependent
+        masks = (
+            (config.known_mask << len(self._unknown_calls)) | config.unknown_mask
+        ) << 1 | config.needs_dependent
         return masks << 64 | config.prefix << 32 | config.state
 
-    # -- what may come next ----------------------------------------------------------------------
     def _consume_reads(self, config: Configuration) -> tuple[Configuration, list[int], int]:
-        """Take every answer that fits and changes nothing. Returns the configuration after them,
-        the operations with known outcomes that may come next, and the `deadline` before which the next
-        begins."""
+        """Linearize all candidate reads that are consistent with the current state.
+
+        Returns:
+            The new configuration, and the result of `_find_candidates` for it.
+        """
         while True:
             candidates, deadline = self._find_candidates(config.prefix, config.known_mask)
             consumed_mask = 0
@@ -140,15 +179,18 @@ class _Search:
             config = config._replace(prefix=prefix, known_mask=known_mask, needs_dependent=False)
 
     def _find_candidates(self, prefix: int, known_mask: int) -> tuple[list[int], int]:
-        """Return the pending operations that began before the first of them ended, and when that
-        was."""
+        """Return the known operations that may be linearized next, and the deadline.
+
+        The deadline is the earliest return time of any remaining operation. The candidates are the
+        operations that were called by then.
+        """
         candidates: list[int] = []
         total = len(self._calls)
         calls = self._calls
         rets = self._rets
         deadline = -1
         while True:
-            bit = ~known_mask & (known_mask + 1)
+            bit = ~known_mask & (known_mask + 1)  # This isolates the lowest unset bit.
             i = prefix + bit.bit_length() - 1
             if i >= total or (candidates and calls[i] > deadline):
                 return candidates, deadline
@@ -157,8 +199,10 @@ class _Search:
             candidates.append(i)
             known_mask |= bit
 
-    def _successors(self, config: Configuration, candidates: list[int], deadline: int) -> Iterator[Configuration]:
-        """Yield the next configurations, the most promising last, as the stack needs it."""
+    def _successors(
+        self, config: Configuration, candidates: list[int], deadline: int
+    ) -> Iterator[Configuration]:
+        """Yield the next configurations. The most promising comes last, so it is popped first."""
         yield from self._unknown_write_successors(config, candidates, deadline)
         candidates.sort(key=self._rets.__getitem__, reverse=True)
         for i in candidates:
@@ -171,20 +215,30 @@ class _Search:
     def _unknown_write_successors(
         self, config: Configuration, candidates: list[int], deadline: int
     ) -> Iterator[Configuration]:
-        """Yield each write with an unknown outcome together with a next operation that depends on
-        it."""
+        """Yield the configurations that linearize an unknown write and one of its dependents."""
         base = len(self._known)
         count = bisect_right(self._unknown_calls, deadline)
         unknown_candidates = [
-            j for j in range(count) if not config.unknown_mask >> j & 1 and self._is_earliest_duplicate(j, config.unknown_mask)
+            j
+            for j in range(count)
+            if not config.unknown_mask >> j & 1
+            and self._is_earliest_duplicate(j, config.unknown_mask)
         ]
-        readers = self._group_by_required_value([*candidates, *(base + j for j in unknown_candidates)])
+        readers = self._group_by_required_value(
+            [*candidates, *(base + j for j in unknown_candidates)]
+        )
         for j in unknown_candidates:
             state = self._step(base + j, config.state)
-            if state < 0 or state == config.state or (config.needs_dependent and self._blind[base + j]):
+            if (
+                state < 0
+                or state == config.state
+                or (config.needs_dependent and self._blind[base + j])
+            ):
                 continue
-            after_write = config._replace(unknown_mask=config.unknown_mask | 1 << j, state=state, needs_dependent=True)
-            if config.needs_dependent:  # this write is itself the one that depends on the last
+            after_write = config._replace(
+                unknown_mask=config.unknown_mask | 1 << j, state=state, needs_dependent=True
+            )
+            if config.needs_dependent:  # This write is itself the dependent of the previous one.
                 yield after_write
                 continue
             for i in (*readers.get(self._states[state].value, ()), *readers[_OTHER_REQUIREMENT]):
@@ -196,7 +250,9 @@ class _Search:
         base = len(self._known)
         if i >= base:
             return config._replace(unknown_mask=config.unknown_mask | 1 << (i - base), state=state)
-        prefix, known_mask = _advance_prefix(config.prefix, config.known_mask | 1 << (i - config.prefix))
+        prefix, known_mask = _advance_prefix(
+            config.prefix, config.known_mask | 1 << (i - config.prefix)
+        )
         return Configuration(prefix, known_mask, config.unknown_mask, state, False)
 
     def _group_by_required_value(self, ids: list[int]) -> dict[object, list[int]]:
@@ -211,6 +267,7 @@ class _Search:
         return earlier < 0 or bool(unknown_mask >> earlier & 1)
 
     def _step(self, i: int, state: int) -> int:
+        """Return the id of the state after operation `i`, or -1 if the operation is impossible."""
         cache = self._transitions[i]
         next_state = cache.get(state)
         if next_state is None:
@@ -227,17 +284,18 @@ class _Search:
 
 
 def _advance_prefix(prefix: int, known_mask: int) -> tuple[int, int]:
-    """Move `prefix` past the operations that are ordered without a gap."""
+    """Move the mask's run of lowest set bits into the prefix, and return both."""
     ones = (~known_mask & (known_mask + 1)).bit_length() - 1
     return prefix + ones, known_mask >> ones
 
 
-# What an operation requires of the key: a value, something that only `step` can tell, or nothing.
+# Results of `_required_value` for operations that do not require one specific value.
 _OTHER_REQUIREMENT = object()
 _NO_REQUIREMENT = object()
 
 
 def _required_value(operation: Operation) -> object:
+    """Return the value that the key must have for the operation to be possible."""
     if operation.is_blind_write:
         return _NO_REQUIREMENT
     if operation.op == "get":
@@ -248,12 +306,12 @@ def _required_value(operation: Operation) -> object:
 
 
 def _is_unknown_write(operation: Operation) -> bool:
-    """Whether it has an unknown outcome and could have changed something."""
+    """Return whether the operation is a write with an unknown outcome."""
     return not operation.is_known and operation.op != "get"
 
 
 def _find_duplicates(operations: list[Operation]) -> list[int]:
-    """Return for each the last earlier one that is equal but for its times, or -1."""
+    """Return for each operation the index of the previous identical request, or -1."""
     last_index: dict[Operation, int] = {}
     duplicates = []
     for j, operation in enumerate(operations):

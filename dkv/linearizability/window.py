@@ -1,9 +1,9 @@
-"""Finds the shortest part of a history that no order explains, and describes it.
+"""Shrinks a non-linearizable history to a small counterexample, and formats it.
 
-Operations are left out one after the other, and the search must still fail. Leaving out must not
-create a failure: a get looks wrong without the put that it read. A read can simply be left out. A
-write that is left out counts as one that may have happened at any time or never. If no order
-exists even so, none exists for the whole history.
+Operations are removed for as long as the remainder is still not linearizable. Removal must not
+create a violation, such as a get without the put that it read. A removed write therefore becomes
+optional: it may take effect at any time, or never. If no linearization exists even with that
+freedom, none exists for the full history. Reads can simply be dropped.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,17 +13,23 @@ from dkv.linearizability.model import ABSENT, KeyState
 from dkv.linearizability.operation import Operation
 from dkv.linearizability.search import KeyVerdict, find_final_states, search
 
-_MAX_STATES_PER_SEARCH = 2_000  # per search; if one gives up, its operations are kept
+_MAX_STATES_PER_SEARCH = 2_000  # If a search gives up, the operations under trial are not removed.
 _MAX_TOTAL_STATES = 40_000
 _MAX_SEARCHES = 2_000
 _MAX_PRINTED_OPERATIONS = 40
-_LONG_HISTORY = 64  # operations; from a longer history the beginning is cut off first
+_LONG_HISTORY = 64  # Above this many operations, a prefix is dropped before minimizing.
 _MAX_INITIAL_STATES = 4
 
 
 class Window(NamedTuple):
-    """`omitted_writes` is how many other writes of the key were left out. `initial_states` has the possible states
-    of the key at the beginning."""
+    """A counterexample: a part of a history that is not linearizable by itself.
+
+    Attributes:
+        message: Describes the violation.
+        operations: The conflicting operations.
+        omitted_writes: The number of the key's writes that were removed as irrelevant.
+        initial_states: The key's possible states before these operations.
+    """
 
     message: str
     operations: tuple[Operation, ...]
@@ -32,19 +38,27 @@ class Window(NamedTuple):
 
 
 def minimize(operations: Sequence[Operation], blocked_at: int) -> Window:
-    """Return the shortest part that fails. No order was left at the time `blocked_at`."""
+    """Return a counterexample for one key's history, given the failed search's `blocked_at`."""
     started = [o for o in operations if o.call <= blocked_at]
-    relevant = [o for o in started if not (o.is_read_only and (o.ret is None or o.ret > blocked_at))]
+    relevant = [
+        o for o in started if not (o.is_read_only and (o.ret is None or o.ret > blocked_at))
+    ]
     remaining, initial_states = _drop_prefix(sorted(relevant, key=lambda o: (o.call, o.ret or 0)))
     minimal = _Reduction(remaining, initial_states).reduce()
     optional = sum(not o.is_read_only for o in remaining) - sum(not o.is_read_only for o in minimal)
-    return Window("No order of these explains every answer:", tuple(minimal), optional, initial_states)
+    return Window(
+        "No order of these explains every answer:", tuple(minimal), optional, initial_states
+    )
 
 
 def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[KeyState, ...]]:
-    """Cut off the beginning of a long history, at a moment when no operation was pending. Returns
-    the rest, and the possible states of the key at that moment. Writes with an unknown outcome
-    stay, because they may happen at any later time."""
+    """Drop the start of a long history, up to a point at which no operation was in flight.
+
+    Writes with an unknown outcome are retained, because they may take effect at any later time.
+
+    Returns:
+        The remaining operations, and the key's possible states at the cut.
+    """
     distance = 1
     cut_points = _find_quiescent_points(operations) if len(operations) > _LONG_HISTORY else []
     while distance <= len(cut_points):
@@ -61,7 +75,7 @@ def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[Ke
 
 
 def _find_quiescent_points(operations: list[Operation]) -> list[int]:
-    """Return the positions at which every answered operation before had ended."""
+    """Return the indexes at which all earlier operations with a known outcome had returned."""
     indexes = []
     latest = -1
     for index, operation in enumerate(operations):
@@ -72,7 +86,7 @@ def _find_quiescent_points(operations: list[Operation]) -> list[int]:
 
 
 class _Reduction:
-    """Leaves out halves, quarters and at last single operations, while the rest still fails."""
+    """Delta debugging: removes ever smaller chunks while the remainder still fails the check."""
 
     def __init__(self, operations: list[Operation], initial_states: tuple[KeyState, ...]) -> None:
         self._remaining = operations
@@ -82,8 +96,7 @@ class _Reduction:
         self._searches = 0
 
     def reduce(self) -> list[Operation]:
-        """Leave out reads first, so that the rest shows the writes that the last read
-        contradicts."""
+        """Minimize, removing reads first so that the writes that a bad read contradicts remain."""
         for reads_only in (True, False):
             size = max(len(self._remaining) // 2, 1)
             while self._has_budget():
@@ -94,7 +107,7 @@ class _Reduction:
         return self._remaining
 
     def _sweep(self, size: int, reads_only: bool) -> bool:
-        """Leave out parts of this size, beginning with the oldest, which are needed least."""
+        """Try to remove each chunk of `size` operations, oldest first. Return True on progress."""
         changed = False
         start = 0
         while start < len(self._remaining) and self._has_budget():
@@ -113,7 +126,8 @@ class _Reduction:
 
     def _fails(self, remaining: list[Operation], optional: list[Operation]) -> bool:
         outcome = search(remaining, optional, _MAX_STATES_PER_SEARCH, self._initial_states)
-        self._states += outcome.states * (1 + len(optional) // 50)  # each state tries each loose one
+        # Every state tries every optional write, so many optional writes use up more budget.
+        self._states += outcome.states * (1 + len(optional) // 50)
         self._searches += 1
         return outcome.verdict is KeyVerdict.NOT_LINEARIZABLE
 
@@ -121,10 +135,11 @@ class _Reduction:
         return self._states < _MAX_TOTAL_STATES and self._searches < _MAX_SEARCHES
 
 
-# -- in words ------------------------------------------------------------------------------------
 def describe(window: Window) -> Iterator[str]:
-    """Describe the window in lines. Times count from the first operation shown. Of a long window
-    the last operations are shown, because that is where the answers stop fitting."""
+    """Yield the lines that describe a counterexample, with times relative to its start.
+
+    Only the end of a long counterexample is shown, because the violation occurs there.
+    """
     yield window.message
     if window.initial_states != (ABSENT,):
         yield f"  before, the key is {' or '.join(_format_state(state) for state in window.initial_states)}"
@@ -136,7 +151,7 @@ def describe(window: Window) -> Iterator[str]:
     rows = [(_format_client(o), _format_interval(o, start), _format_operation(o)) for o in visible]
     widths = [max(len(row[column]) for row in rows) for column in range(2)]
     for client, interval, description in rows:
-        yield f"  {who:{widths[0]}}  {when:{widths[1]}}  {description}"
+        yield f"  {client:{widths[0]}}  {interval:{widths[1]}}  {description}"
     if window.omitted_writes:
         writes = "write" if window.omitted_writes == 1 else "writes"
         yield (
@@ -168,8 +183,12 @@ _REQUEST_FORMATTERS = {
     "put": lambda o: f"put {_format_bytes(o.key)} = {_format_bytes(o.value)}",
     "append": lambda o: f"append to {_format_bytes(o.key)}: {_format_bytes(o.value)}",
     "delete": lambda o: f"delete {_format_bytes(o.key)}",
-    "cas": lambda o: f"put {_format_bytes(o.key)} = {_format_bytes(o.value)} if it is {_format_bytes(o.source)}",
-    "cap": lambda o: f"put {_format_bytes(o.key)} = {_format_bytes(o.value)} {_format_condition(o.expected)}",
+    "cas": lambda o: (
+        f"put {_format_bytes(o.key)} = {_format_bytes(o.value)} if it is {_format_bytes(o.source)}"
+    ),
+    "cap": lambda o: (
+        f"put {_format_bytes(o.key)} = {_format_bytes(o.value)} {_format_condition(o.expected)}"
+    ),
 }
 
 
@@ -199,8 +218,7 @@ def _format_state(state: KeyState) -> str:
 
 
 def _format_bytes(value: bytes | None) -> str:
-    """Escape the bytes, because anybody may have written them, and they must not control a
-    terminal."""
+    """Abbreviate untrusted bytes, and escape them so that they cannot control a terminal."""
     if value is None:
         return "nothing"
     text = ascii(value.decode("utf-8", "backslashreplace"))

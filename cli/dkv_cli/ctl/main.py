@@ -179,9 +179,9 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
         LazyCommand(
             "check",
             "Check a history or a running cluster for correctness.",
-            "dkv_cli.check.command",
+            "dkv_cli.ctl.commands.check",
         ),
-        LazyCommand("bench", "Measure how fast the cluster is.", "dkv_cli.bench.command"),
+        LazyCommand("bench", "Measure how fast the cluster is.", "dkv_cli.ctl.commands.bench"),
         LazyCommand(
             "conformance",
             "Test a client library against the protocol.",

@@ -33,7 +33,7 @@ HEAVY = {
     "dkv_cli.progress",
     "dkv.linearizability",
     "dkv.kv",
-    "dkv_cli.bench",
+    "dkv.bench",
     "dkv.raft",
 }
 CLIENT = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}

@@ -97,7 +97,9 @@ def _check_watches(watched: list[list[Change]], revisions: range, history: list[
     must agree with the answers to writes, and with the watches of fewer keys."""
     everything, *parts = watched
     assert [change.revision for change in everything] == list(revisions)
-    written = {Change(o.revision, o.key, o.value) for o in history if o.is_known and not o.is_read_only}
+    written = {
+        Change(o.revision, o.key, o.value) for o in history if o.is_known and not o.is_read_only
+    }
     assert not written - set(everything)
     for (start, end), changes in zip(_RANGES[1:], parts, strict=True):
         assert changes == [change for change in everything if start <= change.key < end]

@@ -19,7 +19,7 @@ from secrets import token_hex
 from dkv.client import AsyncClient
 from dkv.linearizability import write_line
 from dkv.linearizability.recorder import AsyncRecorder
-from dkv_cli.check.linearizable_command import random_operation
+from dkv.linearizability.workload import random_operation
 
 _FILES = {"cert": "/certs/admin.cert", "key": "/certs/admin.key", "cacert": "/certs/trust"}
 _PAUSE_S = 0.05

@@ -1,4 +1,4 @@
-"""A connection of the load generator, on a real socket to a node that the test plays."""
+"""Tests of `LoadConnection` against a fake node, over a real socket."""
 
 from collections.abc import Iterator
 from itertools import cycle
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.bench.connection import LoadOperation, Load, LoadConnection, LoadCounts, now_us
+from dkv.bench.connection import Load, LoadConnection, LoadCounts, LoadOperation, now_us
 from dkv.bench.template import build_template, format_key
 from dkv.client.node_socket import NodeSocket
 from dkv.errors import Code, Denied
@@ -15,19 +15,22 @@ from dkv.host.resolver import Resolver
 from dkv.limits import SECOND
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
+from tests.support.waiting import wait_until
 
 KEY = format_key(b"k", 1)
 VALUE = b"v" * 10
 GET_RESULT = (VALUE, 4, 4, 1, "anna", 0)
 
 
-def build_error(code: Code, applied: str = "no", retry: str = "never", **extra: int) -> dict[str, Any]:
+def build_error(
+    code: Code, applied: str = "no", retry: str = "never", **extra: int
+) -> dict[str, Any]:
     fields = {"code": code.name.lower(), "applied": applied, "retry": retry, "words": "why"}
     return {**fields, **extra}
 
 
 class FakeNode:
-    """The connection, and the node at its other end, which reads every message."""
+    """A node whose replies the test scripts, together with the connection under test."""
 
     def __init__(self, context: "zmq.Context[Any]") -> None:
         self._context = context
@@ -43,7 +46,7 @@ class FakeNode:
         self, *, puts: bool = True, batch_size: int = 1, capacity: int = 4, sessions: int = 0
     ) -> LoadConnection:
         load = Load(
-            cycle([(puts, KEY)]).__next__,
+            cycle([LoadOperation(puts, KEY)]).__next__,
             self.failed_operations.append,
             build_template("put", KEY, value=VALUE),
             build_template("get", KEY),
@@ -55,8 +58,12 @@ class FakeNode:
         self.connection = LoadConnection(
             self._open_socket, address, b"certificate", load, self.counts, capacity, sessions
         )
-        while not self.connection.is_connected:
+
+        def is_connected() -> bool:
             self.connection.maintain(now_us())
+            return self.connection.is_connected
+
+        wait_until(is_connected, "the connection is established")
         assert self.receive().ops == (("present", b"certificate"),)
         return self.connection
 
@@ -77,16 +84,16 @@ class FakeNode:
         self.connection.read()
 
     def reply(self, message: RequestMessage, *results: Any, place: int = 0) -> None:
+        """Send the results of the message's operations from index `place` on."""
         self.send(pack((PROTOCOL_VERSION, (message.id, place, None, 4, results))))
 
     def reject(self, message: RequestMessage, *errors: dict[str, Any], results: Any = ()) -> None:
         self.send(pack((PROTOCOL_VERSION, (message.id, 0, errors, 4, results))))
 
     def disconnect(self) -> None:
-        """End the node, and wait until the connection's pipe has gone with it."""
+        """Close the node's socket, and wait until the client can no longer send."""
         self._router.close()
-        while self.connection.socket.poll(10, zmq.POLLOUT):
-            pass
+        wait_until(lambda: not self.connection.socket.poll(10, zmq.POLLOUT), "the disconnect")
 
 
 @pytest.fixture
@@ -102,7 +109,7 @@ def test_connection_refills_and_counts_each_reply_once(node: FakeNode) -> None:
     sent = [node.receive() for _ in range(3)]
     assert len({message.id for message in sent}) == connection.in_flight == 3
     node.reply(sent[1], 4)
-    node.reply(sent[1], 4)  # a second answer belongs to no message
+    node.reply(sent[1], 4)  # A duplicate reply is counted as late.
     assert (node.counts.puts.count, node.counts.late_replies, connection.capacity) == (1, 1, 1)
     connection.fill()
     assert node.receive().id not in [message.id for message in sent]
@@ -178,14 +185,15 @@ def test_writes_wait_for_a_session_and_are_numbered_in_it(node: FakeNode) -> Non
     connection.fill()
     first = node.receive()
     second = node.receive()
-    assert [message[1:4] for message in (first, second)] == [(9, 1, 1), (9, 3, 1)]
+    assert (first.session, first.first, first.lowest) == (9, 1, 1)
+    assert (second.session, second.first, second.lowest) == (9, 3, 1)
     node.reply(second, 4, 4)
     connection.fill()
-    assert node.receive().lowest == 1  # the first is still open
+    assert node.receive().lowest == 1  # The first message is still in flight.
     node.reject(first, build_error(Code.SESSION_LOST))
     assert connection.capacity == 2
     connection.fill()
-    assert connection.in_flight == 2  # nothing new in a lost session
+    assert connection.in_flight == 2  # Nothing more is sent until the session is replaced.
     connection.maintain(now_us())
     assert node.receive().ops == (("open_session",),)
 
@@ -198,7 +206,8 @@ def test_puts_wait_while_sequence_window_is_full(node: FakeNode) -> None:
     assert (connection.in_flight, len(node.failed_operations)) == (1_000, 1_000)
     node.reply(node.receive(), *[4] * 1_000)
     connection.fill()
-    assert node.receive()[1:4] == (9, 1_001, 1_001)
+    message = node.receive()
+    assert (message.session, message.first, message.lowest) == (9, 1_001, 1_001)
 
 
 def test_errors_are_counted_by_code_and_outcome(node: FakeNode) -> None:
@@ -211,7 +220,7 @@ def test_errors_are_counted_by_code_and_outcome(node: FakeNode) -> None:
     assert node.counts.unknown_puts == 1
     assert node.failed_operations == [(True, KEY)] * 2
     connection.fill()
-    assert connection.in_flight == 1, "it pauses after a refusal that may pass"
+    assert connection.in_flight == 1, "the connection must back off after a retryable error"
     assert node.counts.fatal_error is None
     node.reject(sent[2], build_error(Code.DENIED))
     assert isinstance(node.counts.fatal_error, Denied)
@@ -237,7 +246,7 @@ def test_message_times_out_after_deadline(node: FakeNode) -> None:
     sent = node.receive()
     at_us = now_us()
     connection.maintain(at_us + 5 * SECOND)
-    assert connection.in_flight == 2  # a node answers at the deadline
+    assert connection.in_flight == 2  # A reply sent right at the deadline may still arrive.
     connection.maintain(at_us + 6 * SECOND)
     assert (connection.in_flight, connection.capacity) == (0, 2)
     assert node.counts.errors == {"timeout": 2}
@@ -255,10 +264,8 @@ def test_moving_to_another_node_fails_in_flight_operations(node: FakeNode) -> No
     assert (node.counts.unknown_puts, connection.capacity) == (2, 2)
 
 
-@pytest.mark.parametrize("together", [1, 2])
-def test_unsent_operations_are_not_in_flight(
-    node: FakeNode, batch_size: int
-) -> None:
+@pytest.mark.parametrize("batch_size", [1, 2])
+def test_unsent_operations_are_not_in_flight(node: FakeNode, batch_size: int) -> None:
     connection = node.open(capacity=2, batch_size=batch_size)
     node.disconnect()
     connection.fill()

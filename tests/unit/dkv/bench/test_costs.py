@@ -1,32 +1,9 @@
 """Costs per operation, from two statuses of a node and the number of operations."""
 
 from copy import deepcopy
-from typing import Any
 
 from dkv.bench.costs import compute_cost, highest_revision
-
-BEFORE: dict[str, Any] = {
-    "node": {
-        "name": "n1",
-        "pid": 5,
-        "cpu": {"process_us": 1_000, "event_loop_us": 500},
-    },
-    "gateway": {"counters": {"turns": 10}},
-    "consensus": {"role": "leader", "counters": {"turns": 10}},
-    "log": {"syncs": 7, "sync_us": 700, "counters": {"turns": 10, "entries": 5}},
-    "machine": {"revision": 3, "counters": {"turns": 10}},
-}
-AFTER: dict[str, Any] = {
-    "node": {
-        "name": "n1",
-        "pid": 5,
-        "cpu": {"process_us": 3_000, "event_loop_us": 1_500},
-    },
-    "gateway": {"counters": {"turns": 50}},
-    "consensus": {"role": "leader", "counters": {"turns": 30}},
-    "log": {"syncs": 27, "sync_us": 4_700, "counters": {"turns": 30, "entries": 15}},
-    "machine": {"revision": 9, "counters": {"turns": 15, "entries": 8, "commands": 100}},
-}
+from tests.unit.dkv.bench.statuses import AFTER, BEFORE
 
 
 def test_cost_is_counter_delta_per_operation() -> None:

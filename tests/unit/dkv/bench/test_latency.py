@@ -41,13 +41,13 @@ def test_percentiles_differ_from_the_sorted_list_by_less_than_a_bucket(times: li
 @given(st.lists(TIMES, min_size=1, max_size=200), st.integers(1, 20))
 def test_bars_contain_every_operation_without_gaps(times: list[int], max_bars: int) -> None:
     bars = build_histogram(times).bars(max_bars)
-    assert sum(height for _from, _to, height in bars) == len(times)
+    assert sum(bar.operations for bar in bars) == len(times)
     assert len(bars) <= max_bars
-    assert [start for start, _end, _height in bars[1:]] == [end for _start, end, _ in bars[:-1]]
-    assert bars[-1][1] > max(times)
+    assert [bar.start_us for bar in bars[1:]] == [bar.end_us for bar in bars[:-1]]
+    assert bars[-1].end_us > max(times)
 
 
-def test_without_operations_there_are_no_figures() -> None:
+def test_empty_histogram_reports_zero() -> None:
     assert build_histogram([]).percentile_us(0.5) == 0
     assert build_histogram([]).bars(10) == []
     assert build_histogram([]).mean_us == 0

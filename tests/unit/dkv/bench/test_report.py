@@ -1,4 +1,4 @@
-"""The figures of `dkvctl bench` as a terminal shows them."""
+"""Tests of the text and JSON reports of `dkvctl bench`."""
 
 from typing import Any
 
@@ -6,10 +6,10 @@ import pytest
 
 from dkv.bench.generator import LoadResult
 from dkv.bench.latency import LatencyHistogram
+from dkv.bench.runner import Measurement
 from dkv.formatting.text import format_duration
-from dkv_cli.bench import report
-from dkv_cli.bench.report import Measurement, format_histogram
-from tests.unit.dkv.bench.test_costs import AFTER, BEFORE
+from dkv_cli.ctl.bench_report import format_histogram, format_report, report_to_json
+from tests.unit.dkv.bench.statuses import AFTER, BEFORE
 
 PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
 
@@ -59,12 +59,28 @@ def build_histogram(*times: int) -> LatencyHistogram:
 def build_measurement(**changes: Any) -> Measurement:
     puts = build_histogram(*[100] * 14, *[1_000] * 6)
     gets = build_histogram(*[50] * 10)
-    result = LoadResult(2.0, puts, gets, 240, 300, 25, 15, {}, 0, 0, 0, None, "")
-    return Measurement(result._replace(**changes), {"n1": BEFORE, "n2": BEFORE}, {"n1": AFTER}, False)
+    result = LoadResult(
+        seconds=2.0,
+        puts=puts,
+        gets=gets,
+        thread_us=240,
+        process_us=300,
+        total_puts=25,
+        total_gets=15,
+        errors={},
+        unknown_puts=0,
+        late_replies=0,
+        moved_connections=0,
+        fatal_error=None,
+        down_reason="",
+    )
+    return Measurement(
+        result._replace(**changes), {"n1": BEFORE, "n2": BEFORE}, {"n1": AFTER}, False
+    )
 
 
 def render(measurement: Measurement, *, stages: bool = False) -> str:
-    return report.format_report(report.report_to_json(PLAN, measurement), measurement, stages=stages)
+    return format_report(report_to_json(PLAN, measurement), measurement, stages=stages)
 
 
 def test_text_report() -> None:
@@ -73,7 +89,9 @@ def test_text_report() -> None:
 
 
 def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
-    measurement = build_measurement(errors={"lost": 2_000, "no_leader": 1}, unknown_puts=3, late_replies=4, moved_connections=1)
+    measurement = build_measurement(
+        errors={"lost": 2_000, "no_leader": 1}, unknown_puts=3, late_replies=4, moved_connections=1
+    )
     assert render(measurement).splitlines()[-5:] == [
         "errors: lost 2,000, no_leader 1",
         "3 puts may or may not have been applied",
@@ -84,14 +102,16 @@ def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
 
 
 def test_a_run_without_operations_does_not_divide_by_zero() -> None:
-    empty = build_measurement(seconds=0.0, puts=LatencyHistogram(), gets=LatencyHistogram(), total_puts=0, total_gets=0)
-    record = report.report_to_json(PLAN, empty)
+    empty = build_measurement(
+        seconds=0.0, puts=LatencyHistogram(), gets=LatencyHistogram(), total_puts=0, total_gets=0
+    )
+    record = report_to_json(PLAN, empty)
     assert (record["per_second"], record["client_us"]["thread"]) == (0.0, None)
     assert "0 operations" in render(empty, stages=True)
 
 
 @pytest.mark.parametrize(
-    ("us", "words"),
+    ("us", "expected"),
     [(0, "0 us"), (999, "999 us"), (1_500, "1.50 ms"), (250_000, "250 ms"), (2_500_000, "2.50 s")],
 )
 def test_duration_uses_suitable_unit(us: int, expected: str) -> None:

@@ -1,4 +1,4 @@
-"""The messages of the load generator, read by msgpack and by the node's own code."""
+"""Tests that the load generator's pre-encoded messages pass the node's decoder."""
 
 from typing import Any
 
@@ -17,13 +17,13 @@ NUMBERS = st.integers(1, INT_MAX)
 
 
 def decode_message(frame: bytes) -> tuple[Any, ...]:
-    """The fields of a message, as a node reads and checks them."""
+    """Decode and validate a message as a node does, and return its fields."""
     number, message = read_message(frame)
     assert isinstance(message, RequestMessage)
     assert number == message.id
     for op in message.ops:
         Validator(ClusterLimits(), CURRENT_RELEASE.level).check(op)
-    return message[1:6]
+    return message.session, message.first, message.lowest, message.ttl_ms, message.ops
 
 
 @given(st.binary(max_size=300), st.lists(st.integers(0, 99_999_999), min_size=1), NUMBERS, NUMBERS)
@@ -41,7 +41,9 @@ def test_get_message_preserves_key_order(count: int) -> None:
     keys = [format_key(PREFIX, number) for number in range(count)]
     linearizable = build_template("get", keys[0]).build_message(7, 0, 0, 0, 5_000, keys)
     assert decode_message(linearizable) == (0, 0, 0, 5_000, tuple(("get", key) for key in keys))
-    serializable = build_template("get", keys[0], serializable=True).build_message(7, 0, 0, 0, 5_000, keys)
+    serializable = build_template("get", keys[0], serializable=True).build_message(
+        7, 0, 0, 0, 5_000, keys
+    )
     assert decode_message(serializable)[-1] == tuple(("get", key, True) for key in keys)
 
 

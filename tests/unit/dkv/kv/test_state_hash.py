@@ -1,13 +1,12 @@
 """State hashes: which ones a replica remembers, how they are requested and compared."""
 
-from typing import Any
-
 import pytest
 
 from dkv.errors import Code
 from dkv.kv.state import MAX_RECENT_HASHES
-from dkv_cli.check.hash_command import _end, _judged
-from dkv_cli.exit_codes import CommandError, Exit
+from dkv.monitoring.state_hashes import NodeHash, compare_with_majority, require_agreement
+from dkv.tool_errors import ToolError
+from dkv_cli.exit_codes import Exit, exit_code_for
 from tests.support.replica import Answer, Replica
 
 
@@ -63,8 +62,8 @@ def test_a_replica_knows_the_hash_of_the_entry_it_starts_from() -> None:
     assert codes == [Code.COMPACTED, Code.OK, Code.FUTURE_REVISION]
 
 
-def rows(*hashes: str | None) -> list[dict[str, Any]]:
-    return [{"node": f"n{n}", "state_hash": h} for n, h in enumerate(hashes, 1)]
+def rows(*hashes: str | None) -> list[NodeHash]:
+    return [NodeHash(f"n{n}", "", state_hash=h) for n, h in enumerate(hashes, 1)]
 
 
 @pytest.mark.parametrize(
@@ -83,7 +82,10 @@ def test_the_majority_decides_which_replica_differs(
     hashes: tuple[str | None, ...], verdicts: str
 ) -> None:
     expected = verdicts.split(", ") if "," in verdicts else verdicts.split()
-    assert [r["verdict"] for r in _judged(rows(*hashes))] == [e.strip(",") for e in expected]
+    nodes = rows(*hashes)
+    assert [compare_with_majority(node, nodes) for node in nodes] == [
+        e.strip(",") for e in expected
+    ]
 
 
 @pytest.mark.parametrize(
@@ -97,6 +99,6 @@ def test_the_majority_decides_which_replica_differs(
 def test_the_exit_code_of_a_comparison_names_the_problem(
     hashes: tuple[str | None, ...], code: Exit, words: str
 ) -> None:
-    with pytest.raises(CommandError, match=words) as ended:
-        _end(_judged(rows(*hashes)))
-    assert ended.value.exit_code == code
+    with pytest.raises(ToolError, match=words) as ended:
+        require_agreement(rows(*hashes))
+    assert exit_code_for(ended.value) == code

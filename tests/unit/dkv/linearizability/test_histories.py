@@ -1,7 +1,7 @@
-"""The history checker against histories with a known verdict.
+"""Tests the linearizability checker on histories whose verdict is known.
 
-There are recorded histories, correct ones made by an atomic store, and the same with one wrong
-answer.
+The histories come from Porcupine's test data, and from a simulated atomic store, with and without
+one corrupted response.
 """
 
 from pathlib import Path
@@ -65,7 +65,7 @@ def test_a_history_is_unchanged_after_writing_and_reading() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "message"),
     [
         ("nonsense", "line 2: it is not JSON"),
         ("[1]", "line 2: it is not a JSON object"),

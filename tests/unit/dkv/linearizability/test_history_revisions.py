@@ -1,4 +1,4 @@
-"""Revisions across keys: errors that no single key can show."""
+"""Tests of revision violations that the per-key search cannot detect."""
 
 import pytest
 
@@ -14,6 +14,7 @@ def get(key: bytes, out: bytes | None, revision: int, store: int, call: int, ret
 
 
 PUT_A = put(b"a", 5, 0, 10)
+# Each history is listed under a part of the message that it must produce.
 INVALID = {
     "the same revision": [PUT_A, put(b"b", 5, 5, 12)],
     "not at a later revision": [PUT_A, put(b"b", 4, 11, 12)],
@@ -21,7 +22,7 @@ INVALID = {
     "does not see it": [
         put(b"a", 3, 0, 1),
         put(b"a", 5, 2, 9),
-        get(b"a", b"a", 3, 6, 2, 9),  # possible as the first, but it is as of revision 6
+        get(b"a", b"a", 3, 6, 2, 9),  # The timing allows this read, but store revision 6 does not.
     ],
 }
 VALID = {
@@ -32,7 +33,7 @@ VALID = {
 }
 
 
-@pytest.mark.parametrize("words", INVALID)
+@pytest.mark.parametrize("case", INVALID)
 def test_impossible_revisions_are_found(case: str) -> None:
     report = check(INVALID[case])
     assert report.verdict is KeyVerdict.NOT_LINEARIZABLE
@@ -41,11 +42,13 @@ def test_impossible_revisions_are_found(case: str) -> None:
     assert report.window.operations == tuple(INVALID[case][-2:])
 
 
-@pytest.mark.parametrize("words", VALID)
+@pytest.mark.parametrize("case", VALID)
 def test_possible_revisions_are_accepted(case: str) -> None:
     assert check(VALID[case]).verdict is KeyVerdict.LINEARIZABLE
 
 
 def test_a_failed_condition_counts_as_no_write() -> None:
-    failed_put = Operation("cap", b"b", 11, 12, value=b"v", expected=4, ok=False, revision=3, store=9)
+    failed_put = Operation(
+        "cap", b"b", 11, 12, value=b"v", expected=4, ok=False, revision=3, store=9
+    )
     assert check([put(b"b", 3, 0, 1), PUT_A, failed_put]).verdict is KeyVerdict.LINEARIZABLE

@@ -1,7 +1,6 @@
-"""The search for an order, compared with the definition of linearizability.
+"""Compares the optimized linearizability search with a brute-force checker.
 
-For tiny histories the definition tries every order, with a real revision for each write. A reported
-failure must also hold by itself.
+The brute-force checker tries every order of a tiny history, and every revision for each write.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,48 +15,80 @@ from dkv.linearizability.window import Window, _drop_prefix, describe
 from tests.support.registers import record
 
 VALUES = (b"a", b"b")
-State = tuple[bytes | None, int]  # value, and the revision of the last change
+State = tuple[bytes | None, int]  # A key's value, and the revision of its last change.
 
 
 # -- the definition ------------------------------------------------------------------------------
 def is_linearizable(operations: Sequence[Operation], optional: Sequence[Operation] = ()) -> bool:
-    """Whether an order of all answered operations and some others explains every answer."""
-    revision_limit = max((operation.revision or operation.expected or 0 for operation in (*operations, *optional)), default=0)
-    return _can_linearize(tuple(operations), tuple(optional), (None, 0), revision_limit + len(operations) + 9)
+    """Try every order of the completed operations together with any subset of the others."""
+    revision_limit = max(
+        (operation.revision or operation.expected or 0 for operation in (*operations, *optional)),
+        default=0,
+    )
+    return _can_linearize(
+        tuple(operations), tuple(optional), (None, 0), revision_limit + len(operations) + 9
+    )
 
 
-def _can_linearize(pending: tuple[Operation, ...], optional: tuple[Operation, ...], state: State, revision_limit: int) -> bool:
+def _can_linearize(
+    pending: tuple[Operation, ...],
+    optional: tuple[Operation, ...],
+    state: State,
+    revision_limit: int,
+) -> bool:
     if not any(operation.is_known for operation in pending):
         return True
     for operation in pending:
-        if any(other.ret is not None and other.ret < operation.call for other in pending if other is not operation):
+        if any(
+            other.ret is not None and other.ret < operation.call
+            for other in pending
+            if other is not operation
+        ):
             continue
         remaining = tuple(other for other in pending if other is not operation)
-        if any(_can_linearize(remaining, optional, after, revision_limit) for after in _next_states(operation, state, revision_limit)):
+        if any(
+            _can_linearize(remaining, optional, after, revision_limit)
+            for after in _next_states(operation, state, revision_limit)
+        ):
             return True
     for operation in optional:
         remaining = tuple(other for other in optional if other is not operation)
-        if any(_can_linearize(pending, remaining, after, revision_limit) for after in _next_states(operation, state, revision_limit)):
+        if any(
+            _can_linearize(pending, remaining, after, revision_limit)
+            for after in _next_states(operation, state, revision_limit)
+        ):
             return True
     return False
 
 
 def _next_states(operation: Operation, state: State, revision_limit: int) -> Iterator[State]:
-    """The states of the key after `operation`; none if the answer does not fit."""
+    """Yield the key's possible states after the operation, or none if its response is wrong."""
     value, revision = state
     visible_revision = revision if value is not None else 0
-    condition_holds = operation.expected in (None, visible_revision) and (operation.op != "cas" or value == operation.source)
+    condition_holds = operation.expected in (None, visible_revision) and (
+        operation.op != "cas" or value == operation.source
+    )
     if operation.op == "get" or (operation.is_known and not operation.ok):
-        matches = (value == operation.out if operation.op == "get" else not condition_holds) and operation.revision in (None, visible_revision)
+        matches = (
+            value == operation.out if operation.op == "get" else not condition_holds
+        ) and operation.revision in (None, visible_revision)
         yield from [state] if matches else []
         return
-    if not condition_holds or (operation.found is not None and operation.found != (value is not None)):
+    if not condition_holds or (
+        operation.found is not None and operation.found != (value is not None)
+    ):
         return
     if operation.op == "delete" and value is None:
         yield state
         return
-    new = {"append": (value or b"") + (operation.value or b""), "delete": None}.get(operation.op, operation.value)
-    for new_revision in [operation.revision] if operation.revision is not None else range(revision + 1, revision_limit):
+    new = {"append": (value or b"") + (operation.value or b""), "delete": None}.get(
+        operation.op, operation.value
+    )
+    for new_revision in (
+        [operation.revision]
+        if operation.revision is not None
+        else range(revision + 1, revision_limit)
+    ):
         if new_revision > revision:
             yield new, new_revision
 
@@ -68,7 +99,13 @@ def generate_history(rng: Random, with_revisions: bool) -> list[Operation]:
     for client in range(rng.randint(2, 6)):
         call = rng.randint(0, 8)
         ret = call + rng.randint(0, 4) if rng.random() < 0.75 else None
-        ops = ("get", "get", "put", "delete", *(("cap",) * 2 if with_revisions else ("cas", "append")))
+        ops = (
+            "get",
+            "get",
+            "put",
+            "delete",
+            *(("cap",) * 2 if with_revisions else ("cas", "append")),
+        )
         operation = Operation(rng.choice(ops), b"k", call, ret, client=client)
         history.append(_randomize_fields(operation, rng, with_revisions))
     return history
@@ -79,7 +116,9 @@ def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -
         operation = operation._replace(value=rng.choice(VALUES))
     if operation.op == "cas":
         operation = operation._replace(source=rng.choice((None, *VALUES)))
-    if operation.op == "cap" or (operation.op == "delete" and with_revisions and rng.random() < 0.3):
+    if operation.op == "cap" or (
+        operation.op == "delete" and with_revisions and rng.random() < 0.3
+    ):
         operation = operation._replace(expected=rng.randint(0, 4))
     if not operation.is_known:
         return operation
@@ -95,7 +134,7 @@ def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -
     return operation
 
 
-@pytest.mark.parametrize("counted", [False, True])
+@pytest.mark.parametrize("with_revisions", [False, True])
 @pytest.mark.slow
 def test_the_search_agrees_with_the_definition(with_revisions: bool) -> None:
     linearizable_count = 0
@@ -108,7 +147,7 @@ def test_the_search_agrees_with_the_definition(with_revisions: bool) -> None:
     assert 500 < linearizable_count < 2_500, linearizable_count
 
 
-@pytest.mark.parametrize("counted", [False, True])
+@pytest.mark.parametrize("with_revisions", [False, True])
 def test_counterexample_fails_regardless_of_omitted_writes(
     with_revisions: bool,
 ) -> None:
@@ -121,8 +160,12 @@ def test_counterexample_fails_regardless_of_omitted_writes(
         window = check(history).window
         assert window is not None
         if "order" not in window.message:
-            continue  # a clash of revisions
-        started = [operation for operation in history if operation.call <= outcome.blocked_at and not operation.is_read_only]
+            continue  # This counterexample comes from the revision check, not from the search.
+        started = [
+            operation
+            for operation in history
+            if operation.call <= outcome.blocked_at and not operation.is_read_only
+        ]
         others = [operation for operation in started if operation not in window.operations]
         assert not is_linearizable(window.operations, others), (seed, history)
         shorter += len(window.operations) < len(history)
@@ -162,7 +205,7 @@ def test_equal_times_are_concurrent() -> None:
 
 def test_a_long_report_shows_the_last_operations() -> None:
     long = tuple(Operation("get", b"k", n, n) for n in range(100))
-    lines = list(describe(Window("words", long)))
+    lines = list(describe(Window("message", long)))
     assert len(lines) == 42
     assert "60 earlier operations" in lines[1]
     assert lines[-1].startswith("  client 0  39 to 39")
@@ -180,7 +223,7 @@ def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
 
 @pytest.mark.parametrize("kind", ["revisions", "values"])
 def test_dropping_prefix_never_creates_a_violation(kind: str) -> None:
-    """At any moment, the tail has an order from one of the states that the head leaves."""
+    """Every suffix is linearizable from one of the final states of its prefix."""
     for seed in range(60):
         history = [operation for operation in record(seed, kind, 200) if operation.key == b"k0"]
         assert _drop_prefix(history) == (history, (ABSENT,))

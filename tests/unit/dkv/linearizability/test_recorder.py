@@ -1,9 +1,10 @@
-"""Recording: what each outcome of a call leaves in a history."""
+"""Tests how each outcome of a call is recorded in the history."""
 
 from collections.abc import Callable
 
 import pytest
 
+from dkv.client.grouping import CallResult
 from dkv.errors import Code, RequestError, request_error
 from dkv.linearizability import Operation
 from dkv.linearizability.recorder import _Attempt, _BaseRecorder
@@ -11,19 +12,21 @@ from dkv.linearizability.recorder import _Attempt, _BaseRecorder
 ATTEMPTS: dict[str, Callable[[_BaseRecorder], _Attempt]] = {
     "get": lambda recorder: recorder._get(b"k"),
     "put": lambda recorder: recorder._put(b"k", b"v", None),
-    "cap": lambda recorder: recorder._put(b"k", b"v", 4),
+    "cap": lambda recorder: recorder._put(b"k", b"v", 4),  # "cap" is compare-and-put.
     "delete": lambda recorder: recorder._delete(b"k", 4),
 }
 
 
-def record_call(op: str, error: BaseException | None = None, result: object = None) -> list[Operation]:
+def record_call(
+    op: str, error: BaseException | None = None, result: object = None
+) -> list[Operation]:
     recorder = _BaseRecorder("me")
     attempt = ATTEMPTS[op](recorder)
     try:
         with recorder._recording(attempt):
             if error is not None:
                 raise error
-            attempt.record_result((result, 9, "n2"))
+            attempt.record_result(CallResult(result, revision=9, node="n2"))
     except KeyboardInterrupt:
         pass
     assert recorder.errors == ([error] if isinstance(error, RequestError) else [])

@@ -1,20 +1,16 @@
-"""The report of `dkvctl bench`: a record for programs, tables and a histogram for people.
+"""Formats the results of `dkvctl bench`, as JSON or as tables and histograms."""
 
-Owns: names, units and rounding of the figures.
-"""
-
-from typing import Any, NamedTuple
+from typing import Any
 
 from rich.console import Console
 from rich.table import Table
 
-from dkv.bench.costs import STAGES, NodeCost, compute_cost, highest_revision
-from dkv.bench.generator import LoadResult
+from dkv.bench.costs import STAGES, NodeCost, highest_revision
 from dkv.bench.latency import LatencyHistogram
+from dkv.bench.runner import Measurement
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_duration
 from dkv.messages.address import ACTOR_NAMES
-from dkv.monitoring.rates import Status
 from dkv_cli.output import format_bar
 
 _MAX_BARS = 16
@@ -22,28 +18,8 @@ _BAR_WIDTH = 40
 _PERCENTILES = (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999))
 
 
-class Measurement(NamedTuple):
-    """The result of a run, and each node's status before and after it."""
-
-    result: LoadResult
-    before: dict[str, Status]
-    after: dict[str, Status]
-    interrupted: bool
-
-    @property
-    def costs(self) -> dict[str, NodeCost | None]:
-        """The cost of the run for each node that answered at least once; None: not known."""
-        operations = self.result.total_puts + self.result.total_gets
-        return {
-            name: compute_cost(self.before.get(name), self.after.get(name), operations)
-            for name in sorted(self.before.keys() | self.after.keys())
-        }
-
-
-# -- for programs --------------------------------------------------------------------------------
 def report_to_json(plan: dict[str, Any], measurement: Measurement) -> JsonObject:
-    """All figures, with times in microseconds and rates per second. `all` also counts the warm-up
-    and the last answers."""
+    """Return the JSON report. Its "all" field includes the warm-up and the final drain."""
     result = measurement.result
     operations = result.puts.count + result.gets.count
     return {
@@ -72,7 +48,9 @@ def report_to_json(plan: dict[str, Any], measurement: Measurement) -> JsonObject
 
 
 def _histogram_to_json(histogram: LatencyHistogram, seconds: float) -> JsonObject:
-    percentiles = {f"{name}_us": histogram.percentile_us(fraction) for name, fraction in _PERCENTILES}
+    percentiles = {
+        f"{name}_us": histogram.percentile_us(fraction) for name, fraction in _PERCENTILES
+    }
     return {
         "count": histogram.count,
         "per_second": _rate(histogram.count, seconds),
@@ -99,9 +77,8 @@ def _per_operation(us: int, count: int) -> float | None:
     return round(us / count, 2) if count else None
 
 
-# -- for people ----------------------------------------------------------------------------------
 def format_report(report: JsonObject, measurement: Measurement, *, stages: bool) -> str:
-    """The report for a terminal."""
+    """Format the result of `report_to_json` as text. `stages` adds the nodes' log statistics."""
     console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
     with console.capture() as captured:
         console.print(_format_summary(report))
@@ -133,7 +110,9 @@ def _format_summary(report: JsonObject) -> str:
 
 
 def _latency_table(report: JsonObject) -> Table:
-    table = _create_table("", "per second", "mean", *(name for name, _fraction in _PERCENTILES), "max")
+    table = _create_table(
+        "", "per second", "mean", *(name for name, _fraction in _PERCENTILES), "max"
+    )
     for kind in ("puts", "gets"):
         stats = report[kind]
         if stats["count"]:
@@ -145,10 +124,9 @@ def _latency_table(report: JsonObject) -> Table:
 
 
 def format_histogram(histogram: LatencyHistogram) -> list[str]:
-    """The lines of a histogram. Each bar covers a longer time than the one before, by a constant
-    factor."""
+    """Return the lines of a bar chart with a logarithmic latency axis."""
     bars = histogram.bars(_MAX_BARS)
-    max_count = max((height for _from, _to, height in bars), default=1)
+    max_count = max((bar.operations for bar in bars), default=1)
     return [
         f"{format_duration(start):>9} – {format_duration(end):<9} {count:>9,}  "
         f"{format_bar(count / max_count, _BAR_WIDTH)}".rstrip()
@@ -157,7 +135,7 @@ def format_histogram(histogram: LatencyHistogram) -> list[str]:
 
 
 def _cpu_table(report: JsonObject) -> Table:
-    """The processor time per operation, for this client and each node."""
+    """Tabulate the CPU time per operation, for this client and each node."""
     table = _create_table("CPU, us per operation", "all", *STAGES)
     client = report["client_us"]
     if client["thread"] is not None:
@@ -172,7 +150,7 @@ def _cpu_table(report: JsonObject) -> Table:
 
 
 def _stage_table(report: JsonObject) -> Table:
-    """Log entries, syncs and turns, with a column per node."""
+    """Tabulate each node's log entries, disk syncs and actor turns (batches processed)."""
     costs = {name: cost for name, cost in report["nodes"].items() if cost is not None}
     table = _create_table("stages", *(f"{name} {cost['role']}" for name, cost in costs.items()))
     rows: list[tuple[str, list[float | None]]] = [

@@ -1,0 +1,216 @@
+"""`dkvctl check`: verify linearizability, and compare the state of the replicas."""
+
+import asyncio
+from collections import Counter
+from pathlib import Path
+from secrets import token_hex
+
+import click
+
+from dkv.errors import Misconfigured
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import escape, format_count
+from dkv.host.files import input_name, open_input
+from dkv.linearizability import KeyVerdict, Operation, Report, read_history
+from dkv.linearizability import check as check_history
+from dkv.linearizability.workload import Workload, WorkloadResult
+from dkv.monitoring.state_hashes import collect_hashes, compare_with_majority, require_agreement
+from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.output import print_note, print_result, print_rows, reserve_stdout_for
+from dkv_cli.parameter_types import FILE, Duration
+
+_HASH_COLUMNS = ("node", "address", "index", "state_hash", "verdict")
+_SUCCESS_EXPLANATION = (
+    "Proven: the answers are those of a single copy of the data that does one operation at a time,",
+    "each between its call and its answer. No read was stale. No acknowledged write was lost or",
+    "applied twice. Revisions agree with time across keys.",
+    "Not proven: anything about other keys, other times, or faults that did not happen during the",
+    "run. To learn more, run it while nodes are killed or cut off.",
+)
+
+
+@click.group(cls=CtlGroup)
+def check() -> None:
+    """Check a running cluster, or recorded histories, for correctness."""
+
+
+@check.command(cls=CtlCommand)
+@click.option(
+    "--seconds",
+    type=Duration(0.1, 3600),
+    default=10.0,
+    show_default=True,
+    help="How long to read and write.",
+)
+@click.option(
+    "--clients",
+    type=click.IntRange(1, 64),
+    default=6,
+    show_default=True,
+    help="How many clients work at the same time, spread over the nodes.",
+)
+@click.option(
+    "--keys",
+    type=click.IntRange(1, 1000),
+    default=5,
+    show_default=True,
+    help="How many keys the clients share. Fewer keys mean more conflicts.",
+)
+@click.option(
+    "--history",
+    type=FILE,
+    help="The file for the recorded history.  [default: dkvctl-check-ID.jsonl]",
+)
+@click.option("--force", is_flag=True, help="Replace the file of --history if it exists.")
+@click.pass_obj
+def linearizable(
+    global_options: GlobalOptions,
+    seconds: float,
+    clients: int,
+    keys: int,
+    history: Path | None,
+    force: bool,
+) -> None:
+    """Read and write test keys on all nodes, and check every answer.
+
+    The keys begin with dkvctl-check/ and are deleted at the end. The command says what was proven.
+    It exits with 8 if the answers contradict linearizability, or if this could not be decided.
+    """
+    run_id = token_hex(4)
+    path = history or Path(f"dkvctl-check-{run_id}.jsonl")
+    prefix = f"dkvctl-check/{run_id}/".encode()
+    workload = Workload(global_options.client_options(), prefix, clients, keys, print_note)
+    result = workload.record(path, seconds, replace=force)
+    report = check_history(result.history)
+    _print_workload_report(global_options, path, result, report)
+    if report.verdict is not KeyVerdict.LINEARIZABLE:
+        raise CommandError(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
+
+
+def _print_workload_report(
+    global_options: GlobalOptions, path: Path, result: WorkloadResult, report: Report
+) -> None:
+    counterexample = list(report.lines())
+    lines = [
+        f"{escape(str(path))}: {report.verdict.value}",
+        *counterexample,
+        _format_counts(result, report),
+    ]
+    if result.unresponsive_nodes:
+        lines.append(
+            f"Not checked, because they did not answer: {', '.join(result.unresponsive_nodes)}."
+        )
+    if report.verdict is KeyVerdict.LINEARIZABLE:
+        lines += _SUCCESS_EXPLANATION
+    record = {
+        "history": str(path),
+        "verdict": report.verdict.name.lower(),
+        "operations": report.operations,
+        "unknown": report.unknown,
+        "refused": result.rejected,
+        "nodes": dict(_count_by_node(result)),
+        "silent": result.unresponsive_nodes,
+        "window": counterexample,
+    }
+    with reserve_stdout_for(path):
+        print_result(global_options.output_format, record, "\n".join(lines))
+
+
+def _format_counts(result: WorkloadResult, report: Report) -> str:
+    reads = sum(operation.op == "get" for operation in result.history)
+    nodes = ", ".join(f"{name} {count:,}" for name, count in sorted(_count_by_node(result).items()))
+    return (
+        f"{report.operations:,} operations on {format_count(report.keys, 'key')}: {reads:,} reads, "
+        f"{report.operations - reads:,} writes; answered by {nodes}. {report.unknown} have an "
+        f"unknown outcome (they may have been applied), {result.rejected} were refused."
+    )
+
+
+def _count_by_node(result: WorkloadResult) -> Counter[str]:
+    return Counter(operation.node for operation in result.history if operation.node)
+
+
+@check.command(name="hash", cls=CtlCommand)
+@click.pass_obj
+def compare_hashes(global_options: GlobalOptions) -> None:
+    """Check that all nodes hold the same data, by comparing a hash.
+
+    The cluster can be used meanwhile. Exits with 8 if nodes differ, and with 5 if a node could not
+    be asked; the others are still compared.
+    """
+    nodes = asyncio.run(collect_hashes(global_options.client_options()))
+    rows = [
+        {
+            "node": node.name,
+            "address": node.address,
+            "index": node.log_index,
+            "state_hash": node.state_hash,
+            "error": node.error,
+            "verdict": compare_with_majority(node, nodes),
+        }
+        for node in nodes
+    ]
+    print_rows(global_options.output_format, rows, _HASH_COLUMNS)
+    for node in nodes:
+        if node.state_hash is None:
+            print_note(f"{node.label}: {node.error}")
+    require_agreement(nodes)
+
+
+@check.command(cls=CtlCommand)
+@click.argument("files", nargs=-1, required=True, metavar="FILE.jsonl...", type=FILE)
+@click.pass_obj
+def history(global_options: GlobalOptions, files: tuple[Path, ...]) -> None:
+    """Check whether recorded histories are linearizable. Needs no cluster.
+
+    Each line of a file is one operation, in the format of docs/correctness.md; - is standard input.
+    If a history is not linearizable, the shortest part that proves it is shown. Exits with 8 unless
+    all histories are linearizable.
+    """
+    failures = 0
+    for file in files:
+        report = check_history(_read_history_file(file))
+        _print_file_report(global_options, input_name(file), report)
+        if report.verdict is not KeyVerdict.LINEARIZABLE:
+            failures += 1
+    if failures:
+        histories = "histories" if len(files) > 1 else "history"
+        message = f"{failures} of {len(files)} {histories} could not be shown to be linearizable"
+        raise CommandError(message, Exit.UNHEALTHY)
+
+
+def _read_history_file(file: Path) -> list[Operation]:
+    name = input_name(file)
+    with open_input(file) as stream:
+        try:
+            operations = read_history(line.decode() for line in stream)
+        except UnicodeDecodeError:
+            raise Misconfigured(f"{name} is not UTF-8 text") from None
+        except Misconfigured as error:
+            raise Misconfigured(f"{name}: {error}") from None
+    if not operations:
+        raise Misconfigured(f"{name} has no operation to check")
+    return operations
+
+
+def _print_file_report(global_options: GlobalOptions, name: str, report: Report) -> None:
+    details = list(report.lines())
+    if report.verdict is KeyVerdict.GAVE_UP:
+        details.append(f"the search gave up after {report.states:,} configurations")
+    print_result(
+        global_options.output_format,
+        _report_to_json(name, report),
+        "\n".join((f"{escape(name)}: {report.verdict.value}", *details)),
+    )
+
+
+def _report_to_json(name: str, report: Report) -> JsonObject:
+    return {
+        "file": name,
+        "verdict": report.verdict.name.lower(),
+        "operations": report.operations,
+        "keys": report.keys,
+        "unknown": report.unknown,
+        "window": list(report.lines()),
+    }
