@@ -119,7 +119,7 @@ def _compare_revision(
 
 def _delete(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
     """Deleting an absent key changes nothing and gets no revision."""
-    if operation.narrowed is not None and operation.narrowed != (state.value is not None):
+    if operation.found is not None and operation.found != (state.value is not None):
         return None
     if state.value is None:
         return state
