@@ -37,7 +37,7 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.support.replica import OpenRead
+from tests.support.replica import SteppedRead
 
 _LIMITS = ClusterLimits()
 _VALUE = bytes(range(256))
@@ -133,13 +133,13 @@ def gets(state: State, keys: list[bytes]) -> None:
     asked = [(operation("get", key=key),) for key in keys]
     began = time.thread_time()
     for ops in asked:
-        assert OpenRead(state, ops).step() is not None
+        assert SteppedRead(state, ops).step() is not None
     spent = time.thread_time() - began
     print(f"a get: {spent / len(keys) * 1e6:.2f} us")
 
 
 def lists(state: State, fields: dict[str, Any]) -> None:
-    reading = OpenRead(state, (operation("list", limit=10_000, **fields),))
+    reading = SteppedRead(state, (operation("list", limit=10_000, **fields),))
     began = time.thread_time()
     turns = 0
     packed = None

@@ -22,20 +22,20 @@ _OPERATIONS: dict[str, tuple[Any, ...]] = {
 }
 
 
-class Sent:
+class SentOperation:
     """An operation as a node reads it, with its place in its message."""
 
     def __init__(self, endpoint: int, message: RequestMessage, place: int) -> None:
         self.endpoint = endpoint
         self.message = message
-        self.place = place
+        self.op_index = place
         self.op = message.ops[place]
         self.name = self.op[0]
 
     @property
-    def numbers(self) -> tuple[int, int, int]:
+    def sequence_numbers(self) -> tuple[int, int, int]:
         """Its session, its sequence, and the lowest one without an answer."""
-        return self.message.session, self.message.first + self.place, self.message.lowest
+        return self.message.session, self.message.first + self.op_index, self.message.lowest
 
 
 class ClientHarness:
@@ -50,15 +50,17 @@ class ClientHarness:
         pipeline: bool = True,
         silent: bool = False,
     ) -> None:
-        self.sent: list[Sent] = []
+        self.sent: list[SentOperation] = []
         self.messages: list[tuple[int, RequestMessage]] = []  # with the endpoint
-        self.full = self.held = False
+        self.full = self.defer_flush = False
         self.leader = ""
-        self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
+        self.renewed_certificate: bytes | None = (
+            None  # a newer certificate, as if found on the disk
+        )
         self.outcomes: list[tuple[CallResult | None, RequestError | None]] = []
         self._silent = silent
         self._checker = Validator(ClusterLimits(), CURRENT_RELEASE.level)
-        self._asked: list[Sent] = []  # questions for the members
+        self._asked: list[SentOperation] = []  # questions for the members
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
         self.retries = RetryEngine(
             addresses, self, Random(1), certificate=certificate, pipeline=pipeline
@@ -73,7 +75,7 @@ class ClientHarness:
         assert not isinstance(message, InvalidRequestError), message.message
         for op in message.ops:
             self._checker.check(op)
-        sent = [Sent(endpoint, message, place) for place in range(len(message.ops))]
+        sent = [SentOperation(endpoint, message, place) for place in range(len(message.ops))]
         if sent[0].name == "members" and not self._silent:
             self._asked += sent
         else:
@@ -82,22 +84,22 @@ class ClientHarness:
         return True
 
     def reload_credentials(self) -> bytes | None:
-        renewed = self.renewed
-        self.renewed = None
+        renewed = self.renewed_certificate
+        self.renewed_certificate = None
         return renewed
 
     def flush(self) -> None:
-        self.held = False
+        self.defer_flush = False
         self._end_turn()
 
     def _end_turn(self) -> None:
-        while not self.held and self.retries.ready:
+        while not self.defer_flush and self.retries.ready:
             self.retries.flush()
             asked = self._asked
             self._asked = []
             for sent in asked:
                 told = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
-                self.retries.received(sent.endpoint, packed(reply(sent, told)))
+                self.retries.received(sent.endpoint, pack_replies(build_reply(sent, told)))
 
     # -- the application -------------------------------------------------------------------------
     def start(
@@ -108,10 +110,10 @@ class ClientHarness:
         self._end_turn()
         return call
 
-    def start_together(self, *ops: str) -> list[Sent]:
+    def start_together(self, *ops: str) -> list[SentOperation]:
         """Start several calls in one turn, and return the operations that were sent."""
         before = len(self.sent)
-        self.held = True
+        self.defer_flush = True
         for op in ops:
             self.start(op)
         self.flush()
@@ -136,26 +138,30 @@ class ClientHarness:
         self.retries.disconnected(endpoint, why)
         self._end_turn()
 
-    def take(self, name: str = "") -> Sent:
+    def take(self, name: str = "") -> SentOperation:
         """Return the oldest operation that no test has taken yet."""
         sent = self.sent.pop(0)
         assert name in ("", sent.name), (name, sent.name)
         return sent
 
-    def answer(self, sent: Sent, *results: Any) -> None:
+    def respond(self, sent: SentOperation, *results: Any) -> None:
         """Response an operation and those after it in its message; by default one, with 1. A `Code`
         refuses its operation."""
-        self.frame(sent.endpoint, reply(sent, *(results or (1,))))
+        self.send_replies(sent.endpoint, build_reply(sent, *(results or (1,))))
 
-    def refuse(self, sent: Sent, code: Code, applied: Applied = "no", leader: str = "") -> None:
+    def reject(
+        self, sent: SentOperation, code: Code, applied: Applied = "no", leader: str = ""
+    ) -> None:
         """Refuse the whole message of an operation."""
-        self.frame(sent.endpoint, (sent.message.id, 0, (error_of(code, applied, leader),), 1, ()))
+        self.send_replies(
+            sent.endpoint, (sent.message.id, 0, (build_error(code, applied, leader),), 1, ())
+        )
 
-    def frame(self, endpoint: int, *replies: Any) -> None:
+    def send_replies(self, endpoint: int, *replies: Any) -> None:
         """Send replies in one message."""
-        self.bytes(endpoint, packed(*replies))
+        self.send_frame(endpoint, pack_replies(*replies))
 
-    def bytes(self, endpoint: int, frame: bytes) -> None:
+    def send_frame(self, endpoint: int, frame: bytes) -> None:
         self.retries.received(endpoint, frame)
         self._end_turn()
 
@@ -168,34 +174,34 @@ class ClientHarness:
             self._end_turn()
         self.retries.now_us = end
 
-    def open(self, session: int = 7) -> None:
+    def open_session(self, session: int = 7) -> None:
         """Response the request for a session."""
-        self.answer(self.take("open_session"), (session, 600_000))
+        self.respond(self.take("open_session"), (session, 600_000))
 
-    def put(self) -> Sent:
+    def put(self) -> SentOperation:
         """Start a write, and return the operation that was sent in its session."""
         self.start("put")
         if self.sent[0].name == "open_session":
-            self.open()
+            self.open_session()
         return self.take("put")
 
 
-def packed(*replies: Any) -> bytes:
+def pack_replies(*replies: Any) -> bytes:
     return pack((PROTOCOL_VERSION, *replies))
 
 
-def reply(sent: Sent, *results: Any) -> tuple[Any, ...]:
+def build_reply(sent: SentOperation, *results: Any) -> tuple[Any, ...]:
     """A node's reply to an operation and those after it in its message."""
     errors = [
-        {"place": place, **error_of(result)}
-        for place, result in enumerate(results, sent.place)
+        {"place": place, **build_error(result)}
+        for place, result in enumerate(results, sent.op_index)
         if type(result) is Code
     ]
     known = [None if type(result) is Code else result for result in results]
-    return sent.message.id, sent.place, errors or None, 9, known
+    return sent.message.id, sent.op_index, errors or None, 9, known
 
 
-def error_of(code: Code, applied: Applied = "no", leader: str = "") -> dict[str, Any]:
+def build_error(code: Code, applied: Applied = "no", leader: str = "") -> dict[str, Any]:
     return {
         "code": code.name.lower(),
         "applied": applied,

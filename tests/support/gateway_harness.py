@@ -26,11 +26,11 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.principal import ETCD_PORT, Principal
-from tests.support.outcome import Outcome, outcomes
+from tests.support.outcome import Outcome, parse_outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
 TTL_US = 5_000 * MS
-DONE = pack_response(5, (5,))  # the answer to one operation
+OK_RESPONSE = pack_response(5, (5,))  # the answer to one operation
 
 
 def verify(text: bytes, user: str, wall_s: int) -> Principal:
@@ -41,24 +41,24 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     return ETCD_PORT if name == ETCD_PORT.name else Principal(name, ROLES[role], 2**40)
 
 
-FOUNDING = ClusterSeed(b"authority", "token", ("n1", "n2", "n3"))
+CLUSTER_SEED = ClusterSeed(b"authority", "token", ("n1", "n2", "n3"))
 
 
-def no_key(_text: bytes, name: str, _wall_s: int) -> bytes:
+def fake_member_key(_text: bytes, name: str, _wall_s: int) -> bytes:
     """Return the key of a member's certificate, which here is its name."""
     return name.encode()
 
 
-class Told(NamedTuple):
+class ClientResponse(NamedTuple):
     """What a client was told of one operation. `place` is None if its whole message was refused."""
 
     client: bytes
     id: int
-    place: int | None
+    op_index: int | None
     outcome: Outcome
 
 
-def other_facts() -> dict[str, Any]:
+def fake_actor_status() -> dict[str, Any]:
     consensus = {"role": "leader", "leader": "n1", "term": 1, "last": 0, "saved": 0, "commit": 0}
     return {"node": {"name": "n1"}, "consensus": consensus, "log": {}, "machine": {"revision": 0}}
 
@@ -77,32 +77,34 @@ class GatewayHarness:
             "n1",
             self.limits,
             self.admission,
-            other_facts,
+            fake_actor_status,
             self.counters,
-            FOUNDING,
-            no_key,
+            CLUSTER_SEED,
+            fake_member_key,
         )
         self.now_us = 1_000_000
-        self.inside: list[Any] = []  # letters to the other actors
-        self.said: list[LogLine] = []
-        self.told: list[Told] = []
+        self.actor_messages: list[Any] = []  # letters to the other actors
+        self.log_lines: list[LogLine] = []
+        self.responses: list[ClientResponse] = []
         self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
         self._sent = 0
-        self.lead("n1")
+        self.set_leader("n1")
         self.handle(AccessChanged(UNRESTRICTED.pack()))
 
     def handle(self, *letters: Any) -> None:
         for to, msg in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
             if isinstance(to, ClientConnection):
                 self.frames.append((to.routing_id, msg))
-                self.told += [Told(to.routing_id, *told) for told in outcomes(msg)]
+                self.responses += [
+                    ClientResponse(to.routing_id, *told) for told in parse_outcomes(msg)
+                ]
             elif isinstance(msg, LogLine):
-                self.said.append(msg)
+                self.log_lines.append(msg)
             else:
                 assert isinstance(to, Local)
-                self.inside.append(msg)
+                self.actor_messages.append(msg)
 
-    def lead(self, leader: str, term: int = 1) -> None:
+    def set_leader(self, leader: str, term: int = 1) -> None:
         self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))
 
     def wait(self, us: int) -> None:
@@ -113,7 +115,7 @@ class GatewayHarness:
         self.now_us = end
 
     # -- clients ---------------------------------------------------------------------------------
-    def frame(self, frame: bytes, user: str = "insecure", client: bytes = b"c1") -> None:
+    def send_frame(self, frame: bytes, user: str = "insecure", client: bytes = b"c1") -> None:
         self.handle(FromClient(client, user, frame))
 
     def send(
@@ -122,45 +124,45 @@ class GatewayHarness:
         """Send operations in one message, and return its id. `header` has session, first, lowest
         and ttl_ms."""
         self._sent += 1
-        self.frame(pack_message(self._sent, ops, **header), user, client)
+        self.send_frame(pack_message(self._sent, ops, **header), user, client)
         return self._sent
 
     def present(self, name: str, role: str, user: str) -> None:
         self.send(("present", f"{name}:{role}:{user}".encode()), user=user)
-        assert self.told.pop().outcome.ok
+        assert self.responses.pop().outcome.ok
 
     # -- what came of it -------------------------------------------------------------------------
     def error(self) -> tuple[str, str]:
         """Return code and `applied` of the only outcome so far. No letter may have gone to an
         actor."""
-        assert self.inside == []
-        (told,) = self.told
-        self.told.clear()
+        assert self.actor_messages == []
+        (told,) = self.responses
+        self.responses.clear()
         assert not told.outcome.ok
         return told.outcome.code, told.outcome.applied
 
     def codes(self) -> list[str]:
         """Return the code of each outcome since the last call."""
-        codes = [told.outcome.code for told in self.told]
-        self.told.clear()
+        codes = [told.outcome.code for told in self.responses]
+        self.responses.clear()
         return codes
 
-    def silence(self) -> str:
+    def expect_dropped(self) -> str:
         """Check that a message was dropped: no reply, no letter. Returns the name of its
         counter."""
-        assert (self.told, self.inside) == ([], [])
+        assert (self.responses, self.actor_messages) == ([], [])
         ((name, count),) = self.counters.as_dict().items()
         assert count == 1
         return name
 
-    def posted(self) -> Any:
+    def take_actor_message(self) -> Any:
         """Return the only letter that went to another actor."""
-        (msg,) = self.inside
-        self.inside.clear()
+        (msg,) = self.actor_messages
+        self.actor_messages.clear()
         assert isinstance(msg, Propose | ReadIndex | Read)
         return msg
 
     def apply(self, batch: int, code: Code = Code.OK) -> None:
         """Have the state machine answer the only request of a batch, which has one operation."""
-        answer = DONE if code is Code.OK else pack_rejection(code, 5)
+        answer = OK_RESPONSE if code is Code.OK else pack_rejection(code, 5)
         self.handle(Applied(batch, (answer,)))

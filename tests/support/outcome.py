@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from dkv.protocol.frames import read_replies
 
 
-class Found(NamedTuple):
+class GetResult(NamedTuple):
     """What a get returns of a key, by the names in the table of operations."""
 
     value: bytes
@@ -39,13 +39,13 @@ class Outcome(NamedTuple):
         return "yes" if self.error is None else self.error["applied"]
 
     @property
-    def found(self) -> Any:
+    def item(self) -> Any:
         """What a get has found, or None if the key is absent. The get must have succeeded."""
         assert self.ok, self.error
-        return self.result and Found(*self.result)
+        return self.result and GetResult(*self.result)
 
 
-def outcomes(frame: bytes) -> Iterator[tuple[int, int | None, Outcome]]:
+def parse_outcomes(frame: bytes) -> Iterator[tuple[int, int | None, Outcome]]:
     """Yield (message id, place, outcome) of each operation in a node's frame. The place is None if
     the whole message was refused."""
     for reply in read_replies(frame):

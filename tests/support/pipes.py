@@ -5,7 +5,7 @@ from collections import deque
 from dkv_actors.unsent import UnsentResponses
 
 
-class Mark:
+class FakeTracker:
     """Stands for ZeroMQ's tracker of a message."""
 
     def __init__(self) -> None:
@@ -19,11 +19,11 @@ class Pipe:
         self._unsent = unsent
         self._client = client
         unsent.principals.setdefault(client, "")
-        self._messages: deque[tuple[int, Mark]] = deque()
+        self._messages: deque[tuple[int, FakeTracker]] = deque()
         self.size = 0
 
-    def post(self, size: int) -> None:
-        mark = Mark()
+    def send(self, size: int) -> None:
+        mark = FakeTracker()
         if self._unsent.add(self._client, size):
             self._unsent.track(self._client, mark)
         self._messages.append((size, mark))

@@ -27,11 +27,11 @@ N1 = Peer("n1", 11, 101)
 N2 = Peer("n2", 12, 102)
 N3 = Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
-FORMED = bytes(7) + b"f"
-CONFIGURED = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, FORMED, 1)
+BOOTSTRAP_CHECKSUM = bytes(7) + b"f"
+CONFIG = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, BOOTSTRAP_CHECKSUM, 1)
 
 
-def log_of(*terms: int) -> list[Entry]:
+def build_log(*terms: int) -> list[Entry]:
     """Return a log: the same first entry for all, then one entry of each term."""
     entries = [
         create_entry(
@@ -59,13 +59,15 @@ def log_of(*terms: int) -> list[Entry]:
     return entries
 
 
-def row_of(term: int, payload: bytes = b"") -> ReplicatedEntry:
+def build_entry(term: int, payload: bytes = b"") -> ReplicatedEntry:
     return ReplicatedEntry(term, EntryKind.COMMANDS, 0, 0, payload or b"of %d" % term)
 
 
-def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> RecoveredState:
+def build_recovered_state(
+    *terms: int, term: int = 0, commit: int = 1, bootstrapped: bool = True
+) -> RecoveredState:
     """Return the start of n1 from a disk whose log has these terms."""
-    entries = log_of(*terms)
+    entries = build_log(*terms)
     unformed = initial_configuration(name for name, _disk in MEMBERS)
     return RecoveredState(
         name="n1",
@@ -76,7 +78,7 @@ def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -
         base=LogPosition(0, 0, bytes(8)),
         term_runs=tuple((e.index, e.term) for e in entries),
         entries=tuple(entries),
-        config_history=(CONFIGURED if formed else unformed,),
+        config_history=(CONFIG if bootstrapped else unformed,),
         commit_index=commit,
         applied_index=1,
         cluster_time_ms=0,
@@ -91,23 +93,23 @@ class RaftHarness:
         *terms: int,
         term: int = 0,
         commit: int = 1,
-        formed: bool = True,
+        bootstrapped: bool = True,
         retention: LogRetention | None = RETENTION,
     ) -> None:
-        start = start_of(*terms, term=term, commit=commit, formed=formed)
+        start = build_recovered_state(*terms, term=term, commit=commit, bootstrapped=bootstrapped)
         self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
         self.counters = self.raft.counters
         self.raft.peers = {"n2": N2, "n3": N3}  # as the peer filter remembers them
         self.raft.start()
-        self.end()
+        self.finish_turn()
 
-    def take(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
+    def receive(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
         """Handle these letters in one turn, and return the outbox."""
         for msg in letters:
             handlers.receive(self.raft, peer, msg)
-        return self.end()
+        return self.finish_turn()
 
-    def end(self) -> list[tuple[Any, Any]]:
+    def finish_turn(self) -> list[tuple[Any, Any]]:
         if self.raft.needs_maintenance or self.raft.now.us >= self.raft.role.deadline:
             turn.run_maintenance(self.raft)
         turn.finish(self.raft)
@@ -115,11 +117,11 @@ class RaftHarness:
 
     def wait(self, us: int) -> list[tuple[Any, Any]]:
         self.raft.start_turn(Instant(self.raft.now.us + us, 0))
-        return self.end()
+        return self.finish_turn()
 
-    def save(self) -> list[tuple[Any, Any]]:
+    def persist(self) -> list[tuple[Any, Any]]:
         """Let the log acknowledge every `Write` so far."""
-        return self.take(N1, Persisted(self.raft.log_writer.sequence))
+        return self.receive(N1, Persisted(self.raft.log_writer.sequence))
 
     def append(
         self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0
@@ -130,30 +132,30 @@ class RaftHarness:
         prev_checksum = at.checksum if at else bytes(8)
         prev_term = at.term if at else term
         return AppendEntries(
-            term, prev, prev_term, prev_checksum, tuple(map(row_of, terms)), commit, match, 0
+            term, prev, prev_term, prev_checksum, tuple(map(build_entry, terms)), commit, match, 0
         )
 
     def heartbeat(self, acknowledged: tuple[DiskAck, ...] = ()) -> Heartbeat:
         """Return a heartbeat of this node's own term."""
         return Heartbeat(self.raft.term, 1, 1, 0, 0, acknowledged)
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Win an election with the vote of n2."""
         self.wait(2_000 * MS)
-        self.take(N2, PreVoteResponse(self.raft.term, self.raft.term + 1, True))
-        self.take(N1, VoteResponse(self.raft.term, True))
-        self.take(N2, VoteResponse(self.raft.term, True))
+        self.receive(N2, PreVoteResponse(self.raft.term, self.raft.term + 1, True))
+        self.receive(N1, VoteResponse(self.raft.term, True))
+        self.receive(N2, VoteResponse(self.raft.term, True))
         assert isinstance(self.raft.role, Leader)
 
 
-def to(peer: Any, out: list[tuple[Any, Any]]) -> list[Any]:
+def sent_to(peer: Any, out: list[tuple[Any, Any]]) -> list[Any]:
     return [msg for who, msg in out if who == peer]
 
 
-def writes(out: list[tuple[Any, Any]]) -> list[Persist]:
-    return [msg.persist for msg in to(Local.LOG, out) if isinstance(msg, WriteRequest)]
+def persist_requests(out: list[tuple[Any, Any]]) -> list[Persist]:
+    return [msg.persist for msg in sent_to(Local.LOG, out) if isinstance(msg, WriteRequest)]
 
 
-def sealed(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-    requests = [msg for msg in to(Local.LOG, out) if isinstance(msg, WriteRequest)]
+def sent_after_sync(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    requests = [msg for msg in sent_to(Local.LOG, out) if isinstance(msg, WriteRequest)]
     return [pair for write in requests for pair in write.send_after_sync]

@@ -21,22 +21,22 @@ class RandomOperations:
     """`revision` returns the store's. Add to `tokens`, by operation, those that it may get."""
 
     def __init__(self, dice: Random, revision: Callable[[], int]) -> None:
-        self.dice = dice
+        self.rng = dice
         self._revision = revision
         self.tokens: dict[str, list[bytes]] = defaultdict(lambda: [b""])
 
     def op(self, names: tuple[str, ...], depth: int = 0) -> RawOp:
-        name = self.dice.choice(names)
+        name = self.rng.choice(names)
         return name, *(self._argument(name, each, depth) for each in OPERATIONS[name].arguments)
 
     def _argument(self, name: str, argument: Argument, depth: int) -> Any:
-        dice = self.dice
+        dice = self.rng
         if not argument.required and dice.random() < (0.85 if depth or name == "put" else 0.5):
             return None
         if argument.name == "body":
-            return self.damaged(self._body(() if name == "read" else CHANGES, depth + 1), 0.1)
+            return self.maybe_corrupt(self._body(() if name == "read" else CHANGES, depth + 1), 0.1)
         if argument.name in ("token", "cursor"):
-            return self.damaged(dice.choice(self.tokens[name][-5:]), 0.4)
+            return self.maybe_corrupt(dice.choice(self.tokens[name][-5:]), 0.4)
         if argument.name == "revision" and dice.random() < 0.9:
             return max(self._revision() + dice.randint(-20, 1), 0)
         if argument.type is int:
@@ -46,13 +46,13 @@ class RandomOperations:
         return dice.choice(values[argument.type])
 
     def _body(self, changes: tuple[str, ...], depth: int) -> bytes:
-        count = self.dice.randrange
+        count = self.rng.randrange
         names = (*changes, "get", "list")
         branches = [[self.op(names, depth) for _ in range(count(4))] for _ in range(2)]
         return pack(([self._compare() for _ in range(count(3))], *branches))
 
     def _compare(self) -> RawOp:
-        dice = self.dice
+        dice = self.rng
         target = dice.choice([*TARGETS])
         keys = sorted(dice.sample(KEYS, dice.randint(1, 2)))
         return (
@@ -62,8 +62,8 @@ class RandomOperations:
             *keys,
         )
 
-    def damaged(self, sound: bytes, chance: float) -> bytes:
-        dice = self.dice
+    def maybe_corrupt(self, sound: bytes, chance: float) -> bytes:
+        dice = self.rng
         if dice.random() >= chance:
             return sound
         place = dice.randint(0, len(sound))

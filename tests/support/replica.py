@@ -26,7 +26,7 @@ from dkv_actors.state_machine.state_check import check_store
 from tests.support.stores import MemoryStateStore, SimDisk
 
 
-class Answer(NamedTuple):
+class OpResponse(NamedTuple):
     """What came of one operation. `revision` is the store's after the whole request."""
 
     code: Code
@@ -36,7 +36,7 @@ class Answer(NamedTuple):
     message: str = ""
 
 
-def answers_of(packed: bytes) -> list[Answer]:
+def unpack_op_responses(packed: bytes) -> list[OpResponse]:
     """Return the answer to each operation of a request."""
     errors, revision, results = unpack_response(packed)
     refused = {error.op_index: error for error in errors}
@@ -44,10 +44,10 @@ def answers_of(packed: bytes) -> list[Answer]:
     for place, result in enumerate(results):
         error = refused.get(place) or refused.get(None)
         if error is None:
-            answers.append(Answer(Code.OK, revision, result))
+            answers.append(OpResponse(Code.OK, revision, result))
         else:
             rest = error.key_revision, error.message
-            answers.append(Answer(Code(error.code), revision, None, *rest))
+            answers.append(OpResponse(Code(error.code), revision, None, *rest))
     return answers
 
 
@@ -57,7 +57,7 @@ def _answer(state: State, ops: tuple[RawOp, ...]) -> Steps[bytes]:
     return (yield from execute_read(state, decode_reads(pack(ops))[0], NO_CERTIFICATE))
 
 
-class OpenRead:
+class SteppedRead:
     """A read that a test advances step by step."""
 
     def __init__(self, state: State, ops: tuple[RawOp, ...]) -> None:
@@ -76,9 +76,9 @@ class Replica:
         self.disk = disk or SimDisk()
         self.limits = limits or ClusterLimits()
         self.state = State(MemoryStateStore(self.disk, 1), self.limits)
-        self.tick = 0
+        self.cluster_time_ms = 0
 
-    def enter(self, kind: int, payload: bytes = b"") -> EntryResults:
+    def apply_entry(self, kind: int, payload: bytes = b"") -> EntryResults:
         """Apply the next entry."""
         state = self.state
         return Applier(state).apply(
@@ -87,8 +87,8 @@ class Replica:
                 index=state.applied_index + 1,
                 term=1,
                 kind=kind,
-                cluster_time_ms=self.tick,
-                wall_ms=1_000 + self.tick,
+                cluster_time_ms=self.cluster_time_ms,
+                wall_ms=1_000 + self.cluster_time_ms,
                 payload=payload,
             )
         )
@@ -100,38 +100,38 @@ class Replica:
         session: int = 0,
         first: int = 0,
         lowest: int = 1,
-    ) -> list[Answer]:
+    ) -> list[OpResponse]:
         """Apply a request, packed as the gateway packs it."""
         packed = pack_request(author, session, first, lowest, ops)
-        outcome = self.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
+        outcome = self.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
         (answer,) = outcome.responses
-        return answers_of(answer)
+        return unpack_op_responses(answer)
 
-    def do(self, op: str, place: dict[str, Any] | None = None, **values: Any) -> Answer:
+    def execute(self, op: str, place: dict[str, Any] | None = None, **values: Any) -> OpResponse:
         """Apply one operation. `place` has author, session, first and lowest."""
         return self.request(operation(op, **values), **(place or {}))[0]
 
-    def put(self, key: bytes, value: bytes, expected: int | None = None) -> Answer:
-        return self.do("put", key=key, value=value, expected=expected)
+    def put(self, key: bytes, value: bytes, expected: int | None = None) -> OpResponse:
+        return self.execute("put", key=key, value=value, expected=expected)
 
     def session(self, author: str = "anna") -> int:
-        number, _ttl_ms = self.do("open_session", {"author": author}).result
+        number, _ttl_ms = self.execute("open_session", {"author": author}).result
         assert isinstance(number, int)
         return number
 
-    def read(self, op: str, **values: Any) -> Answer:
+    def read(self, op: str, **values: Any) -> OpResponse:
         """Execute a read, in as many steps as it needs."""
-        reading = OpenRead(self.state, (operation(op, **values),))
+        reading = SteppedRead(self.state, (operation(op, **values),))
         while True:
             packed = reading.step()
             if packed is not None:
-                return answers_of(packed)[0]
+                return unpack_op_responses(packed)[0]
 
     def value(self, key: bytes) -> Any:
         found = self.read("get", key=key).result
         return found and found[0]
 
-    def sweep(self) -> int:
+    def run_compaction(self) -> int:
         """Run compaction to its end, and return how many versions it deleted."""
         return sum(compact(self.state))
 
@@ -140,7 +140,7 @@ class Replica:
         self.disk.lose_unsynced()
         again = Replica(self.limits, self.disk)
         again.scan()
-        again.tick = self.tick
+        again.cluster_time_ms = self.cluster_time_ms
         return again
 
     def scan(self) -> None:

@@ -31,7 +31,7 @@ def build_replica() -> Replica:
     replica = Replica(LIMITS)
     for number in range(400):
         replica.put(b"%d" % (number % 150), bytes(number * 50))
-    replica.do("delete_range", start=b"7", end=b"8")
+    replica.execute("delete_range", start=b"7", end=b"8")
     return replica
 
 

@@ -190,7 +190,7 @@ CATALOGUE = (
                 state_machine.StateMachine,
                 "handle",
                 "        raise runner.state.store.to_fatal_error(error) from error\n",
-                "        state.store.shelf.forget()\n"
+                "        state.store.file.forget()\n"
                 "        entries.applying = None\n"
                 "        return []\n",
             ),

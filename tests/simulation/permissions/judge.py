@@ -21,8 +21,8 @@ from tests.simulation.permissions.named_world import NamedWorld
 from tests.simulation.permissions.reads import Moment, Reading
 from tests.simulation.random.checks.transactions import Asked
 from tests.simulation.random.checks.watches import check_poll
-from tests.support.model.interpreter import CONFLICT, Refused, agrees
-from tests.support.model.rights import Person, RuledStore
+from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
+from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.outcome import Outcome
 
 _UNAVAILABLE = ("busy", "forming", "no_leader", "not_leader", "not_ready", "timeout")
@@ -30,7 +30,7 @@ _UNHEARD = 4  # entries that a state machine has applied, and its gateway may no
 
 
 class Message(NamedTuple):
-    who: Person
+    who: Identity
     ops: tuple[RawOp, ...]
     session: int = 0
     first: int = 0
@@ -41,10 +41,10 @@ class Judge:
 
     def __init__(self, world: NamedWorld) -> None:
         self._world = world
-        self.model = RuledStore()
+        self.model = AccessControlledStore()
         self.counts: Counter[str] = Counter()
         self._moments = [Moment(0, 0, 0, {}, self.model.rules)]
-        self._persons: dict[tuple[Any, ...], Person] = {}  # by what the log says of them
+        self._persons: dict[tuple[Any, ...], Identity] = {}  # by what the log says of them
         self._logged: dict[Message, list[tuple[int, list[Any]]]] = defaultdict(list)  # by entry
         self._remembered: dict[tuple[int, int], list[Any]] = {}  # by session and first sequence
         self.session_owners: dict[int, str] = {}
@@ -57,16 +57,18 @@ class Judge:
         header = {"session": session, "first": first, "lowest": min(first, 1), "ttl_ms": 1_500}
         number = world.send_as(who, node, *ops, **header)
         known = self._moments[-1], world.nodes[node].state.applied_index
-        world.then(number, len(ops), partial(self._answered, message, *known, then))
+        world.on_outcomes(number, len(ops), partial(self._answered, message, *known, then))
 
     def finish(self) -> None:
         """Compare all versions, so also those of writes whose answer was lost."""
-        for row, version in self._world.ever.items():
+        for row, version in self._world.all_versions.items():
             changes = self.model.changes[row // MAX_SUB_REVISIONS]
             assert changes[row % MAX_SUB_REVISIONS] == version.to_item(), (
                 f"{version} is not in {changes}"
             )
-        assert len(self._world.ever) == sum(map(len, self.model.changes)), "a version is missing"
+        assert len(self._world.all_versions) == sum(map(len, self.model.changes)), (
+            "a version is missing"
+        )
 
     # -- the log ---------------------------------------------------------------------------------
     def _committed(self, entry: Entry) -> None:
@@ -79,18 +81,18 @@ class Judge:
         elif entry.kind == EntryKind.EXPIRE:
             self.counts["expiries"] += len(model.expire(entry))
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
-            model.rise(read_level(entry.payload))
+            model.set_level(read_level(entry.payload))
         now = model.revision, model.compacted, model.ttls, model.rules
         self._moments.append(Moment(entry.index, *now))
 
     def _execute(self, message: Message, entry: Entry) -> list[Any]:
         who, ops, session, first = message
         if self.model.rules.is_revoked(who):
-            return [Refused("denied")] * len(ops)
+            return [RejectedError("denied")] * len(ops)
         if ops == (("open_session",),):
             return [None]
         if session and self.session_owners[session] != who.name:
-            return [Refused("denied")] * len(ops)
+            return [RejectedError("denied")] * len(ops)
         if (session, first) in self._remembered:
             self.counts["retries"] += 1
             return self._remembered[session, first]
@@ -135,7 +137,7 @@ class Judge:
         return [moment for moment in self._moments if moment.entry >= entry]
 
     def _explains_read(
-        self, who: Person, op: RawOp, sent: Moment, applied: int, told: Outcome
+        self, who: Identity, op: RawOp, sent: Moment, applied: int, told: Outcome
     ) -> bool:
         fields = named_arguments(op)
         may_be_old = any(map(fields.get, ("serializable", "cursor"))) or (
@@ -144,7 +146,7 @@ class Judge:
         if op[0] == "watch" and told.ok:
             check_poll(self.model, Asked(op, 0, 0, sent.revision), told.result, Counter())
         moments = self._since(applied if may_be_old else sent.entry)
-        return any(Reading(self.model, moment, who).explains(op, told) for moment in moments)
+        return any(Reading(self.model, moment, who).matches(op, told) for moment in moments)
 
     def _explains_write(
         self, message: Message, place: int, sent: Moment, applied: int, told: Outcome
@@ -165,9 +167,9 @@ class Judge:
         )
 
     def _fits(
-        self, who: Person, op: RawOp, result: Any, later: list[Moment], told: Outcome
+        self, who: Identity, op: RawOp, result: Any, later: list[Moment], told: Outcome
     ) -> bool:
-        if isinstance(result, Refused):
+        if isinstance(result, RejectedError):
             if result.code == CONFLICT:  # a move with a foreign lease may be noticed first
                 return not told.ok and (told.code != "denied" or b"copy" in op[1])
             return result.code == told.code
@@ -177,7 +179,7 @@ class Judge:
             return told.ok
         reads = [*_reads_told(op, result)]
         may_read = any(all(x.rules.allows(who, read) for read in reads) for x in later)
-        return told.ok and agrees(result, told.result) and may_read
+        return told.ok and results_match(result, told.result) and may_read
 
 
 def _reads_told(op: RawOp, result: Any) -> Iterator[RawOp]:

@@ -7,33 +7,33 @@ from dkv.messages.messages import FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
 from tests.simulation.random.seed_world import SeedWorld
-from tests.support.model.rights import Person
+from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 
-ROOT = Person("root", "admin")
+ROOT = Identity("root", "admin")
 
 
 class NamedWorld(SeedWorld):
     def __init__(self, *values: Any, **options: Any) -> None:
         super().__init__(*values, traced=False, **options)
-        self._shown: set[tuple[Person, str, int]] = set()  # to which life of which node
+        self._shown: set[tuple[Identity, str, int]] = set()  # to which life of which node
 
-    def send_as(self, who: Person, node: str, *ops: RawOp, **header: int) -> int:
+    def send_as(self, who: Identity, node: str, *ops: RawOp, **header: int) -> int:
         """As `send`, on this person's connection."""
-        connection = who, node, self.nodes[node].life
+        connection = who, node, self.nodes[node].incarnation
         if connection not in self._shown:
             self._shown.add(connection)
             self.send_as(who, node, ("present", who.certificate))
-        self._asked += 1
-        frame = pack_message(self._asked, ops, **header)
+        self._last_request_id += 1
+        frame = pack_message(self._last_request_id, ops, **header)
         user = who.certificate
         self.deliver(node, Local.GATEWAY, FromClient(user, user.decode(), frame))
-        return self._asked
+        return self._last_request_id
 
-    def do(self, who: Person, op: RawOp, node: str = "n1", **header: int) -> Outcome:
-        return self.reply(self.send_as(who, node, op, **header))
+    def do(self, who: Identity, op: RawOp, node: str = "n1", **header: int) -> Outcome:
+        return self.wait_for_outcome(self.send_as(who, node, op, **header))
 
-    def arrange(self, *ops: RawOp, who: Person = ROOT) -> None:
+    def arrange(self, *ops: RawOp, who: Identity = ROOT) -> None:
         """Execute operations that must succeed."""
         for op in ops:
             told = self.do(who, op)

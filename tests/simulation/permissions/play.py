@@ -8,8 +8,8 @@ from dkv.limits import MS, SECOND, LogRetention
 from tests.simulation.permissions.judge import Judge, Message
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import Questions
-from tests.support.model.drawing import KEYS, PREFIXES
-from tests.support.model.rights import Person
+from tests.support.model.generator import KEYS, PREFIXES
+from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 
 _NAMES = ("web", "web", "web2", "jobs", "ops")  # one name has two clients, and begins another name
@@ -20,10 +20,10 @@ _PAUSE_US = 45 * MS  # between two messages, at most
 
 class Play:
     def __init__(self, seed: int) -> None:
-        self._dice = Random(f"rights {seed}")
+        self._rng = Random(f"rights {seed}")
         self._world = NamedWorld(seed, retention=LogRetention(2, 4, 1))
         self._judge = Judge(self._world)
-        self._questions = Questions(self._dice, self._judge.model)
+        self._questions = Questions(self._rng, self._judge.model)
         self._serial = 1_000
         self._persons = [self._certify(name) for name in _NAMES]
         self._sessions: dict[str, int] = {}  # by name
@@ -33,7 +33,7 @@ class Play:
     def run(self) -> Counter[str]:
         """Return what has happened how often. Raises `AssertionError` at the first difference."""
         world = self._world
-        dice = self._dice
+        dice = self._rng
         world.serve()
         puts = [("put", key, b"1", None, dice.choice((0, 0, 6))) for key in dice.sample(KEYS, 8)]
         grants = [
@@ -63,25 +63,25 @@ class Play:
             node.actors and node.state.applied_index == last for node in world.nodes.values()
         )
 
-    def _certify(self, name: str, key_name: str = "") -> Person:
+    def _certify(self, name: str, key_name: str = "") -> Identity:
         self._serial += 1
         key_name = key_name or f"key {self._serial}"
-        return Person(name, self._dice.choice(_ROLES), self._serial, key_name)
+        return Identity(name, self._rng.choice(_ROLES), self._serial, key_name)
 
     def _fail(self) -> None:
         """Kill a node or cut it off, mostly the leader."""
         world = self._world
-        dice = self._dice
+        dice = self._rng
         name = dice.choice([world.leader() or "n1", dice.choice(world.names)])
         if dice.random() < 0.6:
             world.crash(name)
             world.after(dice.randrange(SECOND), partial(world.restart, name))
         else:
-            world.cut(name)
+            world.partition(name)
             world.after(dice.randrange(2 * SECOND), world.heal)
 
     def _ask(self) -> None:
-        dice = self._dice
+        dice = self._rng
         questions = self._questions
         place = dice.randrange(len(self._persons))
         who = self._persons[place]
@@ -113,7 +113,7 @@ class Play:
 
     def _send(self, message: Message) -> None:
         if running := self._world.running():
-            self._judge.send(self._dice.choice(running), message, partial(self._heard, message))
+            self._judge.send(self._rng.choice(running), message, partial(self._heard, message))
 
     def _heard(self, message: Message, outcomes: list[Outcome]) -> None:
         op = message.ops[0]

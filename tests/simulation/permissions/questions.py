@@ -14,9 +14,9 @@ from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
-from tests.support.model.drawing import KEYS, PREFIXES, ROOT, Drawing
+from tests.support.model.generator import KEYS, PREFIXES, ROOT, TxnGenerator
 from tests.support.model.interpreter import Item
-from tests.support.model.rights import Person, RuledStore
+from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.outcome import Outcome
 
 T = TypeVar("T")
@@ -30,35 +30,35 @@ _ALONE = (*["put"] * 6, "copy", "copy", "copy", "renew")
 _RARE = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", False))
 
 
-class Questions(Drawing):
-    def __init__(self, dice: Random, model: RuledStore) -> None:
+class Questions(TxnGenerator):
+    def __init__(self, dice: Random, model: AccessControlledStore) -> None:
         super().__init__(dice, model)
         self._store = model
-        self._who = Person("")
+        self._who = Identity("")
         self._pages: dict[str, list[tuple[dict[str, Any], bytes]]] = {}  # by operation
 
-    def writes(self, who: Person, *, several: bool) -> tuple[RawOp, ...]:
+    def writes(self, who: Identity, *, several: bool) -> tuple[RawOp, ...]:
         """Return the writes of one message. `several`: the message has a session."""
         self._who = who
-        if self._dice.random() < 0.45:
-            return (("txn", self.body(depth=self._dice.choice((1, 2, 3)))),)
-        if several and self._dice.random() < 0.4:
-            return tuple(map(self._operation, self._dice.choices(_SIMPLE, k=3)))
-        return (self._operation(self._dice.choice((*_SIMPLE, *_ALONE))),)
+        if self._rng.random() < 0.45:
+            return (("txn", self.body(depth=self._rng.choice((1, 2, 3)))),)
+        if several and self._rng.random() < 0.4:
+            return tuple(map(self._operation, self._rng.choices(_SIMPLE, k=3)))
+        return (self._operation(self._rng.choice((*_SIMPLE, *_ALONE))),)
 
-    def reads(self, who: Person) -> tuple[RawOp, ...]:
+    def reads(self, who: Identity) -> tuple[RawOp, ...]:
         """Return the reads of one message, and rarely what only admins may do."""
-        self._who, dice = who, self._dice
+        self._who, dice = who, self._rng
         if dice.random() < 0.05 and who.role != "admin":
             return (dice.choice(_RARE),)
         name = dice.choice(_READS)
-        level = {} if name == "watch" else {"serializable": self._rarely(True, 0.3)}
+        level = {} if name == "watch" else {"serializable": self._maybe(True, 0.3)}
         count = dice.randint(1, 4) if name == "get" else 1
         return tuple(operation(name, **self._fields(name) | level) for _ in range(count))
 
-    def change(self, whom: Person) -> RawOp:
+    def change(self, whom: Identity) -> RawOp:
         """Return an admin's operation that changes somebody's rights, or what they apply to."""
-        dice = self._dice
+        dice = self._rng
         name = whom.name
         had = sorted(self._store.rules.grants.get(name, ()))
         fresh = dice.choice(_GRANTED), dice.random() < 0.7
@@ -82,7 +82,7 @@ class Questions(Drawing):
             self._pages.setdefault(op[0], []).append((named_arguments(op), told.result[place]))
 
     def _fields(self, name: str) -> dict[str, Any]:
-        dice, (start, end) = self._dice, self._range()
+        dice, (start, end) = self._rng, self._range()
         limit = dice.choice((1, 2, 100))
         revision = self._revision()
         fields: dict[str, Any]
@@ -92,7 +92,7 @@ class Questions(Drawing):
             case "read":
                 return {"body": self.body(writes=False, depth=dice.choice((1, 2, 3)))}
             case "leases":
-                return {"lease": self._rarely(self._lease(exists=True), 0.5)}
+                return {"lease": self._maybe(self._lease(exists=True), 0.5)}
             case "space":
                 return {"prefix": self._within(lambda: dice.choice(_GRANTED), "has_prefix")}
             case "access":
@@ -109,7 +109,7 @@ class Questions(Drawing):
 
     def _continued(self, name: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Often add a recent token, with the arguments that it belongs to or with others."""
-        dice = self._dice
+        dice = self._rng
         if dice.random() < 0.5:
             return fields
         earlier, token = dice.choice(self._pages[name][-4:])
@@ -119,7 +119,7 @@ class Questions(Drawing):
         return fields | ({"cursor": token, "revision": 0} if name == "watch" else {"token": token})
 
     def _forged(self, name: str, token: bytes) -> bytes:
-        dice = self._dice
+        dice = self._rng
         revision = max(self._store.revision - dice.randrange(6), 1)
         row = revision * MAX_SUB_REVISIONS + dice.randrange(2)
         if name == "watch":
@@ -128,37 +128,37 @@ class Questions(Drawing):
             return row.to_bytes(8) + token[8:]
         return bytes(msgpack.packb((revision, dice.choice(KEYS), *msgpack.unpackb(token)[2:])))
 
-    # -- the parts of `Drawing`, with a liking for what is allowed ---------------------------------
+    # -- the parts of `TxnGenerator`, with a liking for what is allowed ---------------------------------
     def _within(self, draw: Callable[[], T], rule: str) -> T:
         """Draw a key, prefix or range, mostly until the client may write it, or else read it."""
-        drawn = [draw() for _ in range(6 if self._dice.random() < 0.9 else 1)]
+        drawn = [draw() for _ in range(6 if self._rng.random() < 0.9 else 1)]
         has = getattr(self._store.rules, rule)
-        for write in (True, False)[self._dice.random() < 0.2 :]:
+        for write in (True, False)[self._rng.random() < 0.2 :]:
             for each in drawn:
                 if has(self._who, *(each if isinstance(each, tuple) else (each,)), write):
                     return each
         return drawn[0]
 
     def _item(self) -> Item:
-        key = self._within(lambda: self._dice.choice(KEYS), "has_key")
+        key = self._within(lambda: self._rng.choice(KEYS), "has_key")
         return self._store.keys.get(key, Item(key))
 
     def _lease(self, *, exists: bool) -> int:
         owners = self._store.rules.owners
         fitting = [x for x in range(1, 7) if owners.get(x) == (self._who.name if exists else None)]
-        return int(self._dice.choice(self._rarely([*owners], 0.25) or fitting or [1]))
+        return int(self._rng.choice(self._maybe([*owners], 0.25) or fitting or [1]))
 
-    def _copied(self) -> list[bytes]:
-        target = self._within(lambda: self._dice.choice(PREFIXES), "has_prefix")
+    def _copy_prefixes(self) -> list[bytes]:
+        target = self._within(lambda: self._rng.choice(PREFIXES), "has_prefix")
         others = [prefix for prefix in PREFIXES if prefix != target]
-        readable = [x for x in others if self._store.rules.has_prefix(self._who, x)]
-        return [self._dice.choice(self._rarely(others) or readable or others), target]
+        readable = [x for x in others if self._store.rules.can_access_prefix(self._who, x)]
+        return [self._rng.choice(self._maybe(others) or readable or others), target]
 
     def _range(self) -> tuple[bytes, ...]:
         return self._within(self._any_range, "has_range")
 
     def _any_range(self) -> tuple[bytes, ...]:
-        if self._dice.random() < 0.6:
+        if self._rng.random() < 0.6:
             return super()._range()
-        start, end = sorted(self._dice.sample(_BOUNDS, 2))
-        return start, b"" if self._dice.random() < 0.2 else end
+        start, end = sorted(self._rng.sample(_BOUNDS, 2))
+        return start, b"" if self._rng.random() < 0.2 else end

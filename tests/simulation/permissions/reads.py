@@ -8,8 +8,14 @@ import msgpack
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
-from tests.support.model.interpreter import Interpreter, Refused, agrees, is_within, refuse_if
-from tests.support.model.rights import Person, RuledStore, Rules
+from tests.support.model.interpreter import (
+    Interpreter,
+    RejectedError,
+    is_within,
+    reject_if,
+    results_match,
+)
+from tests.support.model.permissions import AccessControlledStore, Identity, Rules
 from tests.support.outcome import Outcome
 
 _SHOWN_KEYS = 4  # of each lease in the list of all
@@ -26,43 +32,43 @@ class Moment(NamedTuple):
 
 
 class Reading:
-    """Each method of an operation says whether dkv's result is the model's, or raises `Refused`."""
+    """Each method of an operation says whether dkv's result is the model's, or raises `RejectedError`."""
 
-    def __init__(self, model: RuledStore, moment: Moment, who: Person) -> None:
+    def __init__(self, model: AccessControlledStore, moment: Moment, who: Identity) -> None:
         self._model = model
         self._moment = moment
         self._who = who
         self._rules = moment.rules
-        self._keys = model.past[moment.revision]
+        self._keys = model.snapshots[moment.revision]
 
     def explains(self, op: RawOp, told: Outcome) -> bool:
         try:
-            refuse_if(not self._rules.allows(self._who, op), "denied")
+            reject_if(not self._rules.allows(self._who, op), "denied")
             if op[0] in ("hash", "snapshot"):
                 return told.ok
             if op[0] == "watch":  # the judge compares its events
                 return told.revision == self._moment.revision if told.ok else told.code != "denied"
             return bool(getattr(self, f"_{op[0]}")(told.result, **named_arguments(op))) and told.ok
-        except Refused as refused:
+        except RejectedError as refused:
             return refused.code == told.code
 
     def _execute(self, name: str, **fields: Any) -> Any:
-        past = self._model.past[: self._moment.revision + 1]
+        past = self._model.snapshots[: self._moment.revision + 1]
         return Interpreter(past, self._moment.compacted, {}).execute(operation(name, **fields))
 
     def _get(self, told: Any, **fields: Any) -> bool:
-        return agrees(self._execute("get", **fields), told)
+        return results_match(self._execute("get", **fields), told)
 
     def _read(self, told: Any, body: bytes, **_level: bool) -> bool:
-        return agrees((*self._execute("txn", body=body), self._moment.revision, 0), told)
+        return results_match((*self._execute("txn", body=body), self._moment.revision, 0), told)
 
     def _list(self, told: Any, token: bytes, **fields: Any) -> bool:
         if token:
             revision, key, *_rest = msgpack.unpackb(token)
-            refuse_if(not is_within(key, fields["start"], fields["end"]), "bad_request")
+            reject_if(not is_within(key, fields["start"], fields["end"]), "bad_request")
             fields |= {"revision": revision, "start": key}
         page = self._execute("list", **fields)
-        return bool(told) and agrees(page, told)
+        return bool(told) and results_match(page, told)
 
     def _history(self, told: Any, key: bytes, limit: int, token: bytes, **_level: bool) -> bool:
         moment = self._moment
@@ -73,11 +79,11 @@ class Reading:
             }
         last = int.from_bytes(token[:8]) or 2**63
         if token:
-            refuse_if(last // MAX_SUB_REVISIONS <= moment.compacted, "compacted")
-            refuse_if(last // MAX_SUB_REVISIONS > moment.revision, "future_revision")
-            refuse_if(last not in rows, "bad_request")
+            reject_if(last // MAX_SUB_REVISIONS <= moment.compacted, "compacted")
+            reject_if(last // MAX_SUB_REVISIONS > moment.revision, "future_revision")
+            reject_if(last not in rows, "bad_request")
         kept = [x for row, x in rows.items() if x.revision > moment.compacted and row < last]
-        base = self._model.past[moment.compacted].get(key)
+        base = self._model.snapshots[moment.compacted].get(key)
         versions = [*reversed(kept), *([base] if base else [])]
         return bool(told) and [*told[0]] == versions[:limit]
 
@@ -99,7 +105,7 @@ class Reading:
             is_own = rules.owns(who, each)
             if each == lease or (not lease and (is_own or not rules.is_restricted(who))):
                 keys = sorted(key for key, item in self._keys.items() if item.lease == each)
-                shown = tuple(key for key in keys if is_own and rules.has_key(who, key))
+                shown = tuple(key for key in keys if is_own and rules.can_access_key(who, key))
                 shown = shown if lease else shown[:_SHOWN_KEYS]
                 rows.append((each, self._moment.ttls[each], owner, len(keys), shown))
         return bool(told) and [(*row[:2], *row[3:]) for row in told[0]] == rows

@@ -14,13 +14,13 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import FAR_S
-from tests.support.model.rights import Person
+from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
-from tests.support.requests import keys_of, leased, txn
+from tests.support.requests import event_keys, leased_put, txn
 
-WEB = Person("web")
-BANK = Person("bank")
-ANYBODY = Person("anybody")
+WEB = Identity("web")
+BANK = Identity("bank")
+ANYBODY = Identity("anybody")
 SECRET = b"secret/password"
 VALUE = b"hunter2"
 # leases
@@ -47,16 +47,16 @@ def arranged(world: NamedWorld) -> NamedWorld:
     return world
 
 
-def refused(world: NamedWorld, op: RawOp, who: Person = WEB, code: str = "denied") -> Outcome:
+def refused(world: NamedWorld, op: RawOp, who: Identity = WEB, code: str = "denied") -> Outcome:
     """Check that an operation is refused, tells no secret value, and changes no key."""
-    before = len(world.ever)
+    before = len(world.all_versions)
     told = world.do(who, op)
-    assert (told.code, told.result, len(world.ever)) == (code, None, before)
+    assert (told.code, told.result, len(world.all_versions)) == (code, None, before)
     assert VALUE.decode() not in str(told)
     return told
 
 
-def leases(world: NamedWorld, who: Person, lease: int = 0) -> dict[int, Any]:
+def leases(world: NamedWorld, who: Identity, lease: int = 0) -> dict[int, Any]:
     return {row[0]: row[5] for row in world.do(who, ("leases", lease)).result[0]}
 
 
@@ -64,29 +64,29 @@ def waiting(world: NamedWorld, node: str = "n1") -> int:
     poll = operation("watch", **OWN, revision=100, wait_ms=60_000)
     number = world.send_as(WEB, node, poll, ttl_ms=61_000)
     world.run(100 * MS)
-    assert world.told_of(number) is None
+    assert world.get_outcome(number) is None
     return number
 
 
 # -- what others had -------------------------------------------------------------------------------
 @pytest.mark.parametrize("who", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
-def test_a_leases_time_left_tells_no_keys_to_others(world: NamedWorld, who: Person) -> None:
+def test_a_leases_time_left_tells_no_keys_to_others(world: NamedWorld, who: Identity) -> None:
     keys = SECRET, b"web/shared/k"
-    world.arrange(leased(keys[1], BANKS), who=BANK)
+    world.arrange(leased_put(keys[1], BANKS), who=BANK)
     assert leases(world, who, BANKS) == {BANKS: ()}
     assert leases(world, BANK, BANKS) == leases(world, ROOT, BANKS) == {BANKS: keys}
 
 
 @pytest.mark.parametrize("who", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
-def test_only_the_owner_ends_or_renews_a_lease(world: NamedWorld, who: Person) -> None:
+def test_only_the_owner_ends_or_renews_a_lease(world: NamedWorld, who: Identity) -> None:
     for op in (("revoke", BANKS), txn(("revoke", BANKS)), ("renew", BANKS)):
         refused(world, op, who)
     assert world.do(BANK, ("revoke", BANKS)).result == 1
 
 
 def test_a_key_that_is_attached_to_a_lease_does_not_block_its_owner(world: NamedWorld) -> None:
-    refused(world, leased(b"web/a", BANKS))
-    world.arrange(leased(b"web/a", BANKS))
+    refused(world, leased_put(b"web/a", BANKS))
+    world.arrange(leased_put(b"web/a", BANKS))
     assert world.do(BANK, ("renew", BANKS)).result == 600_000
     assert world.do(BANK, ("revoke", BANKS)).result == 2
 
@@ -107,8 +107,8 @@ def test_a_put_in_a_transaction_tells_no_previous_value(world: NamedWorld) -> No
 
 
 def test_a_put_in_a_transaction_attaches_no_foreign_lease(world: NamedWorld) -> None:
-    refused(world, txn(leased(b"web/a", BANKS)))
-    world.arrange(txn(leased(b"web/a", WEBS)), who=WEB)
+    refused(world, txn(leased_put(b"web/a", BANKS)))
+    world.arrange(txn(leased_put(b"web/a", WEBS)), who=WEB)
 
 
 @pytest.mark.parametrize("revision", [0, 1], ids=["from now", "from the past"])
@@ -124,7 +124,7 @@ def test_every_way_into_every_node_looks_at_the_revocations() -> None:
     world = arranged(NamedWorld(1))
     polls = [waiting(world, node) for node in world.names]
     world.arrange(REVOKE_WEB)
-    assert [world.reply(poll, SECOND).code for poll in polls] == ["denied"] * 3
+    assert [world.wait_for_outcome(poll, SECOND).code for poll in polls] == ["denied"] * 3
     ops: list[RawOp] = [("get", b"web/a"), ("get", b"web/a", True), ("put", b"web/a", b"v")]
     ops += [operation("list", **OWN), ("renew", WEBS), ("open_session",), ("leases",), ("access",)]
     for node in world.names:
@@ -135,13 +135,13 @@ def test_every_way_into_every_node_looks_at_the_revocations() -> None:
 def test_a_revoked_key_is_of_no_use_with_a_renewed_certificate(world: NamedWorld) -> None:
     world.arrange((*REVOKE_WEB, WEB.key))
     refused(world, ("get", b"web/a"), WEB._replace(serial=2))
-    refused(world, ("put", b"k", b"v"), Person("other", "admin", 2, key_name=WEB.name))
+    refused(world, ("put", b"k", b"v"), Identity("other", "admin", 2, key_name=WEB.name))
 
 
 def test_a_waiting_watch_ends_with_its_grant(world: NamedWorld) -> None:
     poll = waiting(world)
     world.arrange(("access_remove", "web", b"web/", True))
-    assert world.reply(poll, 100 * MS).code == "denied"
+    assert world.wait_for_outcome(poll, 100 * MS).code == "denied"
 
 
 def test_the_last_grant_leaves_nothing_behind(world: NamedWorld) -> None:
@@ -173,7 +173,9 @@ def test_a_hash_is_not_for_restricted_names(world: NamedWorld) -> None:
 
 
 def test_the_list_of_leases_has_only_own_leases_and_readable_keys(world: NamedWorld) -> None:
-    world.arrange(*[leased(b"secret/%d" % n, WEBS) for n in range(4)], leased(b"web/a", WEBS))
+    world.arrange(
+        *[leased_put(b"secret/%d" % n, WEBS) for n in range(4)], leased_put(b"web/a", WEBS)
+    )
     assert leases(world, WEB) == {WEBS: (b"web/a",)}
     assert leases(world, ANYBODY) == {WEBS: (), BANKS: ()}
 
@@ -181,7 +183,7 @@ def test_the_list_of_leases_has_only_own_leases_and_readable_keys(world: NamedWo
 def test_the_token_of_a_leases_keys_names_no_hidden_key(world: NamedWorld) -> None:
     keys = [b"config/%03d" % n + bytes(4 * KIB - 10) for n in range(257)]  # more than a page
     for first in range(0, len(keys), 100):
-        world.arrange(txn(*[leased(key, WEBS) for key in keys[first : first + 100]]))
+        world.arrange(txn(*[leased_put(key, WEBS) for key in keys[first : first + 100]]))
     assert world.do(WEB, ("leases", WEBS)).result[1].startswith(b"config/")
     world.arrange(("access_remove", "web", b"config/"))
     assert world.do(WEB, ("leases", WEBS)).result[1] == b""
@@ -206,7 +208,7 @@ def test_a_changed_cursor_tells_only_the_range_of_its_poll(world: NamedWorld) ->
     cursor = world.do(BANK, ("watch", b"secret/", b"secret0")).result[1]
     forged = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
     told = world.do(WEB, operation("watch", **OWN, cursor=forged, previous=True))
-    assert keys_of(told) == [b"web/a", b"web/a", b"web/b"]
+    assert event_keys(told) == [b"web/a", b"web/a", b"web/b"]
     refused(world, operation("watch", start=b"secret/", end=b"secret0", cursor=forged))
 
 
@@ -226,10 +228,10 @@ def test_a_move_must_be_allowed_to_write_its_source(world: NamedWorld) -> None:
 
 
 def test_a_move_takes_no_foreign_lease_along(world: NamedWorld) -> None:
-    world.arrange(leased(b"web/shared/k", BANKS), who=BANK)
+    world.arrange(leased_put(b"web/shared/k", BANKS), who=BANK)
     refused(world, ("copy", b"web/shared/", b"web/mine/", True))
     world.arrange(("copy", b"web/shared/", b"web/mine/"), who=WEB)
-    assert world.do(WEB, ("get", b"web/mine/k")).found.lease == 0
+    assert world.do(WEB, ("get", b"web/mine/k")).item.lease == 0
 
 
 def test_a_stamp_does_not_lengthen_a_key_into_or_out_of_a_grant(world: NamedWorld) -> None:
@@ -281,4 +283,7 @@ def test_a_remembered_answer_is_not_for_a_revoked_key(world: NamedWorld) -> None
     header = executed(world, op)
     revocation = world.send_as(ROOT, "n1", REVOKE_WEB)
     retry = world.send_as(WEB, "n1", op, **header)  # the gateway does not know of it yet
-    assert (world.reply(revocation).code, world.reply(retry).code) == ("ok", "denied")
+    assert (world.wait_for_outcome(revocation).code, world.wait_for_outcome(retry).code) == (
+        "ok",
+        "denied",
+    )

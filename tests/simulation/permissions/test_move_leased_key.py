@@ -11,7 +11,7 @@ def check_move_of_leased_key(seed: int) -> None:
     """Move a leased key as another principal and as the owner. The seed picks the lease id."""
     lease = seed + 1
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     replica.request(ops.Grant(lease, ttl_ms=60_000).to_wire(), author="owner")
     replica.request(ops.Put(b"old/key", b"value", lease=lease).to_wire(), author="owner")
     move = ops.Copy(prefix=b"old/", to=b"new/", move=True).to_wire()

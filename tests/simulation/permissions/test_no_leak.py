@@ -16,13 +16,13 @@ from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.judge import Judge, Message
 from tests.simulation.permissions.named_world import ROOT, NamedWorld
 from tests.simulation.permissions.questions import Questions
-from tests.support.model.drawing import KEYS, PREFIXES
-from tests.support.model.drawing import ROOT as TOP
-from tests.support.model.rights import Person
-from tests.support.outcome import Outcome, outcomes
+from tests.support.model.generator import KEYS, PREFIXES
+from tests.support.model.generator import ROOT as TOP
+from tests.support.model.permissions import Identity
+from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.sizes import seed_ranges
 
-SPY = Person("spy")
+SPY = Identity("spy")
 _GAPS = [
     [TOP + name for name in (b"0/1", b"a.1", b"a.2")],
     [TOP + name for name in (b"a01", b"a02", b"b.1")],
@@ -40,10 +40,10 @@ class History:
         self.world = NamedWorld(seed, ("n1",))
         self.judge = Judge(self.world)
         self.frames: list[bytes] = []  # all that the spy is sent
-        self._dice = Random(f"hidden {seed} {variant}")
+        self._rng = Random(f"hidden {seed} {variant}")
         pools = _GAPS if seed % 2 else [[key for gap in _GAPS for key in gap]]
         count = 6 // len(pools)
-        self._names = [key for pool in pools for key in self._dice.sample(pool, count)]
+        self._names = [key for pool in pools for key in self._rng.sample(pool, count)]
         self.world.serve()
         self.world.connections[SPY.certificate] = self._heard
 
@@ -51,11 +51,11 @@ class History:
         self.frames.append(frame)
         self.world._reply(frame)
 
-    def ask(self, who: Person, *ops: RawOp) -> list[Outcome]:
+    def ask(self, who: Identity, *ops: RawOp) -> list[Outcome]:
         """A number in place of a key stands for a hidden key."""
         if ops[0][0] in ("put", "delete") and isinstance(ops[0][1], int):
             name, number, *rest = ops[0]
-            value = (self._dice.choice(_VALUES),) if name == "put" else ()
+            value = (self._rng.choice(_VALUES),) if name == "put" else ()
             ops = ((name, self._names[number], *value, *rest),)
         told: list[Outcome] = []
         self.judge.send("n1", Message(who, ops), told.extend)
@@ -69,10 +69,10 @@ def nothing_leaks(seed: int) -> None:
     other = History(seed, 2)
     questions = Questions(dice, one.judge.model)
 
-    def ask(who: Person, *ops: RawOp) -> None:
+    def ask(who: Identity, *ops: RawOp) -> None:
         questions.heard(ops[0], one.ask(who, *ops)[0])
         other.ask(who, *ops)
-        told = [[*outcomes(x.frames[-1])] for x in (one, other) if x.frames]
+        told = [[*parse_outcomes(x.frames[-1])] for x in (one, other) if x.frames]
         assert one.frames == other.frames, f"seed {seed}: {ops} tells {told}"
 
     ask(ROOT, ("access_grant", SPY.name, PREFIXES[0], True))
@@ -97,7 +97,7 @@ def nothing_leaks(seed: int) -> None:
             ask(SPY, *questions.writes(SPY, several=False))
         else:
             ask(SPY, *questions.reads(SPY))
-    assert one.judge.model.past != other.judge.model.past, "the histories do not differ"
+    assert one.judge.model.snapshots != other.judge.model.snapshots, "the histories do not differ"
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(2, 10, 200))

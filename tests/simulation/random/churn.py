@@ -16,7 +16,7 @@ from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.messages import AdminResponse
 from dkv.raft.configuration import Configuration, initial_configuration
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 _LOOK_US = 50 * MS
 _LOOKS = 40  # how often it looks for an answer before it asks again
@@ -59,7 +59,11 @@ class Churn:
         """Return the members whose node has the disk that the configuration names."""
         found = []
         for seat in self.config().records:
-            hard = self.world.nodes[seat.name].disk.hard if seat.name in self.world.nodes else None
+            hard = (
+                self.world.nodes[seat.name].disk.hard_state
+                if seat.name in self.world.nodes
+                else None
+            )
             if hard is not None and hard.disk_id == seat.disk_id:
                 found.append(seat.name)
         return found
@@ -68,9 +72,9 @@ class Churn:
         """Return whether a member has missed changes, and knows only one of the present members.
         Without that one it could never return (docs/operations/members.md)."""
         disks = [self.world.nodes[name].disk for name in self.present() if name not in self.lost]
-        present = {disk.hard.disk_id for disk in disks if disk.hard}
+        present = {disk.hard_state.disk_id for disk in disks if disk.hard_state}
         for disk in disks:
-            index = max((index for index in self._seen if index <= disk.last), default=0)
+            index = max((index for index in self._seen if index <= disk.last_index), default=0)
             if 0 < index < self._last.index:
                 known = {seat.disk_id for seat in self._seen[index].records}
                 if len(known & present) <= 2:  # with its own
@@ -106,7 +110,7 @@ class Churn:
 
         def invited() -> None:
             if name not in self.world.nodes:
-                self.world.newcomer(name)
+                self.world.create_joining_node(name)
             if self.world.nodes[name].actors is None:
                 self.world.start(name)
             self._ask("join", self._where(name), lambda: self._end(what))
@@ -114,7 +118,7 @@ class Churn:
         self._ask("member_add", {"name": name, "learner": learner}, invited)
 
     def _where(self, name: str) -> dict[str, Any]:
-        hard = self.world.nodes[name].disk.hard
+        hard = self.world.nodes[name].disk.hard_state
         disk = hard.disk_id if hard else 0
         return {
             "name": name,
@@ -156,12 +160,12 @@ class Churn:
             world = self.world
             world.crash(name)
             world.wipe(name)
-            world.newcomer(name)
+            world.create_joining_node(name)
 
         def trust() -> None:
             """Only after the old disk has left: until then its last acknowledgements count."""
             self.lost.discard(name)
-            self.world.invariants.distrusted.discard(name)
+            self.world.invariants.tampered_nodes.discard(name)
 
         def removed() -> None:
             begin_anew()
@@ -207,13 +211,13 @@ class Churn:
         if self.over or not tries or not present:
             self._end()
             return
-        number = self.world.ask_leader(self.dice.choice(present), op, **fields)
+        number = self.world.submit_admin(self.dice.choice(present), op, **fields)
 
         def again() -> None:
             self._ask(op, fields, then, tries - 1)
 
         def look(looks: int) -> None:
-            told = self.world.told.get(number)
+            told = self.world.admin_responses.get(number)
             if told is None and looks:
                 self.world.after(_LOOK_US, lambda: look(looks - 1))
             elif told is None or not self._settles(op, told, then):

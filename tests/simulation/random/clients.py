@@ -15,7 +15,7 @@ from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.support.outcome import Outcome
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 TRY_MS = 700
 PREFIX = b"k/"
@@ -188,7 +188,7 @@ class Worker:
         if not lost:
             number = self.world.send(node, *call.ops, **call.header())
             if not answer_lost:
-                self.world.then(number, len(call.ops), ended)
+                self.world.on_outcomes(number, len(call.ops), ended)
         self.world.after((TRY_MS + 200) * MS, lambda: ended([]))
 
     def _answered(self, call: Call, outcomes: list[Outcome]) -> None:
@@ -342,7 +342,7 @@ class Worker:
 
         def turn() -> None:
             op = operation("list", **{**fields, "token": token})
-            self.world.then(self.world.send(self.dice.choice(client.nodes), op), 1, turned)
+            self.world.on_outcomes(self.world.send(self.dice.choice(client.nodes), op), 1, turned)
 
         if client.historian:  # wait, so that a compaction can come in between
             self.world.after(client.historian.randint(1, 900) * MS, turn)

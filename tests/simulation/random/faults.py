@@ -11,13 +11,13 @@ from random import Random
 
 from dkv.limits import MS
 from tests.simulation.random.churn import Churn
-from tests.support.intruder import INTRUDERS, intrude
-from tests.support.network import Link
-from tests.support.put_back import is_remembered
+from tests.support.simulator.forgery import send_forged_messages
+from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_requests
+from tests.support.simulator.network import Link
+from tests.support.simulator.rollback import is_rollback_detectable
+from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
-from tests.support.stores.rot import DAMAGES
-from tests.support.thief import lie_to_everybody
-from tests.support.world import World
+from tests.support.stores.corruption import CORRUPTIONS
 
 LEADER = -1
 CALM = {"loss": 0.0, "duplication": 0.0, "delay_us": (30, 300)}
@@ -74,18 +74,18 @@ class Faults:
     def crash_inside(self, who: int, steps: int, after: bool, down_ms: int) -> bool:
         """Cut the power in the middle of a turn, `steps` disk steps from now."""
         name = self._name(who)
-        fuse = self.world.nodes[name].disk.fuse
-        fuse.blow_at = len(fuse.steps) + steps
-        fuse.after = after
+        fuse = self.world.nodes[name].disk.injector
+        fuse.crash_at = len(fuse.steps) + steps
+        fuse.crash_after = after
         self._later(down_ms, lambda: self.start(name))
         return True
 
     def pause(self, who: int, ms: int) -> bool:
         name = self._name(who)
         node = self.world.nodes[name]
-        life = node.life
+        life = node.incarnation
         self.world.pause(name)
-        self._later(ms, lambda: node.life == life and self.world.resume(name))
+        self._later(ms, lambda: node.incarnation == life and self.world.resume(name))
         return node.paused
 
     def clock_rate(self, who: int, rate: float, ms: int) -> bool:
@@ -131,7 +131,7 @@ class Faults:
     def comeback(self, ms: int) -> bool:
         """Cut the leader off, so that it loses its last entries, and then let it lead again."""
         name = self._name(LEADER)
-        self._later(ms + 300, lambda: self.world.ask_leader(name, "leader_transfer", name=name))
+        self._later(ms + 300, lambda: self.world.submit_admin(name, "leader_transfer", name=name))
         return self.partition((LEADER,), 0, ms)
 
     def swizzle(self, whos: tuple[int, ...], spread_ms: int) -> bool:
@@ -199,8 +199,8 @@ class Faults:
         """Report that disk space is low. The nodes refuse whatever needs more of it."""
         for name in sorted({self._name(who) for who in whos}):
             disk = self.world.nodes[name].disk
-            disk.space_level = level
-            self._later(ms, lambda disk=disk: setattr(disk, "space_level", 0))  # type: ignore[misc]
+            disk.pressure = level
+            self._later(ms, lambda disk=disk: setattr(disk, "pressure", 0))  # type: ignore[misc]
         return True
 
     def older_files(self, who: int, part: str, ago_ms: int) -> bool:
@@ -219,7 +219,11 @@ class Faults:
     def _put_back(self, name: str, disk: SimDisk, image: SimDisk, part: str) -> None:
         if name in self.lost or self.world.nodes[name].disk is not disk:
             return
-        if not (image.hard and disk.hard and image.hard.disk_id == disk.hard.disk_id):
+        if not (
+            image.hard_state
+            and disk.hard_state
+            and image.hard_state.disk_id == disk.hard_state.disk_id
+        ):
             return  # the member was replaced meanwhile
         self.world.crash(name)
         if part == "log":
@@ -230,7 +234,9 @@ class Faults:
                 )  # the watermark is written lazily and would not tell: ExitCode.whole
                 return
             self.lose(name)
-        elif part == "state" and _applied(image) < (disk.hard.base.index if disk.hard else 0):
+        elif part == "state" and _applied(image) < (
+            disk.hard_state.base.index if disk.hard_state else 0
+        ):
             if not self.may_lose:
                 self.start(name)
                 return
@@ -251,7 +257,7 @@ class Faults:
             lost = name in self.lost or not self.may_lose
             if lost or world.nodes[name].disk is not disk:
                 return
-            if is_remembered(world, name, image):
+            if is_rollback_detectable(world, name, image):
                 world.crash(name)
                 self.lose(name)
                 self.rolled_back[name] = disk
@@ -267,13 +273,15 @@ class Faults:
         """Send lies with the keys of all removed members, and of a node that was never a member.
         Try to write at the client port, too."""
         for certificate in INTRUDERS:
-            intrude(self.world, self.dice.choice(self.world.names), certificate, self.dice, 20)
-        return lie_to_everybody(self.world, self.dice)
+            send_unauthorized_requests(
+                self.world, self.dice.choice(self.world.names), certificate, self.dice, 20
+            )
+        return send_forged_messages(self.world, self.dice)
 
     # -- faults that a disk does not survive -----------------------------------------------------
     def lose(self, name: str) -> None:
         self.lost.add(name)
-        self.world.invariants.distrusted.add(name)
+        self.world.invariants.tampered_nodes.add(name)
 
     def rot(self, who: int, what: str, down: bool) -> bool:
         """Flip bits, while the node runs or is down."""
@@ -282,7 +290,7 @@ class Faults:
             return False
         if down:
             self.world.crash(name)
-        if not self.world.nodes[name].disk.rot(what, self.dice):
+        if not self.world.nodes[name].disk.corrupt(what, self.dice):
             self.start(name)
             return False
         self.lose(name)
@@ -314,10 +322,10 @@ class Faults:
         for name, node in self.world.nodes.items():
             node.sync_us = CALM_SYNC_US
             node.stall_us = 0
-            node.disk.space_level = 0
+            node.disk.pressure = 0
             node.disk.full = False
-            node.disk.fuse.blow_at = None
-            node.disk.fuse.fail_next = ""
+            node.disk.injector.crash_at = None
+            node.disk.injector.fail_next = ""
             self.world.set_clock_rate(name, 1.0)
 
 
@@ -325,4 +333,4 @@ def _applied(disk: SimDisk) -> int:
     return disk.meta.applied_index if disk.meta else 0
 
 
-ROTS = tuple(DAMAGES)
+ROTS = tuple(CORRUPTIONS)

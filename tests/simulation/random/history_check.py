@@ -58,14 +58,14 @@ class ClientHistory:
     def _compare(self, disk: SimDisk) -> None:
         kept: dict[bytes, list[tuple[int, bytes | None]]] = {}
         values: set[bytes] = set()
-        for _row, version in sorted(disk.ever.items()):
+        for _row, version in sorted(disk.all_versions.items()):
             kept.setdefault(version.key, []).append((version.revision, version.value))
             if version.value and not version.key.startswith(b"app/"):  # applications copy values
                 self._hold(version.value not in values, version.value, "was written twice")
                 values.add(version.value)
-        newest = {version.key: row for row, version in sorted(disk.ever.items())}
+        newest = {version.key: row for row, version in sorted(disk.all_versions.items())}
         for key, row in newest.items():
-            is_there = disk.ever[row].value is None or row in disk.versions
+            is_there = disk.all_versions[row].value is None or row in disk.versions
             self._hold(is_there, key, "is no longer there")
         self._hold(not values & self.refused, "refused, and done:", values & self.refused)
         for message in self.together:

@@ -42,7 +42,7 @@ class Report(NamedTuple):
     compactions: int  # acknowledged
     lists_ended: int  # lists that a compaction has ended
     faults: dict[str, int]
-    endings: dict[str, int]
+    exits: dict[str, int]
     trace: str
     changes: dict[str, int] = {}  # completed membership changes
     checked: dict[str, int] = {}  # by the models
@@ -54,7 +54,7 @@ class Totals:
         self.sums: Counter[str] = Counter()
         self.seen_in: Counter[str] = Counter()
         self.faults: Counter[str] = Counter()
-        self.endings: Counter[str] = Counter()
+        self.exits: Counter[str] = Counter()
         self.changes: Counter[str] = Counter()
         self.sizes: Counter[int] = Counter()
 
@@ -67,7 +67,7 @@ class Totals:
         self.sums.update(report.checked)
         self.seen_in.update(name for name, count in report.checked.items() if count)
         self.faults.update(report.faults)
-        self.endings.update(report.endings)
+        self.exits.update(report.exits)
         self.changes.update(report.changes)
 
     def missing(self) -> list[str]:
@@ -85,4 +85,4 @@ class Totals:
             yield f"{name:20s} {self.sums[name]:,} in {share:.0%} of the seeds"
         yield "faults      " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.faults.items()))
         yield "changes     " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.changes.items()))
-        yield "endings     " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.endings.items()))
+        yield "endings     " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.exits.items()))

@@ -25,7 +25,7 @@ from tests.simulation.random.history_check import ClientHistory
 from tests.simulation.random.plan import Plan, Step
 from tests.simulation.random.report import Report
 from tests.simulation.random.seed_world import SeedWorld
-from tests.support.operator import ADMIN_BATCHES
+from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 
 LIVE_WITHIN_US = 10 * SECOND
 OPERATIONS_PER_S_MIN = 10
@@ -50,7 +50,7 @@ class SeedRun:
             sizes=StepSizes(chunk_bytes=plan.chunk_bytes),
             traced=traced,
         )
-        self.world.queues = plan.queues
+        self.world.queues_frames = plan.queues
         self.dice = Random(f"game {plan.seed}")
         self.history = ClientHistory(plan.seed)
         self.faults = Faults(self.world, self.dice)
@@ -107,7 +107,7 @@ class SeedRun:
         """Let an operation of level 4 slip past the gateways, then upgrade the only old node."""
         world = self.world
         request = pack_request("early", 0, 0, 0, (("access_unrevoke", "web", 1, "admin"),))
-        world.deliver("n1", Local.CONSENSUS, Propose(ADMIN_BATCHES, 1_000, 0, True, (request,)))
+        world.deliver("n1", Local.CONSENSUS, Propose(FIRST_ADMIN_BATCH, 1_000, 0, True, (request,)))
         world.run(SECOND)
         world.reinstall("n1", CURRENT_RELEASE)
         world.run_until(lambda: self.referee.model.level == CURRENT_RELEASE.level)
@@ -149,7 +149,7 @@ class SeedRun:
         least = len(voters) // 2 + 1
         core = sorted(self.dice.sample(sound, self.dice.randint(least, len(sound))))
         others = [name for name in world.names if name not in core]
-        world.cut(*others)
+        world.partition(*others)
         for name in others:
             if self.dice.random() < 0.5:
                 world.crash(name)
@@ -190,7 +190,7 @@ class SeedRun:
                 self.world.start(name)
             elif node.paused:
                 self.world.resume(name)
-            self._hold(node.actors is not None, name, "does not start:", node.ended)
+            self._hold(node.actors is not None, name, "does not start:", node.exit_error)
 
     def _live(self, names: list[str]) -> None:
         """Wait until these nodes have committed something new and agree, within the limit."""
@@ -208,8 +208,8 @@ class SeedRun:
 
     def _commits(self, name: str, left_us: int) -> bool:
         """Put a key once. Without a session the put may be lost with a leader."""
-        asked = self.world.ask(name, "put", {"ttl_ms": 1_500}, key=b"alive", value=b"")
-        return self.world.reply(asked, left_us).ok
+        asked = self.world.submit(name, "put", {"ttl_ms": 1_500}, key=b"alive", value=b"")
+        return self.world.wait_for_outcome(asked, left_us).ok
 
     def _applied(self, names: list[str]) -> int:
         nodes = [self.world.nodes[name] for name in names]
@@ -221,7 +221,7 @@ class SeedRun:
         self._bring_up(self.sound)
         self._live(self.sound)
         for name in self.world.names:
-            if name in self.faults.lost and world.nodes[name].ended is None:
+            if name in self.faults.lost and world.nodes[name].exit_error is None:
                 world.restart(name)  # it must notice its loss, or be told
         self._serve_at(self.sound)
         self.referee.leases.calm()
@@ -249,8 +249,8 @@ class SeedRun:
             node = world.nodes[name]
             is_member = name in self.faults.churn.config().names  # else nobody sends it entries
             if is_member and name in self.faults.lost and node.disk is disk:  # and not replaced
-                self._hold(node.ended is not None, name, "was rolled back and runs")
-        for name, ending in world.endings:
+                self._hold(node.exit_error is not None, name, "was rolled back and runs")
+        for name, ending in world.exits:
             excused = ending == ExitCode.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
             excused |= ending in STAYS_OUT and name in self.faults.lost
             excused |= self._was_replaced(name, ending)
@@ -312,7 +312,7 @@ class SeedRun:
         seconds = (world.now_us - self.began_us) / SECOND
         faults = dict(self.faults.counted)
         endings: dict[str, int] = {}
-        for _name, ending in world.endings:
+        for _name, ending in world.exits:
             endings[ending] = endings.get(ending, 0) + 1
         self._hold(self._done >= self._operations_min, "only", self._done, "operations")
         self._hold(sum(faults.values()) >= self._faults_min, "only these faults:", faults)
@@ -325,9 +325,9 @@ class SeedRun:
             self.history.unknown,
             len(world.invariants.leaders) - 1,
             counters["truncations"],
-            world.invariants.retried,
+            world.invariants.retry_count,
             counters["snapshots_installed"],
-            len(world.endings),
+            len(world.exits),
             self.history.compactions,
             self.history.lists_ended,
             faults,

@@ -2,8 +2,8 @@
 
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv_actors.assembly import Plan
-from tests.support.intruder import verify
-from tests.support.world import World
+from tests.support.simulator.intruder import verify
+from tests.support.simulator.world import World
 
 
 class SeedWorld(World):

@@ -16,8 +16,8 @@ from tests.simulation.random import draw, run_seed
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.simulation.random.pool import Failure, run_one
 from tests.simulation.random.report import MUST_BE_CHECKED, MUST_OCCUR, Report, Totals
+from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
-from tests.support.world import World
 
 REPORT = run_seed(3, traced=True)
 
@@ -133,8 +133,8 @@ def test_a_wrong_answer_is_found(lie: str) -> None:
         case "lost":
             history.record(Operation("put", b"k", 1, 2, value=b"x", revision=first + 9, store=9))
         case "twice":
-            row, version = max(disk.ever.items())
-            disk.ever[row] = replace(version, value=b"1")
+            row, version = max(disk.all_versions.items())
+            disk.all_versions[row] = replace(version, value=b"1")
         case "gone":  # although no later write has replaced it
             del disk.versions[max(disk.versions)]
         case "refused":

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from dkv.limits import SECOND
 from dkv.protocol.ops import operation
 from tests.simulation.scenarios.test_restored import SALT, restore, save
-from tests.support.requests import do, poll, txn
-from tests.support.world import World
+from tests.support.requests import execute_op, poll, txn
+from tests.support.simulator.world import World
 
 
 class Backup(NamedTuple):
@@ -24,7 +24,7 @@ def restore_cluster(world: World, data: bytes, salt: bytes = SALT) -> int:
     """Replace the cluster by a restored one, and return the revision at which that begins."""
     for name in world.names:
         restore(world, name, data, salt)
-    world.new_era()
+    world.reset_history()
     world.serve()
     revisions = {world.get(name, b"k").revision for name in world.names}
     assert len(revisions) == 1, f"the members begin at different revisions: {revisions}"
@@ -42,7 +42,7 @@ def check_refused(world: World, node: str, seen: int) -> None:
         "watch": world.call(node, "watch", revision=seen + 1),
         "get": world.call(node, "get", key=b"k", revision=seen),
         "list": world.call(node, "list", revision=seen),
-        "txn": do(world, node, txn(("put", b"x", b""), operation("list", revision=seen))),
+        "txn": execute_op(world, node, txn(("put", b"x", b""), operation("list", revision=seen))),
     }
     for name, outcome in outcomes.items():
         assert outcome.code == "compacted", f"{name} at lost revision {seen}: {outcome.code}"
@@ -50,7 +50,7 @@ def check_refused(world: World, node: str, seen: int) -> None:
 
 def watched_revisions(world: World, node: str, start: int, previous: bool = False) -> list[int]:
     """Return the revisions of the first events of a watch, which must be accepted."""
-    outcome = world.reply(poll(world, node, revision=start, previous=previous))
+    outcome = world.wait_for_outcome(poll(world, node, revision=start, previous=previous))
     assert outcome.ok, f"a watch from revision {start} is refused: {outcome.error}"
     return [event[2] for event in outcome.result[0]]
 

@@ -19,9 +19,9 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_restored import restore, save
-from tests.support.client_process import ClientProcess
-from tests.support.requests import do, do_all, leased
-from tests.support.world import World
+from tests.support.requests import execute_op, execute_writes, leased_put
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.world import World
 
 OLDER = Release(FEATURE_LEVEL_3, "0.4.0")
 _LONG_MS = 3_600_000
@@ -38,9 +38,9 @@ def world_of(seed: int, *releases: Release) -> World:
 def fill(world: World) -> None:
     """Write so much that each kind of read has a second page."""
     leases = range(1, MAX_KEYS_PER_LEASE // 8 + 2)
-    do_all(world, "n1", [("grant", lease, _LONG_MS) for lease in leases])
-    do_all(world, "n1", [leased(b"%04096d" % n, 1) for n in range(260)])
-    do_all(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_NAMES)])
+    execute_writes(world, "n1", [("grant", lease, _LONG_MS) for lease in leases])
+    execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1) for n in range(260)])
+    execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_NAMES)])
     for value in (b"1", b"2"):
         assert world.put("n1", b"k", value).ok
 
@@ -67,7 +67,7 @@ def what_clients_keep(world: World) -> dict[str, RawOp]:
 
 
 def codes(world: World, node: str, kept: dict[str, RawOp]) -> dict[str, str]:
-    return {what: do(world, node, op).code for what, op in kept.items()}
+    return {what: execute_op(world, node, op).code for what, op in kept.items()}
 
 
 def check_accepted(world: World, node: str, kept: dict[str, RawOp]) -> None:
@@ -93,7 +93,7 @@ def _make_anew(world: World, backup: bytes | None, release: Release) -> None:
         world.install(name, release)
         if backup:
             restore(world, name, backup)
-    world.new_era()
+    world.reset_history()
     world.start()
 
 
@@ -171,13 +171,15 @@ def _check_while_forming(world: World, dice: Random) -> None:
     late = dice.choice(world.names)
     world.restart(late)
     world.run(1)  # its first turn
-    world.nodes[late].hosted[Local.MACHINE].busy_until = world.now_us + 3 * SECOND
+    world.nodes[late].runners[Local.MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
     # A predecessor without a nonce has issued cursors with the bare bootstrap id.
     cursor = Cursor(world.nodes[late].state.incarnation.bootstrap_id, last_id_in(1))
     poll = operation("watch", cursor=cursor.pack())
-    assert not do(world, late, poll).ok, "a node took the old cursor before it knew its cluster"
+    assert not execute_op(world, late, poll).ok, (
+        "a node took the old cursor before it knew its cluster"
+    )
 
 
 def _check_refused(world: World, node: str, kept: dict[str, RawOp]) -> None:

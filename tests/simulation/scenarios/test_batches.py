@@ -9,7 +9,7 @@ from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import MAX_ENTRY_BYTES, EntryKind, read_batch
 from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 
 def sizes(world: World, name: str) -> list[tuple[int, int]]:
@@ -32,8 +32,8 @@ def test_five_mebibytes_of_commands_become_entries_that_fit_into_frames() -> Non
 
     world.peer_filter = measure
     value = bytes(8 * KIB)
-    asked = [world.ask(follower, "put", key=b"%d" % n, value=value) for n in range(640)]
-    assert all(world.reply(request).ok for request in asked)
+    asked = [world.submit(follower, "put", key=b"%d" % n, value=value) for n in range(640)]
+    assert all(world.wait_for_outcome(request).ok for request in asked)
     batches = sizes(world, follower)
     assert sum(count for count, _size in batches) == 640
     assert 5 <= len(batches) <= 8  # batched, and not more entries than necessary
@@ -47,8 +47,8 @@ def test_a_value_of_maximum_size_has_an_entry_of_its_own() -> None:
     world = World(seed=2)
     leader = world.serve()
     value = bytes(MIB)
-    asked = [world.ask(leader, "put", key=b"%d" % n, value=value) for n in range(5)]
-    assert all(world.reply(request).ok for request in asked)
+    asked = [world.submit(leader, "put", key=b"%d" % n, value=value) for n in range(5)]
+    assert all(world.wait_for_outcome(request).ok for request in asked)
     assert [count for count, _size in sizes(world, leader)] == [1] * 5
     refused = world.put(leader, b"k", bytes(world.limits.value_bytes_max + 1))
     assert (refused.code, refused.applied) == ("too_large", "no")
@@ -57,8 +57,8 @@ def test_a_value_of_maximum_size_has_an_entry_of_its_own() -> None:
 def test_small_commands_that_wait_together_become_one_entry() -> None:
     world = World(seed=3)
     leader = world.serve()
-    asked = [world.ask(leader, "put", key=b"%d" % n, value=b"") for n in range(200)]
-    assert [world.reply(r).result for r in asked] == list(range(1, 201))
+    asked = [world.submit(leader, "put", key=b"%d" % n, value=b"") for n in range(200)]
+    assert [world.wait_for_outcome(r).result for r in asked] == list(range(1, 201))
     assert [count for count, _size in sizes(world, leader)] == [200]
 
 
@@ -73,7 +73,7 @@ def test_writes_wait_one_round_trip_between_distant_members_also_under_load() ->
         def answered(_outcomes: object, since_us: int = world.now_us) -> None:
             waits.append(world.now_us - since_us)
 
-        world.then(world.ask(leader, "put", key=b"k", value=b""), 1, answered)
+        world.on_outcomes(world.submit(leader, "put", key=b"k", value=b""), 1, answered)
         world.run(round_trip_us // 48)
     world.run_until(lambda: len(waits) == 300)
     assert sorted(waits)[150] <= 1.15 * round_trip_us

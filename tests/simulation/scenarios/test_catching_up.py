@@ -10,9 +10,9 @@ from dkv.protocol.schema import Role
 from dkv_actors.gateway.principal import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
 from tests.simulation.scenarios.test_who_is_believed import replace_disk
-from tests.support.plans import changed
-from tests.support.thief import lie_to_everybody
-from tests.support.world import World, everything
+from tests.support.simulator.forgery import send_forged_messages
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World, accept_all
 
 PORT = "port"
 NODE = "n9"
@@ -36,7 +36,7 @@ def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
 def send_entries_singly(world: World) -> None:
     """Let a test stop a replay at any entry."""
     for node in world.nodes.values():
-        node.plan = changed(node.plan, max_append_bytes=1)
+        node.plan = update_plan(node.plan, max_append_bytes=1)
         node.raft.settings = node.plan.settings.raft
 
 
@@ -68,7 +68,7 @@ def assert_not_served(world: Secured, name: str) -> None:
 def assert_served(world: Secured, name: str) -> None:
     world.wait(4 * SECOND)
     world.present(ROOT, name)
-    assert world.do(ROOT, name, "get", key=b"secret", serializable=True).found
+    assert world.do(ROOT, name, "get", key=b"secret", serializable=True).item
     assert is_revoked(world.present(EVE, name))
 
 
@@ -86,13 +86,13 @@ def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> N
     world.wait(SECOND)
     assert_not_served(world, name)
 
-    world.cut(name)
+    world.partition(name)
     world.restart(name)
     world.wait(4 * SECOND)
     assert_not_served(world, name)
 
     world.heal()
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     assert_served(world, name)
 
 
@@ -108,7 +108,7 @@ def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down
     world = cluster_with_a_secret()
     world.wait(SECOND)
     stop_replay(world, world.follower, world.nodes[world.first].raft.commit_index)
-    world.cut(world.follower)
+    world.partition(world.follower)
     world.revoke("eve")
     world.wait(5 * SECOND)
     if was_down:
@@ -118,7 +118,7 @@ def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down
     world.heal()
     world.wait(SECOND)
     assert_not_served(world, world.follower)
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     assert_served(world, world.follower)
 
 
@@ -148,7 +148,7 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
     if is_replaced:
         replace_disk(world, leader, former)
     else:
-        world.manage(leader, "member_remove", name=former)
+        world.call_admin(leader, "member_remove", name=former)
     stop_replay(world, "n4", 1)
     assert not isinstance(world.join("n4", leader, learner=True), Code)
     node = world.nodes["n4"]
@@ -157,12 +157,12 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
         if restarts:
             world.restart("n4")
         world.run(SECOND)
-        assert lie_to_everybody(world, world.rng)
+        assert send_forged_messages(world, world.rng)
         world.run(100 * MS)
-        assert node.ended is None
+        assert node.exit_error is None
         assert node.raft.term == world.nodes[leader].raft.term
         assert node.raft.tail.last.index == last
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     assert world.put("n4", b"k", b"v").ok
 
 
@@ -179,6 +179,6 @@ def test_a_new_member_follows_a_leader_that_joined_after_it() -> None:
     world.run(SECOND)
     world.join("n5", leader)
     world.run_until(lambda: "n5" in world.voters())
-    assert world.manage(leader, "leader_transfer", name="n5") == {"leader": "n5"}
-    world.peer_filter = everything
+    assert world.call_admin(leader, "leader_transfer", name="n5") == {"leader": "n5"}
+    world.peer_filter = accept_all
     world.run_until(lambda: world.is_serving("n4"))

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND
-from tests.support.client_process import ClientProcess
-from tests.support.world import World
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.world import World
 
 
 async def _hold(kv: Any) -> None:
@@ -65,7 +65,7 @@ def test_nothing_is_left_whenever_a_task_is_cancelled(
                 task = anna.start(use(anna.kv))
                 world.run(after_us)
                 anna.loop.call_soon(_cancel_for_good, task)
-                anna.cut()  # so that the clean-up must be sent again
+                anna.partition()  # so that the clean-up must be sent again
                 world.run(MS)
                 anna.heal()
                 world.run(600 * MS)
@@ -84,7 +84,7 @@ def test_a_cancelled_release_is_sent_again_and_close_waits_for_it() -> None:
         anna.run(lock.acquire())
         waiting = anna.start(anna.kv.lock("job", ttl=600).acquire())
         world.run(SECOND)
-        anna.cut()
+        anna.partition()
         release = anna.start(lock.release())
         world.run(MS)
         release.cancel()

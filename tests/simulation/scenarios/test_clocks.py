@@ -1,7 +1,7 @@
 """Wall clocks are only for people: a jump ends no session and changes no leader."""
 
 from dkv.limits import SECOND, ClusterLimits
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 TEN_YEARS_MS = 10 * 365 * 86_400_000
 
@@ -18,8 +18,8 @@ def test_a_jump_of_the_wall_clock_changes_only_the_times_shown_to_people() -> No
     world.nodes[leader].wall_offset_ms = 0
     place = {"session": session, "first": 1, "lowest": 1}
     assert world.put(leader, b"after", b"", **place).ok
-    during = world.get(leader, b"during").found.wall
-    after = world.get(leader, b"after").found.wall
+    during = world.get(leader, b"during").item.wall
+    after = world.get(leader, b"after").item.wall
     assert TEN_YEARS_MS - 10_000 < during - after < TEN_YEARS_MS
     assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - began) // 1_000 + 1_000
     world.run(5 * SECOND)

@@ -8,9 +8,9 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND
-from tests.support.plans import changed
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World
 
 KEYS = [b"k%02d" % n for n in range(12)]
 
@@ -18,17 +18,17 @@ KEYS = [b"k%02d" % n for n in range(12)]
 def under(policy: RetentionPolicy, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
-        node.plan = changed(node.plan, policy=policy)
+        node.plan = update_plan(node.plan, policy=policy)
     return world
 
 
 def churn(world: World, node: str, rounds: int, dead: int = 3) -> None:
     """Put every key `rounds` times. Each round ends by deleting the last `dead` keys."""
     for number in range(rounds):
-        asked = [world.ask(node, "put", key=key, value=b"%d" % number) for key in KEYS]
-        assert all(world.reply(x).ok for x in asked)
-        asked = [world.ask(node, "delete", key=key) for key in KEYS[-dead:]]
-        assert all(world.reply(x).ok for x in asked)
+        asked = [world.submit(node, "put", key=key, value=b"%d" % number) for key in KEYS]
+        assert all(world.wait_for_outcome(x).ok for x in asked)
+        asked = [world.submit(node, "delete", key=key) for key in KEYS[-dead:]]
+        assert all(world.wait_for_outcome(x).ok for x in asked)
 
 
 def kept(world: World, name: str) -> int:

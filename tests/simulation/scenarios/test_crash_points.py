@@ -4,41 +4,41 @@ The node has entries of a lost term in its log, replaces them under a new leader
 lead. So there is every kind of step: truncation, entries, term and vote, commit, watermark,
 state.db. A crash is no damage: whatever its moment, the node must come back with all that it
 promised, and become equal to the others. Every world also checks that nothing is promised too early
-(`tests.support.invariants`).
+(`tests.support.simulator.invariants`).
 """
 
 import pytest
 
 from dkv.limits import MS, SECOND
-from tests.support.stores import Fuse
-from tests.support.world import World
+from tests.support.simulator.world import World
+from tests.support.stores import FaultInjector
 
 
-def run_story(fuse: Fuse) -> list[str]:
+def run_story(fuse: FaultInjector) -> list[str]:
     """Run the story with a fuse in the old leader's disk. Returns the steps of that disk."""
     world = World(seed=11)
     old = world.serve()
     assert world.put(old, b"shared", b"").ok
     world.run(SECOND)
-    world.cut(old)
+    world.partition(old)
     for key in (b"junk/1", b"junk/2"):
-        world.ask(old, "put", {"ttl_ms": 300}, key=key, value=b"")
+        world.submit(old, "put", {"ttl_ms": 300}, key=key, value=b"")
         world.run(5 * MS)
     world.run_until(lambda: world.leader() != old)
     new = world.leader() or ""
     assert world.put(new, b"kept", b"").ok
     world.run(SECOND)
-    world.nodes[old].disk.fuse = fuse
+    world.nodes[old].disk.injector = fuse
     world.heal()
     world.run(300 * MS)
     world.crash(new)  # now the old leader votes, or is elected
     world.run(2 * SECOND)
     if world.nodes[old].actors is not None:
-        world.ask(old, "put", key=b"perhaps", value=b"")
+        world.submit(old, "put", key=b"perhaps", value=b"")
         world.run(2 * SECOND)  # time enough for state.db's lazy commit
     steps = fuse.steps
     world.restart(old)
-    assert world.nodes[old].ended is None, world.nodes[old].ended
+    assert world.nodes[old].exit_error is None, world.nodes[old].exit_error
     world.run(SECOND)
     world.start(new)
     world.run_until(world.is_serving)
@@ -52,12 +52,12 @@ def check(world: World, old: str) -> None:
     commit = world.nodes[leader].raft.commit_index
     world.run_until(lambda: all(n.state.applied_index >= commit for n in world.nodes.values()))
     keys = b"after", b"junk/1", b"junk/2", b"kept", b"shared"
-    found = [key for key in keys if world.get(old, key, serializable=True).found]
+    found = [key for key in keys if world.get(old, key, serializable=True).item]
     assert found == [b"after", b"kept", b"shared"]
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 
 
-STEPS = run_story(Fuse())
+STEPS = run_story(FaultInjector())
 
 
 def test_the_story_has_every_kind_of_step() -> None:
@@ -70,9 +70,9 @@ def test_the_story_has_every_kind_of_step() -> None:
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("step", range(len(STEPS)), ids=lambda i: f"{i}-{STEPS[i]}")
 def test_a_power_cut_at_any_step_loses_nothing(step: int, after: bool) -> None:
-    fuse = Fuse()
-    fuse.blow_at = step
-    fuse.after = after
+    fuse = FaultInjector()
+    fuse.crash_at = step
+    fuse.crash_after = after
     run_story(fuse)
     assert fuse.steps == STEPS[: step + 1]
 
@@ -84,8 +84,8 @@ def test_a_power_cut_during_creation_leaves_a_usable_directory(after: bool) -> N
     while number < steps:
         world = World(seed=12)
         disk = world.nodes["n2"].disk
-        disk.fuse.blow_at = number
-        disk.fuse.after = after
+        disk.injector.crash_at = number
+        disk.injector.crash_after = after
         world.start()
         assert world.nodes["n2"].actors is None
         steps = max(steps, created_in_steps())
@@ -97,4 +97,4 @@ def test_a_power_cut_during_creation_leaves_a_usable_directory(after: bool) -> N
 def created_in_steps() -> int:
     world = World(seed=12)
     world.start("n2")
-    return len(world.nodes["n2"].disk.fuse.steps)
+    return len(world.nodes["n2"].disk.injector.steps)

@@ -17,7 +17,7 @@ from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.test_tail import Reader
 from tests.support.replica import Replica
 from tests.support.requests import txn
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")
 GET = ("get", b"k")
@@ -90,10 +90,10 @@ def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
     codes = set()
     for number, executed in enumerate([(op,) for op in ALONE] + [*SEVERAL]):
         place = {"session": session, "first": 2 * number + 1, "lowest": 2 * number + 1}
-        world.outcomes("n1", *executed, **place)
+        world.call_many("n1", *executed, **place)
         before = state.revision, state.state_hash
         for other in [(op,) for op in ALONE] + [*SEVERAL]:
-            codes |= {told.code for told in world.outcomes("n1", *other, **place)}
+            codes |= {told.code for told in world.call_many("n1", *other, **place)}
         assert (state.revision, state.state_hash) == before
         tail.read()
     assert codes >= {"ok", "sequence_reused", "condition_failed", "unsupported"}
@@ -111,7 +111,7 @@ def test_tail_shows_the_revision_of_a_retry_and_not_its_sum() -> None:
     tail.read()
     assert all(world.put("n1", b"k", b"v").ok for _ in range(3))
     for _ in range(2):
-        assert world.outcomes("n1", ("add", b"n", 2), **place)[0].result == 2
+        assert world.call_many("n1", ("add", b"n", 2), **place)[0].result == 2
     tail.read()
     assert [row[3] for row in tail.commands[-2:]] == [4, 4]
 

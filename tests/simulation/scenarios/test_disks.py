@@ -7,7 +7,7 @@ from dkv.limits import MIB, MS, SECOND
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.messages.messages import MAX_APPEND_BYTES
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 LOW = 1
 CRITICAL = 2
@@ -15,7 +15,7 @@ CRITICAL = 2
 
 def fail_next(world: World, name: str, what: str) -> None:
     """Let the next step of this kind fail, whatever steps come before it."""
-    world.nodes[name].disk.fuse.fail_next = what
+    world.nodes[name].disk.injector.fail_next = what
 
 
 @pytest.mark.parametrize("what", ["state.add", "state.commit", "log.replace", "log.commit"])
@@ -27,12 +27,12 @@ def test_a_failing_statement_ends_the_node_and_loses_nothing(what: str, victim: 
     name = leader if victim == "the leader" else next(n for n in world.names if n != leader)
     for number in range(10):  # in the lazy transaction, not committed
         assert world.put(leader, b"%d" % number, b"").ok
-    assert world.nodes[name].disk.undo_table
+    assert world.nodes[name].disk.state_undo
     fail_next(world, name, what)
     other = next(n for n in world.names if n not in (leader, name))
-    world.ask(other, "put", key=b"unlucky", value=b"")
-    world.run_until(lambda: world.nodes[name].ended is not None)
-    fault = world.nodes[name].ended
+    world.submit(other, "put", key=b"unlucky", value=b"")
+    world.run_until(lambda: world.nodes[name].exit_error is not None)
+    fault = world.nodes[name].exit_error
     assert isinstance(fault, FatalError)
     assert (fault.exit_code, what in str(fault)) == (ExitCode.DISK_UNWRITABLE, True)
     world.run_until(world.is_serving)
@@ -40,14 +40,14 @@ def test_a_failing_statement_ends_the_node_and_loses_nothing(what: str, victim: 
     world.start(name)
     world.run_until(world.is_serving)
     for key in (b"0", b"9", b"meanwhile"):
-        assert world.get(name, key).found
+        assert world.get(name, key).item
     world.run(SECOND)
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 
 
 def fill(world: World, level: int, *names: str) -> None:
     for name in names or world.names:
-        world.nodes[name].disk.space_level = level
+        world.nodes[name].disk.pressure = level
 
 
 def test_a_cluster_with_low_disks_refuses_only_writes_that_need_space() -> None:
@@ -65,7 +65,7 @@ def test_a_cluster_with_low_disks_refuses_only_writes_that_need_space() -> None:
             refused = world.put(name, b"more", b"v", **header)
             assert (refused.code, refused.applied) == ("disk_low", "no")
         assert world.call(name, "open_session").ok  # a client needs one to delete
-        assert world.get(name, b"a").found.value == b"v"
+        assert world.get(name, b"a").item.value == b"v"
         assert world.call(name, "list").result[1] >= 1
         assert world.call(name, "keep_alive", session=session).ok
     assert world.call("n1", "delete", key=b"a").result > 0
@@ -80,7 +80,7 @@ def test_a_cluster_with_low_disks_refuses_only_writes_that_need_space() -> None:
     world.run(3 * SECOND)  # without any request, the refusals end
     for name in world.names:
         assert world.put(name, b"more", b"v").ok
-    assert not any(node.ended for node in world.nodes.values())
+    assert not any(node.exit_error for node in world.nodes.values())
 
 
 def test_a_cluster_with_critical_disks_refuses_all_writes_and_serves_reads() -> None:
@@ -92,11 +92,11 @@ def test_a_cluster_with_critical_disks_refuses_all_writes_and_serves_reads() -> 
     world.run(SECOND)
     last = world.nodes[leader].raft.tail.last.index
     for name in world.names:
-        put = world.ask(name, "put", key=b"k", value=b"w")
-        delete = world.ask(name, "delete", key=b"k")
-        for refused in map(world.reply, (put, delete)):
+        put = world.submit(name, "put", key=b"k", value=b"w")
+        delete = world.submit(name, "delete", key=b"k")
+        for refused in map(world.wait_for_outcome, (put, delete)):
             assert (refused.code, refused.applied) == ("disk_low", "no")
-        assert world.get(name, b"k").found.value == b"v"
+        assert world.get(name, b"k").item.value == b"v"
     assert world.nodes[leader].raft.tail.last.index == last
     fill(world, 0)
     world.run(3 * SECOND)
@@ -155,11 +155,11 @@ def test_a_leader_with_a_stalled_disk_is_replaced(seed: int) -> None:
     world.nodes[leader].sync_us = (8 * SECOND, 9 * SECOND)
     other = next(n for n in world.names if n != leader)
     assert world.put(other, b"k", b"v").ok  # a majority of the disks works
-    world.ask(other, "put", key=b"k", value=b"w")
+    world.submit(other, "put", key=b"k", value=b"w")
     world.run_until(lambda: world.leader() not in (None, leader))
     world.run_until(lambda: world.is_serving(other))
     assert world.put(other, b"k", b"x").ok
-    assert "disk_stalled" in [line.reason for line in world.nodes[leader].said]
+    assert "disk_stalled" in [line.reason for line in world.nodes[leader].log_lines]
 
 
 def with_quick_disks(seed: int) -> tuple[World, str, str]:
@@ -178,12 +178,12 @@ def with_quick_disks(seed: int) -> tuple[World, str, str]:
 def test_a_leader_that_stood_still_in_a_sync_answers_no_stale_read(seed: int) -> None:
     world, leader, other = with_quick_disks(seed)
     world.nodes[leader].stall_us = 5 * SECOND
-    world.ask(leader, "put", key=b"stalls", value=b"")
+    world.submit(leader, "put", key=b"stalls", value=b"")
     world.run_until(lambda: world.leader() != leader and world.is_serving(other))
-    assert world.nodes[leader].leads  # it has had no turn since
+    assert world.nodes[leader].is_leader  # it has had no turn since
     assert world.put(other, b"k", b"new").ok
-    asked = world.ask(leader, "get", key=b"k")
-    reply = world.reply(asked)
+    asked = world.submit(leader, "get", key=b"k")
+    reply = world.wait_for_outcome(asked)
     assert not reply.ok or reply.result == world.get(other, b"k").result
     world.run_until(world.is_serving)
 
@@ -192,7 +192,7 @@ def test_a_disk_that_stalls_again_and_again_stops_its_node_only_once() -> None:
     world, leader, _other = with_quick_disks(1)
     for stalls in range(3):
         world.nodes[leader].stall_us = 200 * MS
-        world.ask(leader, "put", key=b"stalls", value=b"")
+        world.submit(leader, "put", key=b"stalls", value=b"")
         world.run(5 * MS)
         began_us = world.now_us
         assert world.call(leader, "status").ok
@@ -209,10 +209,10 @@ def test_reads_do_not_wait_for_a_disk_that_has_become_slow() -> None:
     assert world.put(leader, b"k", b"the first slow sync").ok
     for _ in range(20):
         world.run(20 * MS)
-        world.ask(leader, "put", key=b"other", value=b"")
+        world.submit(leader, "put", key=b"other", value=b"")
         world.run(1 * MS)
         began_us = world.now_us
-        assert world.get(leader, b"k").found
+        assert world.get(leader, b"k").item
         assert world.now_us - began_us < 5 * MS
 
 

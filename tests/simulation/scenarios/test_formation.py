@@ -8,16 +8,16 @@ from dkv.errors import Code, EvictedError, ExitCode, FatalError
 from dkv.limits import SECOND
 from dkv.messages.messages import AppendEntries, PreVote
 from tests.support.seeds import seeds
-from tests.support.world import Node, World
+from tests.support.simulator.world import Node, World
 
 
 def ended(node: Node) -> tuple[ExitCode, str]:
-    assert isinstance(node.ended, FatalError), node.ended
-    return node.ended.exit_code, str(node.ended)
+    assert isinstance(node.exit_error, FatalError), node.exit_error
+    return node.exit_error.exit_code, str(node.exit_error)
 
 
 def warnings(node: Node) -> str:
-    return "\n".join(say.message for say in node.said)
+    return "\n".join(say.message for say in node.log_lines)
 
 
 def test_two_of_three_nodes_do_not_form_a_cluster_and_name_the_missing_one() -> None:
@@ -30,7 +30,7 @@ def test_two_of_three_nodes_do_not_form_a_cluster_and_name_the_missing_one() -> 
     assert "it waits for n3" in reply.error["words"]
     world.start("n3")
     world.run_until(world.is_serving)
-    assert not world.get("n1", b"k").found
+    assert not world.get("n1", b"k").item
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -41,14 +41,14 @@ def test_a_disk_wiped_after_an_acknowledgement_founds_no_second_cluster(seed: in
     leader = world.serve()
     third = "n3" if leader != "n3" else "n1"
     wiped = next(n for n in world.names if n not in (leader, third))
-    world.cut(third)
+    world.partition(third)
     assert world.put(leader, b"k", b"acknowledged").ok
     terms = dict(world.invariants.leaders)
     world.wipe(wiped)
     world.heal()
-    world.cut(leader)
+    world.partition(leader)
     world.start(wiped)
-    world.run_until(lambda: world.nodes[wiped].ended is not None)
+    world.run_until(lambda: world.nodes[wiped].exit_error is not None)
     ending, words = ended(world.nodes[wiped])
     assert ending is ExitCode.DISK_REPLACED
     assert "DiskReplaced" in words
@@ -59,7 +59,7 @@ def test_a_disk_wiped_after_an_acknowledgement_founds_no_second_cluster(seed: in
     assert world.invariants.leaders == terms
     world.heal()
     world.run_until(world.is_serving)
-    assert world.get(third, b"k").found.value == b"acknowledged"
+    assert world.get(third, b"k").item.value == b"acknowledged"
 
 
 def test_wiped_disks_elect_no_leader_among_themselves() -> None:
@@ -68,7 +68,7 @@ def test_wiped_disks_elect_no_leader_among_themselves() -> None:
     one, two = (n for n in world.names if n != leader)
     assert world.put(leader, b"k", b"v").ok
     terms = dict(world.invariants.leaders)
-    world.cut(leader)
+    world.partition(leader)
     world.wipe(one)
     world.wipe(two)
     world.start(one, two)  # a majority by name, and nobody can contradict them
@@ -85,7 +85,7 @@ def test_wiped_founders_that_are_cut_off_form_no_cluster_and_can_join_later(seed
     wiped = world.rng.sample(world.names, 1 + seed % 4)
     for name in wiped:
         world.wipe(name)
-    world.cut(*wiped)
+    world.partition(*wiped)
     world.flush()
     world.start(*wiped)
     for _ in range(6):
@@ -93,25 +93,25 @@ def test_wiped_founders_that_are_cut_off_form_no_cluster_and_can_join_later(seed
         world.restart(world.rng.choice(wiped))
         assert not any(world.nodes[name].raft.config.is_formed for name in wiped)
     world.heal()
-    world.run_until(lambda: all(world.nodes[name].ended for name in wiped))
-    assert all(isinstance(world.nodes[name].ended, EvictedError) for name in wiped)
+    world.run_until(lambda: all(world.nodes[name].exit_error for name in wiped))
+    assert all(isinstance(world.nodes[name].exit_error, EvictedError) for name in wiped)
     if len(wiped) > 2:
         return  # the quorum is lost
     kept = next(name for name in world.names if name not in wiped)
     for name in wiped:
-        world.newcomer(name)
+        world.create_joining_node(name)
         world.start(name)
-        assert world.come(name, kept) is Code.ANOTHER_DISK
-        world.manage(kept, "member_replace", name=name)
-        world.come(name, kept)
+        assert world.request_join(name, kept) is Code.ANOTHER_DISK
+        world.call_admin(kept, "member_replace", name=name)
+        world.request_join(name, kept)
         world.run_until(partial(world.is_serving, name))
-        assert world.get(name, b"k").found.value == b"v"
+        assert world.get(name, b"k").item.value == b"v"
 
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_the_first_leader_does_not_say_that_it_waits_for_those_who_elected_it(seed: int) -> None:
     world = World(seed)
-    reasons = [line.reason for line in world.nodes[world.serve()].said]
+    reasons = [line.reason for line in world.nodes[world.serve()].log_lines]
     assert "forming" not in reasons[reasons.index("leader") :]
 
 
@@ -119,7 +119,7 @@ def test_a_node_that_joins_does_not_say_that_the_cluster_is_forming() -> None:
     world = World(seed=1)
     world.join("n4", world.serve())
     world.run_until(lambda: world.is_serving("n4"))
-    assert "forming" not in [line.reason for line in world.nodes["n4"].said]
+    assert "forming" not in [line.reason for line in world.nodes["n4"].log_lines]
 
 
 def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
@@ -132,17 +132,17 @@ def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
         world.wipe(name)
     world.restart("n3")
     world.start("n1", "n2")
-    world.run_until(lambda: all(world.nodes[n].ended for n in ("n1", "n2")))
+    world.run_until(lambda: all(world.nodes[n].exit_error for n in ("n1", "n2")))
     assert {ended(world.nodes[n])[0] for n in ("n1", "n2")} == {ExitCode.DISK_REPLACED}
     said = warnings(world.nodes["n3"])
     assert "QUORUM LOST: the disks of n1, n2" in said
-    errors = [s.message for s in world.nodes["n3"].said if s.severity == "error"]
+    errors = [s.message for s in world.nodes["n3"].log_lines if s.severity == "error"]
     assert any("QUORUM LOST" in words for words in errors)  # errors are never suppressed
     assert "Put the old data directories back" in said
     assert "empty all" not in said
     world.run(10 * SECOND)
     assert world.invariants.leaders == terms
-    assert world.get("n3", b"k", serializable=True).found.value == b"v"
+    assert world.get("n3", b"k", serializable=True).item.value == b"v"
 
 
 def formed_on_two(seed: int) -> tuple[World, str, str, str]:
@@ -153,9 +153,9 @@ def formed_on_two(seed: int) -> tuple[World, str, str, str]:
     world.run_until(lambda: world.leader() is not None)
     first = world.leader() or ""
     second, third = (n for n in world.names if n != first)
-    world.cut(third)
-    world.held[:] = [frame for frame in world.held if frame[1] == second]
-    world.release()
+    world.partition(third)
+    world.held_frames[:] = [frame for frame in world.held_frames if frame[1] == second]
+    world.release_held_frames()
     world.run_until(lambda: world.nodes[first].raft.commit_index == 2)
     return world, first, second, third
 
@@ -182,9 +182,9 @@ def test_a_disk_lost_before_the_cluster_opened_is_repaired_by_emptying_all() -> 
     world.wipe(third)
     world.heal()
     world.start(third)
-    world.run_until(lambda: world.nodes[third].ended is not None)
+    world.run_until(lambda: world.nodes[third].exit_error is not None)
     assert "nothing was acknowledged: stop all nodes and empty all" in ended(world.nodes[third])[1]
     for name in world.names:
         world.wipe(name)
-    world.new_era()
+    world.reset_history()
     world.serve()

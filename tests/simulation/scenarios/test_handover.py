@@ -5,7 +5,7 @@ import pytest
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import Hello, PreVote, RequestVote, VoteResponse
 from tests.support.seeds import seeds
-from tests.support.world import World, everything
+from tests.support.simulator.world import World, accept_all
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
@@ -38,9 +38,9 @@ def test_followers_that_missed_each_others_restart_elect_the_successor(seed: int
     """A node's first Hello is lost, because its links are not up yet. So the successor addresses
     its requests to their earlier boots, and they answer with a Hello and not with a vote."""
     world, leader, followers = served(seed, FIVE)
-    world.manage(leader, "leader_transfer", name=followers[0])  # now it knows every boot
+    world.call_admin(leader, "leader_transfer", name=followers[0])  # now it knows every boot
     world.run(SECOND)
-    world.manage(followers[0], "leader_transfer", name=leader)
+    world.call_admin(followers[0], "leader_transfer", name=leader)
     world.run(SECOND)
     for name in followers[1:]:
         world.crash(name)
@@ -48,7 +48,7 @@ def test_followers_that_missed_each_others_restart_elect_the_successor(seed: int
         world.peer_filter = lambda _a, b, x: b == leader or not isinstance(x, Hello)
         world.start(name)
         world.run(2 * SECOND)
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     stop_and_write(world, leader, followers[0])
 
 
@@ -96,11 +96,11 @@ def test_a_successor_that_has_just_died_is_passed_over(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(3))
 def test_writes_that_are_under_way_at_the_stopping_leader_are_answered(seed: int) -> None:
     world, leader, _followers = served(seed, THREE)
-    asked = [world.ask(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)]
+    asked = [world.submit(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)]
     raft = world.nodes[leader].raft
     world.run_until(lambda: raft.commit_index < raft.tail.last.index)
     world.stop(leader)
-    assert all(world.reply(request).ok for request in asked)
+    assert all(world.wait_for_outcome(request).ok for request in asked)
 
 
 def test_a_leader_without_a_successor_stops_all_the_same() -> None:
@@ -135,5 +135,5 @@ def test_a_leader_that_has_handed_over_does_not_campaign_while_it_waits(seed: in
     world.stop(leader)
     assert leader in asked
     assert leader not in askers
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.run_until(world.is_serving)

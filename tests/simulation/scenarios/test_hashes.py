@@ -1,6 +1,6 @@
 """`hash` compares replicas online: all nodes answer for the entry that one of them named."""
 
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 
 def test_all_nodes_answer_for_the_named_entry_although_more_was_written() -> None:
@@ -11,8 +11,8 @@ def test_all_nodes_answer_for_the_named_entry_although_more_was_written() -> Non
     named = world.call(leader, "hash").result
     for n in range(20):
         assert world.put(leader, b"k%d" % n, b"w").ok
-    asked = [world.ask(node, "hash", index=named[0]) for node in world.names]
-    answers = [world.reply(request).result for request in asked]
+    asked = [world.submit(node, "hash", index=named[0]) for node in world.names]
+    answers = [world.wait_for_outcome(request).result for request in asked]
     assert answers == [named] * len(world.names)
     assert world.call(leader, "hash").result[1] != named[1]
 

@@ -14,7 +14,7 @@ from dkv.messages.messages import CheckDisk, DiskPressure, StallChanged
 from dkv.monitoring.health_checks import check_may_stop
 from dkv.monitoring.member_list import get_voters
 from dkv.monitoring.member_probe import poll_member_list
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 
 @pytest.mark.parametrize("age_ms", [5, 90, 600, 1_500])
@@ -33,7 +33,7 @@ def test_the_members_that_are_called_alive_are_those_that_run(
 
     def ask() -> dict[str, Any]:
         world.run_until(world.is_serving)
-        survey: dict[str, Any] = world.manage(asked, "member_list")
+        survey: dict[str, Any] = world.call_admin(asked, "member_list")
         if leader_dies == "meanwhile" and leader in world.running():
             world.crash(leader)
         return survey
@@ -52,7 +52,7 @@ def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int
     world = World(seed=size, names=[f"n{number}" for number in range(size)])
     leader = world.serve()
     for name in sorted(set(world.names) - {leader}):
-        quorum, problems = check_may_stop(world.manage(leader, "member_list"), {name})
+        quorum, problems = check_may_stop(world.call_admin(leader, "member_list"), {name})
         world.crash(name)
         is_written = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v").ok
         assert (quorum.margin >= 0, not problems) == (is_written, is_written)
@@ -72,13 +72,13 @@ def inject(world: World, name: str, fault: str) -> None:
     elif fault == "hung log":
         world.nodes[name].stall_us = 1_000 * SECOND
     else:
-        world.nodes[name].disk.space_level = 1 if fault == "low disk" else DiskPressure.CRITICAL
+        world.nodes[name].disk.pressure = 1 if fault == "low disk" else DiskPressure.CRITICAL
         world.deliver(name, Local.LOG, CheckDisk())
 
 
 def survey_of(world: World, name: str) -> dict[str, Any]:
     return poll_member_list(
-        lambda: world.manage(name, "member_list"),
+        lambda: world.call_admin(name, "member_list"),
         timeout_s=5,
         now_s=lambda: world.now_us / SECOND,
         sleep=lambda seconds: world.run(int(seconds * SECOND)),
@@ -100,13 +100,15 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
         steps = preview.plan_removal(survey, name)
         assert steps[-1].quorum.margin < 0
         assert sick in preview.plan_problem(survey, steps, force=False)
-        refusal = world.answer(world.ask_leader(leader, "member_remove", name=name))
+        refusal = world.wait_for_admin_response(
+            world.submit_admin(leader, "member_remove", name=name)
+        )
         assert refusal.code == Code.QUORUM_AT_RISK
         assert sick.encode() in refusal.result
-    assert world.manage(leader, "leader_transfer", name=sick) == Code.SUCCESSOR_UNFIT
-    assert world.manage(leader, "leader_transfer") == {"leader": other}
+    assert world.call_admin(leader, "leader_transfer", name=sick) == Code.SUCCESSOR_UNFIT
+    assert world.call_admin(leader, "leader_transfer") == {"leader": other}
     assert check_may_stop(survey, {sick}).problems == []
-    assert world.manage(other, "member_remove", name=sick)["removed"] == [sick]
+    assert world.call_admin(other, "member_remove", name=sick)["removed"] == [sick]
     assert world.put(other, b"k", b"v").ok
 
 
@@ -130,7 +132,7 @@ def test_a_learner_is_not_promoted_if_writes_would_then_stop(fault: str) -> None
     world.join("n2", world.serve(), learner=True)
     inject(world, "n2", fault)
     world.run(SECOND)
-    assert world.manage("n1", "member_promote", name="n2") == Code.QUORUM_AT_RISK
+    assert world.call_admin("n1", "member_promote", name="n2") == Code.QUORUM_AT_RISK
 
 
 def test_a_cluster_whose_disks_are_all_low_can_move_to_larger_ones() -> None:
@@ -139,7 +141,7 @@ def test_a_cluster_whose_disks_are_all_low_can_move_to_larger_ones() -> None:
     world.run(SECOND)
     world.join("n2", "n1")
     world.run_until(lambda: "n2" in world.nodes["n1"].raft.config.voters)
-    assert world.manage("n1", "member_remove", name="n1")["removed"] == ["n1"]
+    assert world.call_admin("n1", "member_remove", name="n1")["removed"] == ["n1"]
     world.run_until(lambda: world.leader() == "n2")
     assert world.put("n2", b"k", b"v").ok
 
@@ -163,7 +165,7 @@ def test_a_slow_member_that_makes_progress_is_healthy() -> None:
     for _ in range(40):
         assert world.put(leader, b"k", b"v").ok
         world.run(200 * MS)
-        assert get_voters(world.manage(leader, "member_list"))[slow].can_persist
+        assert get_voters(world.call_admin(leader, "member_list"))[slow].can_persist
 
 
 def stalled_leader_hands_over(seed: int) -> None:
@@ -177,7 +179,7 @@ def stalled_leader_hands_over(seed: int) -> None:
     world.deliver(followers[1], Local.CONSENSUS, StallChanged(""))
     world.run(SECOND)
     assert world.leader() == followers[1]
-    (line,) = [line for line in world.nodes[leader].said if line.reason == "disk_stalled"]
+    (line,) = [line for line in world.nodes[leader].log_lines if line.reason == "disk_stalled"]
     assert "state.db" in line.message
 
 

@@ -12,16 +12,16 @@ from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.messages.messages import HeartbeatResponse
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_upgrades import PUT_NEW, SHORT, becomes_new
-from tests.support.clients import LoadClient, settle
 from tests.support.next_release import NEXT
-from tests.support.plans import changed
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.load_clients import LoadClient, stop_and_verify
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World
 
 
 def hold(world: World, name: str, level: int | None) -> None:
     """Set the option for the node's next start."""
-    world.nodes[name].plan = changed(world.nodes[name].plan, max_feature_level=level)
+    world.nodes[name].plan = update_plan(world.nodes[name].plan, max_feature_level=level)
 
 
 def restart(world: World, name: str, release: Release, level: int | None) -> None:
@@ -32,7 +32,7 @@ def restart(world: World, name: str, release: Release, level: int | None) -> Non
 
 
 def said(world: World, name: str) -> list[str]:
-    return [line.severity for line in world.nodes[name].said if line.reason == "level_held"]
+    return [line.severity for line in world.nodes[name].log_lines if line.reason == "level_held"]
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -52,9 +52,9 @@ def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
             world.start(name)
             world.run_until(world.is_serving)
         world.run(SECOND)
-        assert world.levels() == {CURRENT_RELEASE.level}
-    settle(world, clients)
-    assert world.endings == []
+        assert world.feature_levels() == {CURRENT_RELEASE.level}
+    stop_and_verify(world, clients)
+    assert world.exits == []
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["the leader", "a follower"])
@@ -65,14 +65,14 @@ def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
         restart(world, name, NEXT, level)
     leader = "n1" if leads else "n2"
     if world.leader() != leader:
-        world.manage(leader, "leader_transfer", name=leader)
+        world.call_admin(leader, "leader_transfer", name=leader)
     world.run(2 * SECOND)
-    assert (world.leader(), world.levels()) == (leader, {CURRENT_RELEASE.level})
-    assert world.outcomes("n2", PUT_NEW)[0].code == "unsupported"
+    assert (world.leader(), world.feature_levels()) == (leader, {CURRENT_RELEASE.level})
+    assert world.call_many("n2", PUT_NEW)[0].code == "unsupported"
     assert [said(world, name) for name in world.names] == [["info"], [], []]
     restart(world, "n1", NEXT, None)
     becomes_new(world)
-    assert world.outcomes("n2", PUT_NEW)[0].ok
+    assert world.call_many("n2", PUT_NEW)[0].ok
 
 
 def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
@@ -82,8 +82,8 @@ def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
     assert world.put(leader, b"k", b"v").ok
     for name in world.names:
         restart(world, name, Release(FEATURE_LEVEL_3, "0.4.0"), None)
-    assert (world.levels(), world.endings) == ({FEATURE_LEVEL_3}, [])
-    assert world.get("n1", b"k").found.value == b"v"
+    assert (world.feature_levels(), world.exits) == ({FEATURE_LEVEL_3}, [])
+    assert world.get("n1", b"k").item.value == b"v"
 
 
 def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
@@ -92,10 +92,10 @@ def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
     world.serve()
     for name in world.names:
         restart(world, name, CURRENT_RELEASE, FEATURE_LEVEL_3)
-    world.manage("n1", "member_add", name="n4")  # a change of members writes the level again
-    assert (world.levels(), world.endings) == ({CURRENT_RELEASE.level}, [])
+    world.call_admin("n1", "member_add", name="n4")  # a change of members writes the level again
+    assert (world.feature_levels(), world.exits) == ({CURRENT_RELEASE.level}, [])
     assert all(said(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
-    assert world.outcomes("n1", ("withdraw", 1))[0].ok
+    assert world.call_many("n1", ("withdraw", 1))[0].ok
 
 
 def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
@@ -105,7 +105,7 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     for name, level in (("n1", CURRENT_RELEASE.level), ("n2", None), ("n3", None)):
         restart(world, name, NEXT, level)
     if world.leader() != "n2":
-        world.manage("n2", "leader_transfer", name="n2")
+        world.call_admin("n2", "leader_transfer", name="n2")
     world.run(2 * SECOND)
     world.crash("n3")
     world.run(3 * SECOND)
@@ -115,5 +115,5 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     world.start("n3")
     assert world.put("n2", b"k", b"v").ok
     world.run(2 * SECOND)
-    assert world.get("n3", b"k", serializable=True).found
-    assert (world.leader(), world.levels()) == ("n2", {CURRENT_RELEASE.level})
+    assert world.get("n3", b"k", serializable=True).item
+    assert (world.leader(), world.feature_levels()) == ("n2", {CURRENT_RELEASE.level})

@@ -8,9 +8,9 @@ import pytest
 from dkv.client import Do
 from dkv.errors import LeaseLost, Unavailable
 from dkv.limits import MS, SECOND
-from tests.support.client_process import ClientProcess
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.world import World
 
 
 class Scene(NamedTuple):
@@ -96,17 +96,17 @@ def test_attack_21_a_failed_acquire_leaves_no_key_in_the_queue(scene: Scene, fai
     world, anna, ben, _carl = scene
     token = anna.run(anna.kv.lock("job").acquire())
     ben.run(ben.kv.put("session", "opened"))
-    ben.engine.hears = failure != "answer lost"
+    ben.engine.can_receive = failure != "answer lost"
     attempt = ben.start(ben.kv.lock("job", ttl=8).acquire(timeout=1))
     world.run(500 * MS)
     assert len(scene.queue()) == 2
     if failure == "cancelled":
         attempt.cancel()
     elif failure != "timeout":
-        ben.cut()
+        ben.partition()
     world.run_until(attempt.done)
     assert attempt.cancelled() or attempt.result() == 0
-    if not ben.engine.sends:
+    if not ben.engine.can_send:
         assert len(scene.queue()) == 2  # he could not withdraw, so his lease must expire
         ben.heal()
         world.run(8 * SECOND)
@@ -118,7 +118,7 @@ def test_attack_22_a_holder_that_was_suspended_knows_at_once_that_it_has_lost(sc
     lost: list[Any] = []
     lock = anna.kv.lock("job", ttl=10, on_lost=lost.append)
     token = anna.run(lock.acquire())
-    anna.cut()  # only her own clock can tell her
+    anna.partition()  # only her own clock can tell her
     anna.loop.suspend(12 * SECOND)
     successor = ben.start(ben.kv.lock("job").acquire())
     world.run(12 * SECOND)

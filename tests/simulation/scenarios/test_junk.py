@@ -9,7 +9,7 @@ from typing import Any
 from dkv.limits import SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Persist, Persisted
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 JUNK = [b"junk/%d" % i for i in range(3)]
 GOOD = [b"good/%d" % i for i in range(6)]
@@ -22,9 +22,9 @@ def with_junk(seed: int) -> tuple[World, str, int]:
     world.put(old, b"shared", b"")
     world.run(SECOND)
     shared = world.nodes[old].raft.commit_index
-    world.cut(old)
+    world.partition(old)
     for key in JUNK:
-        world.ask(old, "put", {"ttl_ms": 500}, key=key, value=b"")
+        world.submit(old, "put", {"ttl_ms": 500}, key=key, value=b"")
         world.run(1_000)
     assert world.nodes[old].raft.tail.last.index == shared + len(JUNK)
     world.run_until(lambda: world.leader() != old)
@@ -43,9 +43,9 @@ def settle(world: World, old: str) -> None:
     commit = world.nodes[leader].raft.commit_index
     world.run_until(lambda: all(n.state.applied_index >= commit for n in world.nodes.values()))
     for key in JUNK:
-        assert not world.get(old, key, serializable=True).found
+        assert not world.get(old, key, serializable=True).item
     for key in GOOD:
-        assert world.get(old, key, serializable=True).found
+        assert world.get(old, key, serializable=True).item
 
 
 def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None:
@@ -57,7 +57,7 @@ def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None
     assert world.nodes[world.leader() or ""].raft.commit_index > shared + len(JUNK)
     assert node.raft.role.leader.name == world.leader()
     assert (node.raft.commit_index, node.state.applied_index) == (shared, shared)
-    world.release()
+    world.release_held_frames()
     settle(world, old)
 
 
@@ -84,9 +84,9 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
         return True
 
     world.message_filter = keep
-    world.cut(old)
+    world.partition(old)
     for key in JUNK:
-        world.ask(old, "put", {"ttl_ms": 500}, key=key, value=b"")
+        world.submit(old, "put", {"ttl_ms": 500}, key=key, value=b"")
         world.run(10_000)
     assert late
     assert node.disk.entries[shared + 1].term == node.raft.term

@@ -5,7 +5,7 @@ import pytest
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import Propose
 from tests.support.seeds import seeds
-from tests.support.world import World, everything
+from tests.support.simulator.world import World, accept_all
 
 
 def test_a_write_through_any_node_can_be_read_there_at_once() -> None:
@@ -13,15 +13,17 @@ def test_a_write_through_any_node_can_be_read_there_at_once() -> None:
     world.serve()
     for name in world.names:
         assert world.put(name, name.encode(), b"v").ok
-        assert world.get(name, name.encode(), serializable=True).found
+        assert world.get(name, name.encode(), serializable=True).item
 
 
 def test_writes_through_followers_are_batched_into_few_entries() -> None:
     world = World(seed=2)
     leader = world.serve()
     before = world.nodes[leader].raft.tail.last.index
-    asked = [world.ask(n, "put", key=b"%d" % i, value=b"") for i in range(50) for n in world.names]
-    assert all(world.reply(request).ok for request in asked)
+    asked = [
+        world.submit(n, "put", key=b"%d" % i, value=b"") for i in range(50) for n in world.names
+    ]
+    assert all(world.wait_for_outcome(request).ok for request in asked)
     assert world.nodes[leader].raft.tail.last.index - before <= 6
 
 
@@ -33,7 +35,7 @@ def test_writes_of_a_session_outlive_the_crash_of_the_leader(seed: int, lost: st
     follower = next(n for n in world.names if n != leader)
     session = world.open_session(follower)
     asked = [
-        world.ask(
+        world.submit(
             follower,
             "put",
             {"session": session, "first": number, "lowest": 1, "ttl_ms": 10_000},
@@ -46,9 +48,9 @@ def test_writes_of_a_session_outlive_the_crash_of_the_leader(seed: int, lost: st
         world.peer_filter = lambda _a, _b, x: not isinstance(x, Propose)
     world.run(world.rng.randint(300, 3_000))
     world.crash(leader)
-    world.peer_filter = everything
-    assert all(world.reply(request).ok for request in asked)
-    assert world.get(follower, b"k").found.version == 10
+    world.peer_filter = accept_all
+    assert all(world.wait_for_outcome(request).ok for request in asked)
+    assert world.get(follower, b"k").item.version == 10
 
 
 @pytest.mark.parametrize("direction", ["both ways", "its incoming letters", "its outgoing letters"])
@@ -56,12 +58,12 @@ def test_a_leader_without_answers_of_a_majority_steps_down(direction: str) -> No
     world = World(seed=3)
     leader = world.serve()
     world.run(SECOND)
-    world.cut(leader)
+    world.partition(leader)
     if direction == "its incoming letters":
         world.blocked = {(a, b) for a, b in world.blocked if b == leader}
     elif direction == "its outgoing letters":
         world.blocked = {(a, b) for a, b in world.blocked if a == leader}
-    world.run_until(lambda: not world.nodes[leader].leads, 2 * SECOND)
+    world.run_until(lambda: not world.nodes[leader].is_leader, 2 * SECOND)
     others = [n for n in world.names if n != leader]
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(others[0], b"k", b"v").ok
@@ -70,7 +72,7 @@ def test_a_leader_without_answers_of_a_majority_steps_down(direction: str) -> No
     world.heal()
     world.run_until(world.is_serving)
     world.run(SECOND)
-    assert world.get(leader, b"k").found.value == b"v"
+    assert world.get(leader, b"k").item.value == b"v"
 
 
 def test_a_leader_with_answers_of_one_of_two_followers_continues() -> None:
@@ -107,7 +109,7 @@ def test_a_restarted_follower_of_an_idle_cluster_serves_without_any_write() -> N
     last = world.nodes[leader].raft.tail.last.index
     world.restart(follower)
     world.run_until(world.is_serving, 2 * SECOND)
-    assert world.get(follower, b"k").found.value == b"v"
+    assert world.get(follower, b"k").item.value == b"v"
     assert world.nodes[leader].raft.tail.last.index == last
 
 
@@ -124,4 +126,4 @@ def test_clusters_of_other_sizes_serve_while_a_majority_lives(size: int) -> None
         world.start(name)
     world.run(500 * MS)
     world.run_until(world.is_serving)
-    assert world.get(world.names[-1], b"k").found.value == b"w"
+    assert world.get(world.names[-1], b"k").item.value == b"w"

@@ -16,7 +16,7 @@ from tests.support.seeds import seeds
 def grant_near_the_share(seed: int) -> None:
     dice = Random(seed)
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
     lasting = MAX_LEASES // 2 - 4  # the ids up to 20 come and go
     replica.request(*[("grant", 100 + n, 10**9) for n in range(lasting)], author="greedy")
     seen = set()
@@ -32,8 +32,8 @@ def grant_near_the_share(seed: int) -> None:
             due = Code.OK if held < MAX_LEASES - len(leases) else Code.LEASES_FULL
             assert replica.request(("grant", lease, 5_000), author=author)[0].code == due
             seen.add((author, due))
-        replica.tick += dice.randrange(300)
-        replica.enter(EntryKind.EXPIRE)
+        replica.cluster_time_ms += dice.randrange(300)
+        replica.apply_entry(EntryKind.EXPIRE)
         if step == 150:
             replica.state.commit()
             replica.state.store.poll_commit(wait=True)

@@ -9,20 +9,30 @@ from tests.simulation.scenarios.test_restored import restore, save
 from tests.simulation.scenarios.test_snapshots import SHORT, becomes_equal, write
 from tests.simulation.scenarios.test_transactions import opened
 from tests.support.gateway_harness import GatewayHarness
-from tests.support.requests import do, do_all, follower_of, keys_of, leased, poll, txn
+from tests.support.requests import (
+    event_keys,
+    execute_op,
+    execute_writes,
+    leased_put,
+    pick_follower,
+    poll,
+    txn,
+)
 from tests.support.seeds import seeds
-from tests.support.world import World, everything
+from tests.support.simulator.world import World, accept_all
 
 
 def holding(world: World, ttl_s: int) -> str:
     """Start the cluster, give the key k the lease 7, and return the leader."""
     leader = world.serve()
-    assert do(world, leader, txn(("grant", 7, ttl_s * 1_000), leased(b"k", 7))).ok
+    assert execute_op(world, leader, txn(("grant", 7, ttl_s * 1_000), leased_put(b"k", 7))).ok
     return leader
 
 
 def has_ended(world: World) -> bool:
-    return any(version.key == b"k" and version.value is None for version in world.ever.values())
+    return any(
+        version.key == b"k" and version.value is None for version in world.all_versions.values()
+    )
 
 
 def seconds_until_it_ends(world: World) -> float:
@@ -34,13 +44,13 @@ def seconds_until_it_ends(world: World) -> float:
 def lead_again(world: World, name: str) -> None:
     world.heal()
     world.run(SECOND // 2)
-    assert world.manage(name, "leader_transfer", name=name) == {"leader": name}
+    assert world.call_admin(name, "leader_transfer", name=name) == {"leader": name}
 
 
 def test_a_lease_ends_in_time_although_a_session_is_due_much_later() -> None:
     world = World(1)
     world.open_session(world.serve())
-    assert do(world, "n1", txn(("grant", 7, 5_000), leased(b"k", 7))).ok
+    assert execute_op(world, "n1", txn(("grant", 7, 5_000), leased_put(b"k", 7))).ok
     assert 4.98 < seconds_until_it_ends(world) < 5.2
 
 
@@ -59,7 +69,7 @@ def test_attack_03_a_tick_that_is_lost_with_its_leader_is_written_again() -> Non
     world = World(2)
     leader = holding(world, 5)
     world.run(4_800 * MS)
-    world.cut(leader)
+    world.partition(leader)
     world.run_until(lambda: world.leader() not in (None, leader))
     assert EntryKind.EXPIRE in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
     lead_again(world, leader)
@@ -73,10 +83,10 @@ def test_attack_04_a_stale_leader_ends_no_renewed_lease() -> None:
     world.peer_filter = lambda sender, _to, msg: sender != leader or type(msg) is not AppendEntries
     world.run(9 * SECOND)
     assert EntryKind.EXPIRE in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
-    world.cut(leader)
+    world.partition(leader)
     world.run_until(lambda: world.leader() not in (None, leader))
-    world.peer_filter, sent_us = everything, world.now_us
-    assert do(world, world.leader(), ("renew", 7)).result == 8_000
+    world.peer_filter, sent_us = accept_all, world.now_us
+    assert execute_op(world, world.leader(), ("renew", 7)).result == 8_000
     lead_again(world, leader)
     seconds_until_it_ends(world)
     assert world.now_us - sent_us > 8 * SECOND
@@ -85,16 +95,16 @@ def test_attack_04_a_stale_leader_ends_no_renewed_lease() -> None:
 def test_attack_05_holders_get_time_after_renewals_were_refused() -> None:
     world = World(4, ["n1"])
     holding(world, 8)
-    world.nodes["n1"].disk.space_level = 2
+    world.nodes["n1"].disk.pressure = 2
     world.run(15 * SECOND)
-    assert do(world, "n1", ("renew", 7)).code == "disk_low"
-    world.nodes["n1"].disk.space_level = 0
+    assert execute_op(world, "n1", ("renew", 7)).code == "disk_low"
+    world.nodes["n1"].disk.pressure = 0
     assert 2.8 < seconds_until_it_ends(world) < 5
 
 
 def test_attack_05_a_full_gateway_takes_renewals() -> None:
     front = GatewayHarness()
-    while not front.told:
+    while not front.responses:
         front.send(*[("put", b"k", b"v")] * 1_000)
     assert front.codes() == ["busy"]
     front.send(("renew", 7), ("renew", 8))
@@ -109,15 +119,15 @@ def test_renewals_take_four_entries_per_second() -> None:
     for _ in range(100):
         asked.append(world.send("n1", ("renew", 7)))
         world.run(10 * MS)
-    assert {world.reply(number).result for number in asked} == {10_000}
+    assert {world.wait_for_outcome(number).result for number in asked} == {10_000}
     assert world.nodes["n1"].raft.commit_index - before == 5
 
 
 def test_attack_06_leases_that_end_at_once_take_several_entries() -> None:
     world = World(6, ["n1"])
     world.serve()
-    do_all(world, "n1", [("grant", lease, 0) for lease in range(1, MAX_LEASES + 1)])
-    assert do(world, "n1", ("grant", MAX_LEASES + 1, 0)).code == "leases_full"
+    execute_writes(world, "n1", [("grant", lease, 0) for lease in range(1, MAX_LEASES + 1)])
+    assert execute_op(world, "n1", ("grant", MAX_LEASES + 1, 0)).code == "leases_full"
     node = world.nodes["n1"]
     world.run_until(lambda: not node.state.leases.by_id, 4 * SECOND)
     assert [entry.kind for entry in node.disk.entries.values()].count(EntryKind.EXPIRE) == 13
@@ -127,16 +137,16 @@ def test_attack_07_the_keys_of_a_lease_end_in_one_revision_and_in_order() -> Non
     world = World(7, ["n1"])
     keys = [b"%d" % number for number in range(4_095)]
     holding(world, 5)
-    do_all(world, "n1", [leased(key, 7) for key in keys])
-    assert do(world, "n1", leased(b"one more", 7)).code == "leases_full"
-    last = do(world, "n1", leased(b"k", 7)).result
-    told = world.reply(poll(world, "n1", revision=last + 1, limit=10_000))
-    assert (keys_of(told), told.result[2:]) == ([*sorted(keys), b"k"], (last + 1, True))
+    execute_writes(world, "n1", [leased_put(key, 7) for key in keys])
+    assert execute_op(world, "n1", leased_put(b"one more", 7)).code == "leases_full"
+    last = execute_op(world, "n1", leased_put(b"k", 7)).result
+    told = world.wait_for_outcome(poll(world, "n1", revision=last + 1, limit=10_000))
+    assert (event_keys(told), told.result[2:]) == ([*sorted(keys), b"k"], (last + 1, True))
 
 
 def test_attack_24_a_plain_put_takes_the_key_from_its_lease_also_after_a_restart() -> None:
     replica = opened()
-    replica.request(("grant", 7, 2_000), *[leased(key, 7) for key in (b"a", b"b", b"c")])
+    replica.request(("grant", 7, 2_000), *[leased_put(key, 7) for key in (b"a", b"b", b"c")])
     replica.put(b"a", b"plain")
     replica.state.commit()
     replica = replica.restart()
@@ -150,15 +160,15 @@ def test_attack_24_a_plain_put_takes_the_key_from_its_lease_also_after_a_restart
 def test_a_snapshot_brings_the_leases_and_their_keys() -> None:
     world = World(8, retention=SHORT)
     leader = holding(world, 15)
-    lagging = follower_of(world)
-    world.cut(lagging)
+    lagging = pick_follower(world)
+    world.partition(lagging)
     write(world, leader, 30)
     world.run(3 * SECOND)
     world.heal()
     world.run_until(lambda: world.nodes[lagging].state.meta().snapshot_index)
     seconds_until_it_ends(world)
     becomes_equal(world)
-    assert world.get(lagging, b"k").found is None
+    assert world.get(lagging, b"k").item is None
 
 
 def test_attack_27_after_a_restore_no_lease_ends_before_it_can_be_renewed() -> None:
@@ -173,5 +183,5 @@ def test_attack_27_after_a_restore_no_lease_ends_before_it_can_be_renewed() -> N
     world.run(20 * SECOND)
     world.start("n3")
     world.run_until(world.is_serving)
-    assert do(world, "n1", ("renew", 8)).ok
+    assert execute_op(world, "n1", ("renew", 8)).ok
     assert 9.8 < seconds_until_it_ends(world) < 10.2

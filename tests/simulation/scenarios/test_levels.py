@@ -12,7 +12,7 @@ from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from tests.support.next_release import NEXT
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 
 def world_of(seed: int, **releases: Release) -> World:
@@ -23,11 +23,11 @@ def world_of(seed: int, **releases: Release) -> World:
 
 
 def survey(world: World, node: str) -> Any:
-    return world.manage(node, "member_list")
+    return world.call_admin(node, "member_list")
 
 
 def ended(world: World, name: str) -> ExitCode | None:
-    fault = world.nodes[name].ended
+    fault = world.nodes[name].exit_error
     return fault.exit_code if isinstance(fault, FatalError) else None
 
 
@@ -36,7 +36,7 @@ def upgraded(seed: int) -> tuple[World, str]:
     world = world_of(seed, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     world.serve()
     world.reinstall("n3")
-    world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())
+    world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
     leader = world.leader()
     assert leader is not None
     return world, leader
@@ -47,7 +47,7 @@ def test_the_level_stays_until_the_last_old_node_is_replaced(seed: int) -> None:
     world = world_of(seed, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     leader = world.serve()
     world.run(2 * SECOND)
-    assert world.levels() == {CURRENT_RELEASE.level}
+    assert world.feature_levels() == {CURRENT_RELEASE.level}
     assert all(world.put(n, b"k", b"v").ok for n in world.names)
     told = survey(world, leader)
     assert told["level"] == CURRENT_RELEASE.level
@@ -58,14 +58,16 @@ def test_the_level_stays_until_the_last_old_node_is_replaced(seed: int) -> None:
     ]
     world.crash("n3")
     world.run(2 * SECOND)
-    assert world.levels() == {CURRENT_RELEASE.level}  # the node may come back with the old version
+    assert world.feature_levels() == {
+        CURRENT_RELEASE.level
+    }  # the node may come back with the old version
     world.install("n3", NEXT)
     world.start("n3")
-    world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())
+    world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
     assert survey(world, "n3")["level"] == NEXT.level
     assert all(world.put(n, b"k", b"w").ok for n in world.names)
     for name in world.names:
-        assert [said.reason for said in world.nodes[name].said].count("level") == 1
+        assert [said.reason for said in world.nodes[name].log_lines].count("level") == 1
 
 
 def test_a_silent_member_holds_the_level_back_although_it_had_reported_a_higher_one() -> None:
@@ -77,12 +79,12 @@ def test_a_silent_member_holds_the_level_back_although_it_had_reported_a_higher_
     world.run(2 * SECOND)
     world.reinstall("n5")
     world.run(3 * SECOND)
-    assert (world.leader(), world.levels()) == (
+    assert (world.leader(), world.feature_levels()) == (
         leader,
         {CURRENT_RELEASE.level},
     )  # the silent one may come back older
     world.start(silent)
-    world.run_until(lambda: world.levels() == {NEXT.level})
+    world.run_until(lambda: world.feature_levels() == {NEXT.level})
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -92,7 +94,7 @@ def test_an_old_node_is_refused_once_the_level_is_raised(seed: int) -> None:
     world.run(SECOND)
     world.reinstall(gone, CURRENT_RELEASE)
     assert ended(world, gone) is ExitCode.NEWER_NEEDED
-    assert "install the version that the other members run" in str(world.nodes[gone].ended)
+    assert "install the version that the other members run" in str(world.nodes[gone].exit_error)
     world.install(gone, NEXT)  # the refusal has changed nothing
     world.start(gone)
     world.run_until(world.is_serving)
@@ -102,31 +104,31 @@ def test_an_old_node_is_refused_once_the_level_is_raised(seed: int) -> None:
 def test_a_downgraded_node_ends_when_it_learns_of_the_raised_level() -> None:
     world = world_of(3, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     world.serve()
-    world.manage("n1", "leader_transfer", name="n1")
+    world.call_admin("n1", "leader_transfer", name="n1")
     world.run_until(lambda: world.leader() == "n1" and world.is_serving())
     world.reinstall("n3")
-    world.run_until(lambda: NEXT.level in world.levels())
+    world.run_until(lambda: NEXT.level in world.feature_levels())
     assert world.nodes["n3"].raft.config.feature_level == CURRENT_RELEASE.level
     world.reinstall("n3", CURRENT_RELEASE)
-    world.run_until(lambda: world.nodes["n3"].ended is not None)
+    world.run_until(lambda: world.nodes["n3"].exit_error is not None)
     assert ended(world, "n3") is ExitCode.NEWER_NEEDED
     world.install("n3", NEXT)
     world.start("n3")
-    world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())
+    world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
 
 
 def test_a_newcomer_with_an_old_version_is_refused() -> None:
     world, leader = upgraded(4)
-    assert not isinstance(world.manage(leader, "member_add", name="n4"), Code)
-    world.newcomer("n4")
+    assert not isinstance(world.call_admin(leader, "member_add", name="n4"), Code)
+    world.create_joining_node("n4")
     world.install("n4", CURRENT_RELEASE)
     world.start("n4")
-    assert world.come("n4", leader) is Code.NEWER_NEEDED
+    assert world.request_join("n4", leader) is Code.NEWER_NEEDED
     assert world.nodes[leader].raft.config.record("n4").disk_id == 0
     world.reinstall("n4")
-    assert not isinstance(world.come("n4", leader), Code)
+    assert not isinstance(world.request_join("n4", leader), Code)
     world.run_until(lambda: "n4" in world.voters())
-    assert world.levels() == {NEXT.level}
+    assert world.feature_levels() == {NEXT.level}
 
 
 def test_an_old_learner_holds_the_level_until_it_is_removed() -> None:
@@ -137,9 +139,9 @@ def test_an_old_learner_holds_the_level_until_it_is_removed() -> None:
         world.reinstall(name)
         world.run_until(world.is_serving)
     world.run(2 * SECOND)
-    assert world.levels() == {CURRENT_RELEASE.level}
+    assert world.feature_levels() == {CURRENT_RELEASE.level}
     leader = world.leader() or ""
-    assert not isinstance(world.manage(leader, "member_remove", name="n4"), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name="n4"), Code)
     world.run_until(lambda: world.nodes[leader].raft.config.feature_level == NEXT.level)
 
 
@@ -157,6 +159,6 @@ def test_the_level_outlives_the_entry_that_raised_it() -> None:
 def test_a_new_cluster_serves_its_first_client_at_the_level_of_its_members(seed: int) -> None:
     world = world_of(seed, n1=NEXT, n2=NEXT, n3=NEXT)
     leader = world.serve()
-    assert world.outcomes(leader, ("put_new", b"k", b"v"))[0].ok
+    assert world.call_many(leader, ("put_new", b"k", b"v"))[0].ok
     config = world.nodes[leader].raft.config
     assert config.index == config.bootstrapped_index

@@ -11,9 +11,9 @@ from dkv.limits import MS, SECOND
 from tests.simulation.mutants.profiles import MEDDLING
 from tests.simulation.random.runner import SeedRun
 from tests.simulation.scenarios.test_restored import restore, save
-from tests.support.client_process import ClientProcess
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.world import World
 
 
 class Scene:
@@ -68,7 +68,7 @@ def test_a_put_without_the_lease_passes_the_lock_on_and_leaves_no_key(scene: Sce
 def test_the_fence_of_a_paused_holder_does_not_come_back(scene: Scene, is_compacted: bool) -> None:
     key = scene.item.key
     lease = scene.item.lease
-    scene.anna.cut()
+    scene.anna.partition()
     scene.do(Do.put(key, "x"))
     scene.ben.run(scene.waiting)
     scene.do(Do.put(key, "x", lease=lease), Do.put("later", ""), Do.put("later", ""))
@@ -129,12 +129,12 @@ def test_a_restore_that_undoes_proclaims_does_not_widen_the_fence(scene: Scene) 
         scene.anna.run(scene.first.proclaim(f"{number}"))
     world.wipe("n1")
     restore(world, "n1", backup)
-    world.new_era()
+    world.reset_history()
     world.serve()
     world.run(5 * SECOND)
     assert scene.first.token
     assert scene.holds(scene.held)
-    scene.anna.cut()
+    scene.anna.partition()
     scene.do(Do.put(key, "x"))
     scene.ben.run(scene.waiting)
     scene.do(Do.put(key, "x", lease=lease))
@@ -149,7 +149,7 @@ def test_a_holder_is_told_when_a_restore_brings_its_predecessor_back(scene: Scen
     second_fence = scene.second.held
     world.wipe("n1")
     restore(world, "n1", backup)
-    world.new_era()
+    world.reset_history()
     world.serve()
     world.run(5 * SECOND)
     assert (scene.holds(scene.held), scene.holds(second_fence)) == (True, False)

@@ -18,10 +18,10 @@ from tests.simulation.scenarios.lost_revisions import (
 )
 from tests.simulation.scenarios.test_held_level import hold
 from tests.simulation.scenarios.test_restored import save
-from tests.support.client_process import ClientProcess
-from tests.support.plans import changed
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World
 
 YEAR_MS = 365 * 86_400_000
 
@@ -96,7 +96,7 @@ def test_watchers_are_told_while_the_feature_level_is_held(world: World) -> None
 def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
     world = World(1, traced=False)
     for name, node in world.nodes.items():
-        node.plan = changed(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
+        node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
         hold(world, name, level)
     world.serve()
     start = restore_cluster(world, backup_of(world))
@@ -128,7 +128,7 @@ def test_compaction_does_not_count_lost_revisions(world: World) -> None:
 def test_retention_does_not_count_lost_revisions(world: World) -> None:
     data = backup_of(world)
     node = world.nodes["n1"]
-    node.plan = changed(node.plan, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
+    node.plan = update_plan(node.plan, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
     restore_cluster(world, data)
     write(world, 1)
     world.run(5 * SECOND)

@@ -5,9 +5,9 @@ import pytest
 
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND, ClusterLimits
-from tests.support.plans import changed
 from tests.support.seeds import seeds
-from tests.support.world import World, everything
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World, accept_all
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -19,11 +19,11 @@ def test_a_session_expires_although_the_entry_for_it_was_lost_with_its_leader(se
     world.run_until(lambda: raft.role.clock.advance(raft.now.us) > 2_900)
     world.peer_filter = lambda sender, receiver, _letter: first not in (sender, receiver)
     world.run_until(lambda: world.leader() not in (None, first))
-    world.held.clear()
-    world.peer_filter = everything
+    world.held_frames.clear()
+    world.peer_filter = accept_all
     world.run_until(world.is_serving)
     second = world.leader() or ""
-    assert world.manage(second, "leader_transfer", name=first) == {"leader": first}
+    assert world.call_admin(second, "leader_transfer", name=first) == {"leader": first}
     world.run_until(world.is_serving)
     world.run(5 * SECOND)
     assert {name: len(world.nodes[name].state.sessions) for name in world.names} == dict.fromkeys(
@@ -38,18 +38,18 @@ def test_a_full_quota_leads_to_compaction_after_a_leader_could_not_write(
     """Puts are refused because of the quota, so no entry makes the policy look again."""
     world = World(seed)
     for node in world.nodes.values():
-        node.plan = changed(node.plan, policy=RetentionPolicy(100_000, 600_000, quota=50_000))
+        node.plan = update_plan(node.plan, policy=RetentionPolicy(100_000, 600_000, quota=50_000))
     leader = world.serve()
     world.run(2 * SECOND)
     for number in range(40):
         assert world.put(leader, b"k", b"%d" % number + bytes(2_000)).ok
     for node in world.nodes.values():
-        node.disk.space_level = 2
+        node.disk.pressure = 2
     assert world.put(leader, b"k", b"last").ok
     assert not world.nodes[leader].raft.state_machine.quota_reached
     world.run_until(lambda: world.nodes[leader].raft.state_machine.quota_reached)
     world.run(100 * MS)
     for node in world.nodes.values():
-        node.disk.space_level = 0
+        node.disk.pressure = 0
     world.run(10 * SECOND)
     assert world.put(leader, b"k", b"v").ok

@@ -13,9 +13,9 @@ from tests.simulation.scenarios.made_anew import (
     what_clients_keep,
     world_of,
 )
-from tests.support.client_process import ClientProcess
-from tests.support.plans import changed
 from tests.support.seeds import seeds
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.plans import update_plan
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -37,7 +37,7 @@ def test_copies_that_are_put_back_give_out_no_session_again(founder: Release, si
         for name, copy in copies.items():
             world.crash(name)
             world.nodes[name].disk = copy
-        world.new_era()
+        world.reset_history()
         world.serve()
         assert [app.run(app.kv.add("n")) for app in (new, new, old)] == [1, 2, 3]
 
@@ -55,7 +55,7 @@ def test_a_node_that_does_not_know_the_id_yet_tells_no_other_one() -> None:
 def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
     world = world_of(1, CURRENT_RELEASE)
     node = world.nodes["n1"]
-    node.plan = changed(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
+    node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
     fill(world)
     kept = what_clients_keep(world)
@@ -76,6 +76,6 @@ def test_a_mirror_outlives_a_cluster_that_ends_between_its_cursor_and_its_keys()
         first = app.start(app.kv.watch(prefix="", initial=True).next())
         world.run_until(lambda: any(group.calls[0].name == "list" for group in core._groups))
         world.wipe("n1")
-        world.new_era()
+        world.reset_history()
         world.serve()
         assert app.run(first).kind == "progress"  # the new cluster has no keys

@@ -12,7 +12,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderAlive
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 # A turn takes at most 80 us, a frame 300 us, and an actor wakes within 60 us. So less than a
 # millisecond passes from the commit at the leader to the reply at a follower.
@@ -29,10 +29,10 @@ def put_and_measure(world: World, asked_node: str, leader: str) -> int:
     """Return the virtual microseconds from the commit at the leader to the reply."""
     raft = world.nodes[leader].raft
     before = raft.commit_index
-    request = world.ask(asked_node, "put", key=b"k", value=b"v")
+    request = world.submit(asked_node, "put", key=b"k", value=b"v")
     world.run_until(lambda: raft.commit_index > before)
     committed_us = world.now_us
-    assert world.reply(request).ok
+    assert world.wait_for_outcome(request).ok
     return world.now_us - committed_us
 
 
@@ -45,7 +45,7 @@ def test_a_put_at_a_follower_is_answered_as_soon_as_it_is_committed(seed: int) -
     for name in [n for n in world.names if n != leader] * 10:
         took_us = put_and_measure(world, name, leader)
         assert took_us <= SOON_US, (name, took_us)
-        world.run(30 * MS + world.between(0, 100 * MS))
+        world.run(30 * MS + world.random_int(0, 100 * MS))
 
 
 def timed(world: World, name: str, op: str) -> int:
@@ -114,8 +114,8 @@ def test_the_faster_follower_takes_the_place_of_the_slower_within_a_heartbeat(op
     """The slower one still answers before the next tick."""
     world, leader, one, other = quiet_world(14)
     for slow, fast in ((one, other), (other, one)):
-        world.nodes[slow].hosted[Local.CONSENSUS].slow_us = 4 * MS
-        world.nodes[fast].hosted[Local.CONSENSUS].slow_us = 0
+        world.nodes[slow].runners[Local.CONSENSUS].slow_us = 4 * MS
+        world.nodes[fast].runners[Local.CONSENSUS].slow_us = 0
         began_us = world.now_us
         while world.now_us < began_us + world.timing.heartbeat_us + 20 * MS:
             timed(world, leader, op)
@@ -138,7 +138,7 @@ def slowest_put(world: World, leader: str) -> int:
     """Return the longest of twenty puts, which begin at random moments between two heartbeats."""
     waits = []
     for _ in range(20):
-        world.run(world.between(0, 150 * MS))
+        world.run(world.random_int(0, 150 * MS))
         waits.append(timed(world, leader, "put"))
     return max(waits)
 

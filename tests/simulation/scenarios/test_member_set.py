@@ -15,7 +15,7 @@ from dkv.limits import MAX_MEMBERS, MS, SECOND
 from dkv.messages.messages import DiskPressure
 from dkv.tool_errors import PreconditionError, UnreachableError
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 
 class Killed(Exception):
@@ -57,13 +57,13 @@ class Job:
 
     def _ask(self, op: str, **fields: Any) -> Any:
         world = self.world
-        number = world.ask_leader(self.rng.choice(world.running()), op, **fields)
+        number = world.submit_admin(self.rng.choice(world.running()), op, **fields)
         if op != "member_list":
             self.changes.append((op, fields.get("name", "")))
             self.meanwhile()
         give_up_us = world.now_us + 2 * SECOND
-        world.run_until(lambda: number in world.told or world.now_us > give_up_us)
-        told = world.told.get(number)
+        world.run_until(lambda: number in world.admin_responses or world.now_us > give_up_us)
+        told = world.admin_responses.get(number)
         if told is None:
             raise request_error(Code.LOST, "no answer came", "unknown")
         if told.code != Code.OK:
@@ -77,11 +77,11 @@ class Job:
         records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
         for name in [record.name for record in records if not record.disk_id]:
             if name not in world.running():
-                world.newcomer(name)
+                world.create_joining_node(name)
                 world.start(name)
             where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
             disk = getattr(world.nodes[name].actors, "disk_id", 0)
-            world.ask_leader(str(leader), "join", name=name, disk=disk, **where)
+            world.submit_admin(str(leader), "join", name=name, disk=disk, **where)
         world.run(int(seconds * SECOND))
 
 
@@ -139,7 +139,7 @@ def test_a_voter_with_a_full_disk_does_not_count_for_the_quorum() -> None:
     job = Job(1, 3)
     leader = job.world.serve()
     full, other = sorted({*first(3)} - {leader})
-    job.world.nodes[full].disk.space_level = DiskPressure.CRITICAL
+    job.world.nodes[full].disk.pressure = DiskPressure.CRITICAL
     job.world.run(5 * SECOND)
     with pytest.raises(PreconditionError, match=f"quorum would be lost.*Bring {full} back"):
         job.reconciler([leader, full]).reconcile()
@@ -206,4 +206,4 @@ def test_any_list_is_reached_although_leaders_and_the_command_are_killed(seed: i
         for name in {*world.running()} - {*wanted}:
             world.crash(name)
     world.run_until(world.is_serving)
-    assert world.get(wanted[0], b"k").found.value == b"v"
+    assert world.get(wanted[0], b"k").item.value == b"v"

@@ -19,9 +19,9 @@ from dkv.messages.messages import (
     RequestVote,
     TimeoutNow,
 )
-from tests.support.operator import ADMIN_BATCHES
 from tests.support.seeds import seeds
-from tests.support.world import World, everything
+from tests.support.simulator.admin import FIRST_ADMIN_BATCH
+from tests.support.simulator.world import World, accept_all
 
 
 def served(seed: int, *names: str) -> tuple[World, str]:
@@ -32,12 +32,12 @@ def served(seed: int, *names: str) -> tuple[World, str]:
 
 
 def role_of(world: World, node: str, name: str) -> str:
-    members = world.manage(node, "member_list")["members"]
+    members = world.call_admin(node, "member_list")["members"]
     return next((m["role"] for m in members if m["name"] == name), "none")
 
 
 def ending_of(world: World, name: str) -> ExitCode | None:
-    ended = world.nodes[name].ended
+    ended = world.nodes[name].exit_error
     return ended.exit_code if isinstance(ended, FatalError) else None
 
 
@@ -46,17 +46,17 @@ def ending_of(world: World, name: str) -> ExitCode | None:
 def test_an_invited_node_joins_as_a_learner_and_votes_when_it_is_up_to_date(seed: int) -> None:
     world, leader = served(seed)
     follower = next(n for n in world.names if n != leader)
-    assert world.manage(follower, "member_add", name="n4")["members"][-1]["role"] == "invited"
-    world.newcomer("n4")
+    assert world.call_admin(follower, "member_add", name="n4")["members"][-1]["role"] == "invited"
+    world.create_joining_node("n4")
     world.start("n4")
     world.run(2 * SECOND)
     assert world.voters() == ["n1", "n2", "n3"]
     assert world.leader() == leader
-    assert world.come("n4", follower)["members"][-1]["role"] == "learner"
+    assert world.request_join("n4", follower)["members"][-1]["role"] == "learner"
     world.run_until(lambda: "n4" in world.voters())
     world.run_until(world.is_serving)
     assert world.put("n4", b"k", b"v").ok
-    assert world.get("n4", b"before", serializable=True).found
+    assert world.get("n4", b"before", serializable=True).item
 
 
 def test_a_permanent_learner_never_votes() -> None:
@@ -73,16 +73,18 @@ def test_a_permanent_learner_never_votes() -> None:
     assert world.leader() is None
     world.start(*others)
     world.run_until(world.is_serving)
-    assert not world.nodes["n4"].leads
+    assert not world.nodes["n4"].is_leader
 
 
 def test_an_uninvited_node_or_another_disk_is_refused_with_the_command_to_type() -> None:
     world, leader = served(2)
-    world.newcomer("n4")
+    world.create_joining_node("n4")
     world.start("n4")
-    assert world.come("n4", leader) is Code.NOT_INVITED
+    assert world.request_join("n4", leader) is Code.NOT_INVITED
     follower = next(n for n in world.names if n != leader)
-    told = world.answer(world.ask_leader(leader, "join", name=follower, **where(follower, disk=99)))
+    told = world.wait_for_admin_response(
+        world.submit_admin(leader, "join", name=follower, **where(follower, disk=99))
+    )
     assert told.code == Code.ANOTHER_DISK
     assert f"dkvctl member replace {follower}`".encode() in told.result
 
@@ -98,17 +100,17 @@ def test_a_learner_that_does_not_know_of_its_promotion_votes_when_asked(seed: in
     world.join("n4", leader, learner=True)
     world.run(SECOND)
     world.peer_filter = lambda _a, b, x: b != "n4" or not isinstance(x, AppendEntries)
-    assert not isinstance(world.manage(leader, "member_promote", name="n4"), Code)
+    assert not isinstance(world.call_admin(leader, "member_promote", name="n4"), Code)
     other = next(n for n in ("n1", "n2", "n3") if n != leader)
     world.crash(leader)
     world.crash(other)
     left = next(n for n in ("n1", "n2", "n3") if world.nodes[n].actors is not None)
     assert world.nodes["n4"].raft.config.voters == ("n1", "n2", "n3")
     world.start(other)
-    world.cut(other)  # it votes for nobody, so three of four need n4's vote
+    world.partition(other)  # it votes for nobody, so three of four need n4's vote
     world.run(3 * SECOND)
     world.heal()
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.run_until(lambda: world.leader() in (left, other, "n4"))
     world.run_until(lambda: "n4" in world.nodes[world.leader() or left].raft.config.voters)
 
@@ -117,7 +119,7 @@ def test_a_learner_that_does_not_know_of_its_promotion_votes_when_asked(seed: in
 def lose(world: World, name: str) -> None:
     world.crash(name)
     world.wipe(name)
-    world.newcomer(name)
+    world.create_joining_node(name)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
@@ -129,11 +131,11 @@ def test_another_disk_takes_the_place_of_a_lost_one(seed: int) -> None:
     world.run((seed % 3) * SECOND)
     assert "voter" in [m["role"] for m in replaced(world, leader, lost) if m["name"] == lost]
     world.start_node(lost)
-    (seat,) = [m for m in world.come(lost, leader)["members"] if m["name"] == lost]
+    (seat,) = [m for m in world.request_join(lost, leader)["members"] if m["name"] == lost]
     assert (seat["role"], seat["promote"]) == ("learner", True)
     world.run_until(lambda: lost in world.voters())
     world.run_until(world.is_serving)
-    assert world.get(lost, b"before").found
+    assert world.get(lost, b"before").item
 
 
 def test_a_new_disk_need_not_hold_what_the_lost_one_held() -> None:
@@ -144,18 +146,18 @@ def test_a_new_disk_need_not_hold_what_the_lost_one_held() -> None:
     world.run(SECOND)
     lost, transferee = (n for n in world.names if n != leader)
     lose(world, lost)
-    assert not isinstance(world.manage(leader, "leader_transfer", name=transferee), Code)
+    assert not isinstance(world.call_admin(leader, "leader_transfer", name=transferee), Code)
     world.run_until(lambda: world.leader() == transferee)
     replaced(world, transferee, lost)
     world.start_node(lost)
-    world.come(lost, transferee)
+    world.request_join(lost, transferee)
     world.run_until(lambda: lost in world.voters())
     world.run(SECOND)
-    assert world.nodes[lost].ended is None
+    assert world.nodes[lost].exit_error is None
 
 
 def replaced(world: World, asked: str, name: str) -> Any:
-    return world.manage(asked, "member_replace", name=name)["members"]
+    return world.call_admin(asked, "member_replace", name=name)["members"]
 
 
 @pytest.mark.parametrize("is_down", [False, True])
@@ -175,7 +177,9 @@ def test_a_disk_that_is_replaced_by_mistake_stays_a_member(is_down: bool) -> Non
     world.run(SECOND)
     assert world.voters() == ["n1", "n2", "n3"]
     assert world.nodes[leader].raft.config.get_disk_id(name) == disk
-    told = world.answer(world.ask_leader(leader, "join", name=name, **where(name, disk=99)))
+    told = world.wait_for_admin_response(
+        world.submit_admin(leader, "join", name=name, **where(name, disk=99))
+    )
     assert told.code == Code.ANOTHER_DISK, "its place is taken again"
 
 
@@ -189,14 +193,16 @@ def test_no_other_disk_takes_the_place_of_a_working_one() -> None:
     replaced(world, leader, name)
     world.run(SECOND)
     assert world.nodes[leader].raft.config.record(name).is_replaceable
-    told = world.answer(world.ask_leader(leader, "join", name=name, **where(name, disk=99)))
+    told = world.wait_for_admin_response(
+        world.submit_admin(leader, "join", name=name, **where(name, disk=99))
+    )
     assert told.code == Code.CHANGE_PENDING
     assert b"is still at work" in told.result
 
 
 def test_only_a_members_disk_can_be_replaced() -> None:
     world, leader = served(5)
-    assert world.manage(leader, "member_replace", name="n4") is Code.NO_SUCH_MEMBER
+    assert world.call_admin(leader, "member_replace", name="n4") is Code.NO_SUCH_MEMBER
 
 
 def test_a_learner_that_lost_its_disk_joins_with_another() -> None:
@@ -205,8 +211,8 @@ def test_a_learner_that_lost_its_disk_joins_with_another() -> None:
     lose(world, "n4")
     world.start_node("n4")
     assert role_of(world, leader, "n4") == "learner"
-    (seat,) = [m for m in world.come("n4", leader)["members"] if m["name"] == "n4"]
-    assert (seat["role"], seat["disk"]) == ("learner", world.nodes["n4"].disk.hard.disk_id)
+    (seat,) = [m for m in world.request_join("n4", leader)["members"] if m["name"] == "n4"]
+    assert (seat["role"], seat["disk"]) == ("learner", world.nodes["n4"].disk.hard_state.disk_id)
 
 
 # == removing members ============================================================================
@@ -216,14 +222,14 @@ def test_a_removed_follower_ends_without_disturbing_the_others(seed: int) -> Non
     gone = next(n for n in world.names if n != leader)
     term = world.nodes[leader].raft.term
     assert gone not in [
-        m["name"] for m in world.manage(leader, "member_remove", name=gone)["members"]
+        m["name"] for m in world.call_admin(leader, "member_remove", name=gone)["members"]
     ]
-    world.run_until(lambda: world.nodes[gone].ended is not None)
+    world.run_until(lambda: world.nodes[gone].exit_error is not None)
     assert ending_of(world, gone) is ExitCode.REMOVED
-    assert f"{gone} was removed" in str(world.nodes[gone].ended)
+    assert f"{gone} was removed" in str(world.nodes[gone].exit_error)
     for _ in range(2):
         world.start(gone)
-        world.run_until(lambda: world.nodes[gone].ended is not None)
+        world.run_until(lambda: world.nodes[gone].exit_error is not None)
         assert ending_of(world, gone) is ExitCode.REMOVED
     world.run(5 * SECOND)
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
@@ -235,18 +241,18 @@ def test_an_old_disk_whose_name_is_invited_again_is_disowned_by_a_majority_only(
     world, leader = served(seed, "n1", "n2", "n3", "n4", "n5")
     gone = next(n for n in world.names if n != leader)
     world.crash(gone)
-    world.manage(leader, "member_remove", name=gone)
-    world.manage(leader, "member_add", name=gone)
+    world.call_admin(leader, "member_remove", name=gone)
+    world.call_admin(leader, "member_add", name=gone)
     world.run(5 * SECOND)
-    world.held.clear()
+    world.held_frames.clear()
     heard = [n for n in world.names if n != gone][:2]  # half of the others
     world.peer_filter = lambda a, b, x: b != gone or (a in heard and isinstance(x, Removed))
     world.start(gone)
     world.run(10 * SECOND)
     assert ending_of(world, gone) is None
     world.peer_filter = lambda _a, b, x: b != gone or isinstance(x, Removed)
-    world.run_until(lambda: world.nodes[gone].ended is not None)
-    assert isinstance(world.nodes[gone].ended, EvictedError)
+    world.run_until(lambda: world.nodes[gone].exit_error is not None)
+    assert isinstance(world.nodes[gone].exit_error, EvictedError)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -255,20 +261,20 @@ def test_late_news_of_a_removal_does_not_end_the_next_node_of_that_name(seed: in
     world, leader = served(seed)
     gone = next(n for n in world.names if n != leader)
     world.crash(gone)
-    world.manage(leader, "member_remove", name=gone)
+    world.call_admin(leader, "member_remove", name=gone)
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Removed)
     world.start(gone)
-    world.run_until(lambda: len({sender for sender, *_ in world.held}) == 2)
+    world.run_until(lambda: len({sender for sender, *_ in world.held_frames}) == 2)
     world.crash(gone)
     world.wipe(gone)
-    world.manage(leader, "member_add", name=gone)
-    world.newcomer(gone)
+    world.call_admin(leader, "member_add", name=gone)
+    world.create_joining_node(gone)
     world.start(gone)
-    for late in world.held:
+    for late in world.held_frames:
         world.receive(*late)
     world.run(100 * MS)
     assert ending_of(world, gone) is None
-    world.come(gone, leader)
+    world.request_join(gone, leader)
     world.run_until(lambda: world.is_serving(gone))
 
 
@@ -279,11 +285,11 @@ def test_a_removed_learner_ends(seed: int) -> None:
     world.join("n4", leader, learner=True)
     world.run(SECOND)
     term = world.nodes[leader].raft.term
-    assert not isinstance(world.manage(leader, "member_remove", name="n4"), Code)
-    world.run_until(lambda: world.nodes["n4"].ended is not None)
+    assert not isinstance(world.call_admin(leader, "member_remove", name="n4"), Code)
+    world.run_until(lambda: world.nodes["n4"].exit_error is not None)
     assert ending_of(world, "n4") is ExitCode.REMOVED
     world.start("n4")
-    world.run_until(lambda: world.nodes["n4"].ended is not None)
+    world.run_until(lambda: world.nodes["n4"].exit_error is not None)
     assert ending_of(world, "n4") is ExitCode.REMOVED
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
@@ -292,10 +298,10 @@ def test_a_removed_node_that_hears_nothing_raises_no_term() -> None:
     world, leader = served(5)
     gone = next(n for n in world.names if n != leader)
     world.peer_filter = lambda _a, b, x: not (b == gone and isinstance(x, Removed | AppendEntries))
-    world.manage(leader, "member_remove", name=gone)
+    world.call_admin(leader, "member_remove", name=gone)
     term = world.nodes[leader].raft.term
     world.run(60 * SECOND)
-    assert world.nodes[gone].ended is None
+    assert world.nodes[gone].exit_error is None
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
 
@@ -306,17 +312,17 @@ def test_a_leader_that_removes_itself_does_not_count_itself(
     """Thesis §4.2.2; from etcd-io/raft, confchange_v1_remove_leader_stepdown."""
     world, leader = served(seed)
     others = [n for n in world.names if n != leader]
-    world.cut(others[1])
-    number = world.ask_leader(leader, "member_remove", name=leader, force=True)
+    world.partition(others[1])
+    number = world.submit_admin(leader, "member_remove", name=leader, force=True)
     world.run(SECOND // 2)
-    blocked = number not in world.told  # one of the two others is no majority of them
+    blocked = number not in world.admin_responses  # one of the two others is no majority of them
     assert blocked
     world.heal()
-    assert world.answer(number).code == Code.OK
+    assert world.wait_for_admin_response(number).code == Code.OK
     began = world.now_us
     world.run_until(lambda: world.leader() in others)
     assert world.now_us - began < SECOND // 2
-    world.run_until(lambda: world.nodes[leader].ended is not None)
+    world.run_until(lambda: world.nodes[leader].exit_error is not None)
     assert ending_of(world, leader) is ExitCode.REMOVED
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(others[0], b"k", b"v").ok
@@ -325,7 +331,7 @@ def test_a_leader_that_removes_itself_does_not_count_itself(
 
 def test_the_last_voter_cannot_be_removed() -> None:
     world, leader = served(1, "n1")
-    assert world.manage(leader, "member_remove", name="n1", force=True) is Code.QUORUM_AT_RISK
+    assert world.call_admin(leader, "member_remove", name="n1", force=True) is Code.QUORUM_AT_RISK
     assert world.put("n1", b"k", b"v").ok
 
 
@@ -335,12 +341,12 @@ def test_a_change_that_leaves_no_live_majority_is_refused_unless_forced() -> Non
     world.crash(others[0])
     world.crash(others[1])
     world.run(2 * SECOND)
-    number = world.ask_leader(leader, "member_remove", name=others[2])
-    told = world.answer(number)
+    number = world.submit_admin(leader, "member_remove", name=others[2])
+    told = world.wait_for_admin_response(number)
     assert told.code == Code.QUORUM_AT_RISK
     assert others[0].encode() in told.result
-    assert not isinstance(world.manage(leader, "member_remove", name=others[0]), Code)
-    assert not isinstance(world.manage(leader, "member_remove", name=others[1]), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=others[0]), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=others[1]), Code)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -349,10 +355,10 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
     lost = next(n for n in world.names if n != leader)
     old = world.nodes[lost].disk
     world.wipe(lost)
-    world.newcomer(lost)
+    world.create_joining_node(lost)
     world.start(lost)
-    assert world.come(lost, leader) is Code.ANOTHER_DISK
-    assert not isinstance(world.manage(leader, "member_remove", name=lost), Code)
+    assert world.request_join(lost, leader) is Code.ANOTHER_DISK
+    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
     world.crash(lost)
     assert not isinstance(world.join(lost, leader), Code)
     world.run_until(lambda: lost in world.voters())
@@ -362,7 +368,7 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
     new = world.nodes[lost].disk
     world.nodes[lost].disk = old
     world.start(lost)
-    world.run_until(lambda: world.nodes[lost].ended is not None)
+    world.run_until(lambda: world.nodes[lost].exit_error is not None)
     assert ending_of(world, lost) is ExitCode.REMOVED
     world.nodes[lost].disk = new
     world.start(lost)
@@ -373,14 +379,14 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
 def test_a_second_change_is_refused_until_the_first_is_committed() -> None:
     world, leader = served(4)
     world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
-    first = world.ask_leader(leader, "member_add", name="n4")
+    first = world.submit_admin(leader, "member_add", name="n4")
     world.run(20 * MS)
-    second = world.answer(world.ask_leader(leader, "member_add", name="n5"))
+    second = world.wait_for_admin_response(world.submit_admin(leader, "member_add", name="n5"))
     assert second.code == Code.CHANGE_PENDING
-    assert first not in world.told
-    world.peer_filter = everything
-    assert world.answer(first).code == Code.OK
-    assert not isinstance(world.manage(leader, "member_add", name="n5"), Code)
+    assert first not in world.admin_responses
+    world.peer_filter = accept_all
+    assert world.wait_for_admin_response(first).code == Code.OK
+    assert not isinstance(world.call_admin(leader, "member_add", name="n5"), Code)
 
 
 def test_changes_are_refused_until_the_leader_has_committed_an_entry_of_its_own_term() -> None:
@@ -391,19 +397,19 @@ def test_changes_are_refused_until_the_leader_has_committed_an_entry_of_its_own_
     world.run_until(lambda: world.leader() not in (None, leader))
     new = world.leader()
     assert new is not None
-    told = world.answer(world.ask_leader(new, "member_add", name="n4"), 500 * MS)
+    told = world.wait_for_admin_response(world.submit_admin(new, "member_add", name="n4"), 500 * MS)
     assert told.code == Code.CHANGE_PENDING
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.run_until(lambda: new is not None and world.is_serving(new))
-    assert not isinstance(world.manage(new, "member_add", name="n4"), Code)
+    assert not isinstance(world.call_admin(new, "member_add", name="n4"), Code)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_an_uncommitted_change_is_undone_when_its_entry_is_replaced(seed: int) -> None:
     world, leader = served(seed)
     others = [n for n in world.names if n != leader]
-    world.cut(leader)
-    number = world.ask_leader(leader, "member_remove", name=others[0])
+    world.partition(leader)
+    number = world.submit_admin(leader, "member_remove", name=others[0])
     world.run(50 * MS)
     assert others[0] not in world.nodes[leader].raft.config.names
     world.run_until(lambda: world.leader() in others)
@@ -411,7 +417,7 @@ def test_an_uncommitted_change_is_undone_when_its_entry_is_replaced(seed: int) -
     assert new is not None
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(new, b"k", b"v").ok
-    told = world.answer(number)
+    told = world.wait_for_admin_response(number)
     assert (told.code, told.applied) == (Code.TIMEOUT, "unknown")
     world.heal()
     world.run_until(world.is_serving)
@@ -425,7 +431,7 @@ def test_leadership_is_transferred_within_an_election_timeout(seed: int) -> None
     world, leader = served(seed)
     transferee = next(n for n in reversed(world.names) if n != leader)
     began = world.now_us
-    assert world.manage(leader, "leader_transfer", name=transferee) == {"leader": transferee}
+    assert world.call_admin(leader, "leader_transfer", name=transferee) == {"leader": transferee}
     world.run_until(lambda: world.leader() == transferee)
     assert world.now_us - began < 100 * MS
     world.run_until(world.is_serving)
@@ -438,10 +444,10 @@ def test_a_transfer_to_an_unreachable_or_unknown_member_is_refused() -> None:
     down, up = (n for n in world.names if n != leader)
     world.crash(down)
     world.run(SECOND)
-    assert world.manage(leader, "leader_transfer", name=down) is Code.SUCCESSOR_UNFIT
-    assert world.manage(leader, "leader_transfer", name="n9") is Code.NO_SUCH_MEMBER
+    assert world.call_admin(leader, "leader_transfer", name=down) is Code.SUCCESSOR_UNFIT
+    assert world.call_admin(leader, "leader_transfer", name="n9") is Code.NO_SUCH_MEMBER
     world.peer_filter = lambda _a, _b, x: not isinstance(x, TimeoutNow)
-    assert world.manage(leader, "leader_transfer", name=up) is Code.SUCCESSOR_UNFIT
+    assert world.call_admin(leader, "leader_transfer", name=up) is Code.SUCCESSOR_UNFIT
     assert world.leader() == leader
     assert world.put(leader, b"k", b"v").ok
 
@@ -453,11 +459,11 @@ def test_a_transfer_during_writes_loses_none() -> None:
     for number in range(1, 41):
         header = {"session": session, "first": number, "lowest": 1, "ttl_ms": 10_000}
         node = world.names[number % 3]
-        asked.append(world.ask(node, "put", header, key=b"%d" % number, value=b"v"))
+        asked.append(world.submit(node, "put", header, key=b"%d" % number, value=b"v"))
         world.run(5 * MS)
         if number == 20:
-            world.ask_leader(leader, "leader_transfer")
-    assert all(world.reply(request).ok for request in asked)
+            world.submit_admin(leader, "leader_transfer")
+    assert all(world.wait_for_outcome(request).ok for request in asked)
     assert world.leader() != leader
 
 
@@ -481,7 +487,7 @@ def test_a_vote_request_during_a_transfer_says_so() -> None:
         return True
 
     world.peer_filter = note
-    world.manage(leader, "leader_transfer", name=other)
+    world.call_admin(leader, "leader_transfer", name=other)
     world.run_until(lambda: world.leader() == other)
     assert all(heard)
     assert heard
@@ -505,7 +511,7 @@ def test_a_member_with_a_new_address_announces_it_to_all() -> None:
         return world.nodes[name].address_book.lookup(moved)[1]
 
     def listed() -> list[str]:
-        found = world.manage(leader, "member_list")["members"]
+        found = world.call_admin(leader, "member_list")["members"]
         return [m["peer_address"] for m in found if m["name"] == moved]
 
     world.run_until(lambda: all(known(n) == "elsewhere:1" for n in world.names))
@@ -533,12 +539,12 @@ def test_a_mistyped_address_is_forgotten_once_the_node_states_the_right_one(
     """Also when the cluster has agreed on the wrong one meanwhile: two others are enough for it."""
     world, leader = served(seed)
     third, mistyped = (n for n in world.names if n != leader)
-    right = world.moved[mistyped] = f"{mistyped}:2380"
+    right = world.new_addresses[mistyped] = f"{mistyped}:2380"
     if not third_is_up:
         world.crash(third)
     start_elsewhere(world, mistyped, "mistyped:1")
     world.run(5 * SECOND)
-    assert world.nodes[leader].knows[mistyped] == "mistyped:1"
+    assert world.nodes[leader].peer_addresses[mistyped] == "mistyped:1"
     start_elsewhere(world, mistyped, right)
     world.run_until(lambda: world.is_serving(leader, mistyped), 10 * SECOND)
     assert world.put(leader, b"k", b"v").ok
@@ -552,12 +558,12 @@ def test_members_that_all_moved_at_once_find_each_other_through_one_of_them(seed
     for name in world.names:
         world.crash(name)
     world.move("n1")
-    n1 = world.moved["n1"]
+    n1 = world.new_addresses["n1"]
     world.move("n2", n1=n1)
     world.move("n3", n1=n1)
-    world.run_until(lambda: world.nodes["n1"].knows == world.moved)
+    world.run_until(lambda: world.nodes["n1"].peer_addresses == world.new_addresses)
     world.run_until(lambda: world.leader() is not None and world.is_serving("n1"))
-    assert world.get("n1", b"before").found
+    assert world.get("n1", b"before").item
 
 
 @pytest.mark.parametrize("seed", seeds(2))
@@ -576,7 +582,7 @@ def test_member_list_shows_roles_liveness_and_lag() -> None:
     for n in range(5):
         assert world.put(leader, b"%d" % n, b"v").ok
     world.run(SECOND)
-    found = {m["name"]: m for m in world.manage(up, "member_list")["members"]}
+    found = {m["name"]: m for m in world.call_admin(up, "member_list")["members"]}
     assert [found[n]["role"] for n in (leader, up, down)] == ["leader", "voter", "voter"]
     assert [found[n]["alive"] for n in (leader, up, down)] == [True, True, False]
     assert found[up]["lag_entries"] == 0
@@ -624,10 +630,10 @@ def test_an_unreadable_admin_request_ends_no_node(junk: bytes) -> None:
     world, leader = served(13)
     other = next(n for n in world.names if n != leader)
     raft = world.nodes[other].raft
-    raft.send(raft.peer(leader), AdminCall(ADMIN_BATCHES, 1_000, 2**62, junk))
+    raft.send(raft.peer(leader), AdminCall(FIRST_ADMIN_BATCH, 1_000, 2**62, junk))
     assert world.put(other, b"k", b"v").ok
     world.run(SECOND)
-    assert [n for n in world.names if world.nodes[n].ended] == []
+    assert [n for n in world.names if world.nodes[n].exit_error] == []
 
 
 def test_a_member_is_not_called_gone_before_its_removal_is_committed() -> None:
@@ -635,7 +641,7 @@ def test_a_member_is_not_called_gone_before_its_removal_is_committed() -> None:
     world = World(1)
     leader = world.serve()
     name = next(name for name in world.names if name != leader)
-    world.cut(leader)
-    world.ask_leader(leader, "member_remove", name=name, force=True)
-    again = world.answer(world.ask_leader(leader, "member_remove", name=name))
+    world.partition(leader)
+    world.submit_admin(leader, "member_remove", name=name, force=True)
+    again = world.wait_for_admin_response(world.submit_admin(leader, "member_remove", name=name))
     assert again.code == Code.CHANGE_PENDING

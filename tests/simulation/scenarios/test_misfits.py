@@ -7,8 +7,8 @@ import pytest
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND, ClusterLimits
-from tests.support.plans import changed
-from tests.support.world import World
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World
 
 
 def test_a_disk_of_an_earlier_cluster_is_refused_by_its_disk_id() -> None:
@@ -20,22 +20,22 @@ def test_a_disk_of_an_earlier_cluster_is_refused_by_its_disk_id() -> None:
     yesterday = world.nodes["n2"].disk
     for name in world.names:
         world.wipe(name)
-    world.new_era()
+    world.reset_history()
     world.serve()
     assert world.put("n1", b"today", b"").ok
     world.crash("n2")
     world.nodes["n2"].disk = yesterday
     world.start("n2")
-    world.run_until(lambda: world.nodes["n2"].ended is not None)
-    fault = world.nodes["n2"].ended
+    world.run_until(lambda: world.nodes["n2"].exit_error is not None)
+    fault = world.nodes["n2"].exit_error
     assert isinstance(fault, FatalError)
     assert fault.exit_code is ExitCode.DISK_REPLACED
     assert "/data/n2 holds an earlier or another formation of this cluster" in str(fault)
     world.run_until(lambda: world.is_serving("n1", "n3"))
     for name in ("n1", "n3"):
-        assert any(s.reason == "disk_replaced" for s in world.nodes[name].said)
+        assert any(s.reason == "disk_replaced" for s in world.nodes[name].log_lines)
         assert world.put(name, b"today", b"").ok
-        assert not world.get(name, b"yesterday").found
+        assert not world.get(name, b"yesterday").item
 
 
 def test_a_disk_of_an_earlier_cluster_raises_no_term() -> None:
@@ -44,10 +44,10 @@ def test_a_disk_of_an_earlier_cluster_raises_no_term() -> None:
     for name in world.names:
         world.crash(name)
     yesterday = world.nodes["n2"].disk
-    yesterday.hard = yesterday.hard._replace(term=yesterday.hard.term + 50)  # type: ignore[union-attr]
+    yesterday.hard_state = yesterday.hard_state._replace(term=yesterday.hard_state.term + 50)  # type: ignore[union-attr]
     for name in world.names:
         world.wipe(name)
-    world.new_era()
+    world.reset_history()
     world.serve()
     world.crash("n2")
     world.nodes["n2"].disk = yesterday
@@ -78,8 +78,8 @@ def test_a_known_directory_with_other_settings_is_refused(what: str) -> None:
     world.crash("n2")
     changes, words = OTHER_PLANS[what]
     plan = world.nodes["n2"].plan
-    world.start_node("n2", changed(plan, **changes))
-    found = world.nodes["n2"].ended
+    world.start_node("n2", update_plan(plan, **changes))
+    found = world.nodes["n2"].exit_error
     assert isinstance(found, Misconfigured | FatalError)
     assert found.exit_code in (ExitCode.MISCONFIGURED, ExitCode.WRONG_DIRECTORY)
     assert words in str(found)
@@ -95,13 +95,13 @@ def test_initial_names_are_compared_only_until_the_cluster_has_formed() -> None:
     world.crash("n2")
     others = {"seed": ClusterSeed(b"", "", ("n1", "n2", "n4"))}
     plan = world.nodes["n2"].plan
-    world.start_node("n2", changed(plan, **others))
+    world.start_node("n2", update_plan(plan, **others))
     words = "names n1, n2, n4, but the cluster in /data/n2 has the members n1, n2, n3"
-    assert words in str(world.nodes["n2"].ended)
+    assert words in str(world.nodes["n2"].exit_error)
     world.nodes["n2"].plan = plan
     world.serve()
     world.crash("n2")
-    world.start_node("n2", changed(plan, **others))
+    world.start_node("n2", update_plan(plan, **others))
     world.run_until(world.is_serving)
     assert world.put("n2", b"k", b"v").ok
 
@@ -132,13 +132,17 @@ def test_an_empty_node_with_other_settings_is_told_which_ones_differ(what: str) 
     changes, words = OTHER_FOUNDINGS[what]
     plan = world.nodes["n2"].plan
     world.start("n1", "n3")
-    world.start_node("n2", changed(plan, **changes))
+    world.start_node("n2", update_plan(plan, **changes))
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
-    said = [s.message for n in ("n1", "n3") for s in world.nodes[n].said if s.reason == "misfit"]
+    said = [
+        s.message for n in ("n1", "n3") for s in world.nodes[n].log_lines if s.reason == "misfit"
+    ]
     assert any("n2 belongs to another cluster" in x and words in x for x in said), said
-    assert any(s.reason == "misfit" for s in world.nodes["n2"].said)
-    assert all(node.ended is None for node in world.nodes.values())  # no disk is called damaged
+    assert any(s.reason == "misfit" for s in world.nodes["n2"].log_lines)
+    assert all(
+        node.exit_error is None for node in world.nodes.values()
+    )  # no disk is called damaged
     world.wipe("n2")
     world.start_node("n2", plan)
     world.run_until(world.is_serving)

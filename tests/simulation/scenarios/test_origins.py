@@ -6,9 +6,9 @@ import pytest
 
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.messages.messages import AppendEntries, PreVote, Propose
-from tests.support.clients import LoadClient, settle
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.load_clients import LoadClient, stop_and_verify
+from tests.support.simulator.world import World
 
 
 def in_session(number: int, sequence: int, **more: Any) -> dict[str, Any]:
@@ -23,19 +23,19 @@ def test_a_result_for_an_earlier_run_of_a_node_is_not_taken_for_the_present_one(
     origin = next(n for n in world.names if n != leader)
     world.run(SECOND)  # its watermark knows that the cluster is open
     world.peer_filter = lambda _a, _b, x: not (isinstance(x, AppendEntries) and x.entries)
-    first = world.ask(origin, "put", key=b"first", value=b"")
+    first = world.submit(origin, "put", key=b"first", value=b"")
     world.run(20 * MS)
     world.restart(origin)
     world.run_until(world.is_serving)
-    second = world.ask(origin, "put", key=b"second", value=b"")
+    second = world.submit(origin, "put", key=b"second", value=b"")
     world.run(20 * MS)
     assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit_index + 2
-    world.release()
-    assert world.reply(second).result == 2
+    world.release_held_frames()
+    assert world.wait_for_outcome(second).result == 2
     world.run(SECOND)
-    assert world.told_of(first) is None
-    assert world.get(origin, b"first").found.key_revision == 1
-    assert world.get(origin, b"second").found.key_revision == 2
+    assert world.get_outcome(first) is None
+    assert world.get(origin, b"first").item.key_revision == 1
+    assert world.get(origin, b"second").item.key_revision == 2
 
 
 @pytest.mark.parametrize("through", ["the same node", "two nodes"])
@@ -45,16 +45,16 @@ def test_only_one_of_two_commands_with_the_same_sequence_is_executed(through: st
     session = world.open_session(leader)
     other = next(n for n in world.names if n != leader)
     header = in_session(session, 1)
-    asked = world.ask(leader, "put", header, key=b"a", value=b"")
+    asked = world.submit(leader, "put", header, key=b"a", value=b"")
     node = leader if through == "the same node" else other
-    again = world.ask(node, "put", header, key=b"b", value=b"")
-    one = world.reply(asked)
-    two = world.reply(again)
+    again = world.submit(node, "put", header, key=b"b", value=b"")
+    one = world.wait_for_outcome(asked)
+    two = world.wait_for_outcome(again)
     assert sorted((one.code, two.code)) == ["ok", "sequence_reused"]
     executed, refused = (b"a", b"b") if one.ok else (b"b", b"a")
     assert {one.applied, two.applied} == {"yes", "no"}
-    assert world.get(leader, executed).found
-    assert not world.get(leader, refused).found
+    assert world.get(leader, executed).item
+    assert not world.get(leader, refused).item
 
 
 def test_a_retry_gets_the_answer_of_the_first_attempt() -> None:
@@ -66,7 +66,7 @@ def test_a_retry_gets_the_answer_of_the_first_attempt() -> None:
         for node in world.names
     ]
     assert [r.result for r in replies] == [1, 1, 1]
-    assert world.get(leader, b"k").found.version == 1
+    assert world.get(leader, b"k").item.version == 1
     refused = world.call(leader, "put", in_session(session, 2), key=b"k", value=b"w", expected=99)
     assert world.put(leader, b"k", b"other").ok
     again = world.call(leader, "put", in_session(session, 2), key=b"k", value=b"w", expected=99)
@@ -83,7 +83,7 @@ def test_a_retry_after_its_session_expired_is_refused_and_not_executed() -> None
     world.run(5 * SECOND)  # the cluster is idle, so the leader writes the time to the log
     again = world.call(leader, "put", in_session(session, 1), key=b"k", value=b"1")
     assert (again.code, again.applied) == ("session_lost", "no")  # `no`: not by this attempt
-    assert world.get(leader, b"k").found.version == 1
+    assert world.get(leader, b"k").item.version == 1
 
 
 def test_a_session_in_use_does_not_expire() -> None:
@@ -102,10 +102,10 @@ def test_a_proposal_stuck_in_a_paused_leader_has_an_unknown_outcome() -> None:
     origin = next(n for n in world.names if n != leader)
     world.run(SECOND)
     world.pause(leader)
-    asked = world.ask(origin, "put", {"ttl_ms": 100}, key=b"k", value=b"v")
+    asked = world.submit(origin, "put", {"ttl_ms": 100}, key=b"k", value=b"v")
     world.run(200 * MS)
-    assert world.reply(asked, 0).code == "timeout"
-    assert world.reply(asked, 0).applied == "unknown"
+    assert world.wait_for_outcome(asked, 0).code == "timeout"
+    assert world.wait_for_outcome(asked, 0).applied == "unknown"
     world.resume(leader)
     world.run(SECOND)
     assert world.leader() == leader
@@ -122,16 +122,16 @@ def test_a_proposal_is_not_refused_if_its_leader_steps_down_and_is_elected_again
     world.peer_filter = lambda a, _b, x: a == leader or not isinstance(x, PreVote)
     world.pause(leader)
     world.pause(third)
-    asked = world.ask(origin, "put", {"ttl_ms": 10_000}, key=b"k", value=b"v")
+    asked = world.submit(origin, "put", {"ttl_ms": 10_000}, key=b"k", value=b"v")
     world.run(1_500 * MS)
     term = world.nodes[leader].raft.term
     world.resume(leader)
     world.resume(third)
     world.run_until(lambda: world.leader() == leader and world.nodes[leader].raft.term > term)
     assert world.nodes[leader].raft.counters.get("step_downs") == 1
-    reply = world.reply(asked)
+    reply = world.wait_for_outcome(asked)
     assert reply.ok
-    assert world.get(origin, b"k").found
+    assert world.get(origin, b"k").item
 
 
 def test_a_leader_that_wakes_refuses_proposals_that_are_too_old() -> None:
@@ -141,12 +141,12 @@ def test_a_leader_that_wakes_refuses_proposals_that_are_too_old() -> None:
     origin = next(n for n in world.names if n != leader)
     world.run(SECOND)
     world.peer_filter = lambda a, _b, x: not (a == origin and isinstance(x, Propose))
-    asked = world.ask(origin, "put", {"ttl_ms": 150}, key=b"k", value=b"v")
+    asked = world.submit(origin, "put", {"ttl_ms": 150}, key=b"k", value=b"v")
     world.run(SECOND)
-    assert world.reply(asked, 0).applied == "unknown"
-    world.release()
+    assert world.wait_for_outcome(asked, 0).applied == "unknown"
+    world.release_held_frames()
     world.run(SECOND)
-    assert not world.get(leader, b"k").found
+    assert not world.get(leader, b"k").item
     assert world.nodes[leader].raft.counters.get("proposals_expired") == 1
 
 
@@ -167,16 +167,16 @@ def test_a_definitely_refused_write_is_never_applied_later(seed: int) -> None:
             key = b"%d/%d" % (round_number, step)
             ttl_ms = world.rng.choice((20, 150, 700, 2_000))
             through = world.rng.choice(world.names)
-            asked[key] = world.ask(through, "put", {"ttl_ms": ttl_ms}, key=key, value=b"")
+            asked[key] = world.submit(through, "put", {"ttl_ms": ttl_ms}, key=key, value=b"")
             world.run(world.rng.randint(0, 200) * MS)
         world.run(SECOND)
     world.run(5 * SECOND)
     world.run_until(world.is_serving)
     known = {"yes": 0, "no": 0, "unknown": 0}
     for key, request in asked.items():
-        applied = world.reply(request).applied
+        applied = world.wait_for_outcome(request).applied
         known[applied] += 1
-        is_there = world.get("n1", key).found is not None
+        is_there = world.get("n1", key).item is not None
         assert applied == "unknown" or is_there == (applied == "yes"), f"seed {seed}: {key!r}"
     assert known["yes"] > 20
     assert known["unknown"] > 5
@@ -193,5 +193,5 @@ def test_every_sequence_is_executed_once_under_loss_and_duplication(seed: int) -
         client.start()
     world.run(10 * SECOND)
     world.loss = world.duplication = 0.0
-    settle(world, clients)
+    stop_and_verify(world, clients)
     assert sum(c.increments for c in clients) > 20

@@ -24,10 +24,10 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
 from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.gateway_harness import GatewayHarness
-from tests.support.plans import changed
-from tests.support.requests import do, follower_of, leased, txn
+from tests.support.requests import execute_op, leased_put, pick_follower, txn
 from tests.support.seeds import seeds
-from tests.support.world import Node, World
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import Node, World
 
 _STEP_BYTES = 3 * MIB  # by which a limit may be exceeded: an entry, and what is not counted yet
 
@@ -48,7 +48,7 @@ def log_obeys_its_limit(seed: int) -> None:
     limit = dice.randint(1, 3) * MIB
     world = World(seed, retention=RETENTION._replace(bytes=limit), traced=False)
     leader = world.serve()
-    away = follower_of(world)
+    away = pick_follower(world)
     if seed % 2:
         world.crash(away)
     written = 0
@@ -75,11 +75,11 @@ def test_the_log_obeys_its_limit_in_bytes(seed: int) -> None:
 def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry() -> None:
     world = World(1, traced=False)
     leader = world.serve()
-    follower = world.nodes[follower_of(world)]
+    follower = world.nodes[pick_follower(world)]
     for _ in range(3):
         assert world.put(leader, b"k", bytes(MIB)).ok
     world.run(5 * SECOND)
-    follower.plan = changed(follower.plan, retention=RETENTION._replace(bytes=2 * MIB))
+    follower.plan = update_plan(follower.plan, retention=RETENTION._replace(bytes=2 * MIB))
     world.restart(follower.name)
     world.run(SECOND)
     assert log_bytes(follower) <= 2 * MIB
@@ -89,20 +89,20 @@ def test_a_member_catches_up_with_entries_that_are_larger_than_a_fetch() -> None
     limits = ClusterLimits(value_bytes_max=MAX_FETCH_BYTES, request_bytes_max=2 * MAX_FETCH_BYTES)
     world = World(1, limits=limits, traced=False)
     leader = world.serve()
-    away = follower_of(world)
+    away = pick_follower(world)
     world.crash(away)
     for size in (1, MAX_FETCH_BYTES, 1, 1):
         assert world.put(leader, b"k", bytes(size)).ok
     world.run(SECOND)
     for name in world.names:  # now the entries are only on disk
         world.restart(name)
-        world.nodes[name].hosted[Local.LOG].slow_us = 20 * MS  # so that a failure takes few turns
+        world.nodes[name].runners[Local.LOG].slow_us = 20 * MS  # so that a failure takes few turns
     world.run_until(lambda: have_applied_all(world), 3 * SECOND)
 
 
 def entries_in_memory(node: Node) -> int:
     """Return the bytes of the entries that consensus and the state machine hold."""
-    machine = node.hosted[Local.MACHINE]
+    machine = node.runners[Local.MACHINE]
     held = [
         *node.raft.tail._entries.values(),
         *(item.entry for item in machine.actor._entries.waiting),
@@ -117,18 +117,20 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
     dice = Random(seed)
     world = World(seed, traced=False)
     leader = world.serve()
-    door = follower_of(world)
+    door = pick_follower(world)
     slow = world.nodes[leader if at_leader else (set(world.names) - {leader, door}).pop()]
     term = slow.raft.term
-    assert do(world, door, txn(("grant", 7, 2_000), leased(b"held", 7))).ok
-    slow.hosted[Local.MACHINE].slow_us = dice.randint(500, 3_000) * MS
+    assert execute_op(world, door, txn(("grant", 7, 2_000), leased_put(b"held", 7))).ok
+    slow.runners[Local.MACHINE].slow_us = dice.randint(500, 3_000) * MS
     codes = []
     for step in range(mib + 40):
         if step < mib:  # its condition fails, so only the log has the value
-            codes.append(do(world, door, ("put", b"k", bytes(MIB), 1)).code)
+            codes.append(execute_op(world, door, ("put", b"k", bytes(MIB), 1)).code)
         world.run(10 * MS if step < mib else 100 * MS)
         if step % 8 == 0:
-            assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
+            assert execute_op(world, door, ("renew", 7)).result == 2_000, (
+                "the lease was not renewed"
+            )
         held = entries_in_memory(slow)
         bound = 2 * WINDOW_BYTES + 2 * _STEP_BYTES
         assert held <= bound, f"{held // MIB} MiB of entries are in memory"
@@ -138,12 +140,12 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
                 raft.state_machine.durable_index, raft.tail.last.index
             )
             assert backlog <= MAX_BACKLOG_BYTES + _STEP_BYTES, "the leader took too many puts"
-    slow.hosted[Local.MACHINE].slow_us = 0
+    slow.runners[Local.MACHINE].slow_us = 0
     while not have_applied_all(world):
-        assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
+        assert execute_op(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
         world.run(300 * MS)
         assert world.now_us < 60 * SECOND, "the slow member does not catch up"
-    assert world.get(slow.name, b"held").found
+    assert world.get(slow.name, b"held").item
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
     assert {node.raft.term for node in world.nodes.values()} == {term}
     world.run(2 * SECOND)
@@ -175,7 +177,7 @@ def test_a_leader_with_a_slow_state_machine_refuses_puts_and_takes_renewals(seed
 def test_a_leader_whose_state_db_hangs_lets_another_member_lead() -> None:
     world = World(1, traced=False)
     leader = world.serve()
-    follower = follower_of(world)
+    follower = pick_follower(world)
     world.message_filter = lambda name, _actor, msg: name != leader or type(msg) is not Apply
     assert world.put(follower, b"k", b"v").ok
     world.run(9 * world.timing.stall_us)
@@ -201,9 +203,9 @@ def flood_ends_no_lease(seed: int) -> None:
     dice = Random(seed)
     world = World(seed, traced=False)
     leader = world.serve()
-    door = dice.choice((leader, follower_of(world)))
-    assert do(world, door, txn(("grant", 7, 2_000), leased(b"held", 7))).ok
-    gateway = world.nodes[door].hosted[Local.GATEWAY]
+    door = dice.choice((leader, pick_follower(world)))
+    assert execute_op(world, door, txn(("grant", 7, 2_000), leased_put(b"held", 7))).ok
+    gateway = world.nodes[door].runners[Local.GATEWAY]
     gateway.slow_us = dice.randint(50, 150) * MS
     clients = [b"client", *[b"%d" % number for number in range(dice.randint(1, 40))]]
     world.connections |= dict.fromkeys(clients[1:], lambda _frame: None)
@@ -213,10 +215,10 @@ def flood_ends_no_lease(seed: int) -> None:
             msg = FromClient(client, "insecure", pack_message(2**40, ops, ttl_ms=60_000))
             for _ in range(3_000 if client == b"client" else 10):
                 world.deliver(door, Local.GATEWAY, msg)
-        assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
+        assert execute_op(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
         world.run(500 * MS)
     assert gateway.actor.deadline == 0, "the flood has ended too early"
-    assert world.get(min(set(world.names) - {door}), b"held").found
+    assert world.get(min(set(world.names) - {door}), b"held").item
 
 
 @pytest.mark.parametrize("seed", seeds(2))

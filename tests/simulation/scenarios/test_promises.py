@@ -1,6 +1,6 @@
 """Nodes promise nothing that a power cut could take back: acknowledgements and votes.
 
-Every world checks this (`tests.support.invariants`). These tests create the most difficult moments.
+Every world checks this (`tests.support.simulator.invariants`). These tests create the most difficult moments.
 """
 
 from typing import Any
@@ -9,7 +9,7 @@ import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import AppendAccepted, AppendEntries, RequestVote
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 
 def spoken(world: World) -> list[tuple[str, str, Any]]:
@@ -33,9 +33,9 @@ def test_an_empty_append_during_a_sync_is_acknowledged_only_after_the_next_sync(
     world.pause(other)
     world.nodes[slow].sync_us = (400 * MS, 400 * MS)
     heard = spoken(world)
-    first = world.ask(leader, "put", key=b"a", value=b"")
+    first = world.submit(leader, "put", key=b"a", value=b"")
     world.run(20 * MS)  # a is being synced; b finds the log busy
-    second = world.ask(leader, "put", key=b"b", value=b"")
+    second = world.submit(leader, "put", key=b"b", value=b"")
     index = world.nodes[leader].raft.tail.last.index + 1
 
     def asked_again() -> bool:
@@ -53,11 +53,11 @@ def test_an_empty_append_during_a_sync_is_acknowledged_only_after_the_next_sync(
     assert world.nodes[slow].raft.tail.last.index == index
     assert index not in world.nodes[slow].disk.entries
     assert not acknowledged()
-    assert world.told_of(first) is world.told_of(second) is None
+    assert world.get_outcome(first) is world.get_outcome(second) is None
     world.run_until(acknowledged)
     assert index in world.nodes[slow].disk.entries
-    assert world.reply(first).ok
-    assert world.reply(second).ok
+    assert world.wait_for_outcome(first).ok
+    assert world.wait_for_outcome(second).ok
 
 
 def rivals() -> tuple[World, str, str]:
@@ -69,7 +69,7 @@ def rivals() -> tuple[World, str, str]:
         world.peer_filter = lambda _a, _b, x: not isinstance(x, RequestVote)
         for _ in range(200):
             world.run(10 * MS)
-            found = [*dict.fromkeys(sender for sender, _to, _frame in world.held)]
+            found = [*dict.fromkeys(sender for sender, _to, _frame in world.held_frames)]
             if len(found) == 2:
                 first, second = found
                 if world.nodes[first].raft.term == world.nodes[second].raft.term:
@@ -83,16 +83,18 @@ def test_a_node_votes_once_per_term_for_the_first_candidate(meanwhile: str) -> N
     """Two of five nodes campaign in the same term. Two others get requests of both."""
     world, first, second = rivals()
     voters = [n for n in world.running() if n not in (first, second)]
-    asked = {name: [f for f in world.held if f[0] == name] for name in (first, second)}
-    world.held[:] = asked[first]
-    world.release()
+    asked = {name: [f for f in world.held_frames if f[0] == name] for name in (first, second)}
+    world.held_frames[:] = asked[first]
+    world.release_held_frames()
     if meanwhile != "nothing happens":
         world.run(5 * MS)
         for name in voters:
             world.restart(name)
-    world.held[:] = asked[second]
-    world.release()
+    world.held_frames[:] = asked[second]
+    world.release_held_frames()
     world.run(20 * MS)
     assert world.leader() == first
     disk = world.nodes[first].disk
-    assert {world.nodes[n].disk.promises()["log"] for n in voters} == {disk.promises()["log"]}
+    assert {world.nodes[n].disk.durable_votes()["log"] for n in voters} == {
+        disk.durable_votes()["log"]
+    }

@@ -12,27 +12,27 @@ from dkv.limits import MS, SECOND, Timing
 from dkv.messages.address import Peer
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import AppendEntries, Commit, Heartbeat, HeartbeatResponse, ReadIndex
-from tests.support.requests import follower_of
+from tests.support.requests import pick_follower
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 STUBBORN = Timing(step_down_us=60 * SECOND)
 
 
 def deposed(world: World, old: str) -> str:
     """Cut the old leader off, let another be elected, and write to it. Returns its name."""
-    world.cut(old)
+    world.partition(old)
     world.run_until(lambda: world.leader() != old)
     new = world.leader() or ""
     assert world.put(new, b"k", b"new").ok
-    assert world.nodes[old].leads  # it still believes that it leads
+    assert world.nodes[old].is_leader  # it still believes that it leads
     return new
 
 
 def never_stale(world: World, request: int) -> None:
-    world.run_until(lambda: world.told_of(request) is not None)
-    reply = world.reply(request, 0)
-    assert not reply.ok or reply.found.value == b"new", reply
+    world.run_until(lambda: world.get_outcome(request) is not None)
+    reply = world.wait_for_outcome(request, 0)
+    assert not reply.ok or reply.item.value == b"new", reply
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -41,12 +41,12 @@ def test_a_deposed_leader_that_does_not_know_it_answers_no_read(seed: int) -> No
     old = world.serve()
     assert world.put(old, b"k", b"old").ok
     deposed(world, old)
-    asked = world.ask(old, "get", {"ttl_ms": 60_000}, key=b"k")
+    asked = world.submit(old, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * SECOND)
-    assert world.told_of(asked) is None
+    assert world.get_outcome(asked) is None
     world.heal()
     never_stale(world, asked)
-    assert world.reply(asked, 0).ok
+    assert world.wait_for_outcome(asked, 0).ok
 
 
 @pytest.mark.parametrize("copies", [1, 3])
@@ -60,14 +60,14 @@ def test_late_acknowledgements_of_earlier_rounds_confirm_no_read(seed: int, copi
     world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, HeartbeatResponse))
     world.run(350 * MS)
     deposed(world, old)
-    late = world.ask(old, "get", {"ttl_ms": 60_000}, key=b"k")
+    late = world.submit(old, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(20 * MS)
-    assert len(world.held) >= 4
-    world.held[:] = [frame for frame in world.held if frame[1] == old] * copies
-    world.rng.shuffle(world.held)
-    world.release()
+    assert len(world.held_frames) >= 4
+    world.held_frames[:] = [frame for frame in world.held_frames if frame[1] == old] * copies
+    world.rng.shuffle(world.held_frames)
+    world.release_held_frames()
     world.run(50 * MS)
-    assert world.told_of(late) is None
+    assert world.get_outcome(late) is None
     world.heal()
     never_stale(world, late)
 
@@ -85,19 +85,19 @@ def test_a_read_does_not_join_a_round_that_is_under_way() -> None:
     assert world.put(old, b"k", b"old").ok
     world.run(SECOND)
     world.peer_filter = lambda a, _b, x: not (isinstance(x, HeartbeatResponse) and a in others)
-    world.run_until(lambda: len(world.held) == len(others))
+    world.run_until(lambda: len(world.held_frames) == len(others))
     world.pause(old)
-    world.cut(old, slow)
+    world.partition(old, slow)
     world.run_until(lambda: world.leader() in others)
     assert world.put(world.leader() or "", b"k", b"new").ok
     assert world.nodes[slow].raft.role.leader.name == old
-    late = world.ask(slow, "get", {"ttl_ms": 60_000}, key=b"k")
+    late = world.submit(slow, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
-    world.held[:] = [frame for frame in world.held if frame[1] == old]
-    world.release()
+    world.held_frames[:] = [frame for frame in world.held_frames if frame[1] == old]
+    world.release_held_frames()
     world.resume(old)
     world.run(50 * MS)
-    assert world.told_of(late) is None
+    assert world.get_outcome(late) is None
     world.heal()
     never_stale(world, late)
 
@@ -116,14 +116,14 @@ def test_a_leader_that_slept_through_an_election_returns_no_stale_value(
     assert world.put(new, b"k", b"new").ok
     asked: list[int] = []
     if asked_while == "paused":
-        asked.append(world.ask(old, "get", key=b"k"))
+        asked.append(world.submit(old, "get", key=b"k"))
     world.resume(old)
     for _ in range(20):
-        asked.append(world.ask(old, "get", key=b"k"))
+        asked.append(world.submit(old, "get", key=b"k"))
         world.run(world.rng.randint(50, 400))
     for request in asked:
         never_stale(world, request)
-    assert any(world.reply(r, 0).ok for r in asked)
+    assert any(world.wait_for_outcome(r, 0).ok for r in asked)
 
 
 def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
@@ -146,12 +146,12 @@ def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
     world.run_until(lambda: world.leader() in followers)
     new = world.leader() or ""
     reader = next(name for name in followers if (name != new) == is_relayed)
-    asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
     assert world.nodes[new].raft.commit_index == known
-    assert world.told_of(asked) is None
-    world.release()
-    assert world.reply(asked).found.value == b"new"
+    assert world.get_outcome(asked) is None
+    world.release_held_frames()
+    assert world.wait_for_outcome(asked).item.value == b"new"
 
 
 def read_at_a_new_leader(seed: int) -> None:
@@ -165,10 +165,10 @@ def read_relayed_to_a_new_leader(seed: int) -> None:
 def read_beside_a_deposed_leader(world: World, old: str, reader: str) -> None:
     """The two are cut off together, and the others take a write."""
     assert world.put(old, b"k", b"old").ok
-    world.cut(old, reader)
+    world.partition(old, reader)
     world.run_until(lambda: world.leader() != old)
     assert world.put(world.leader() or "", b"k", b"new").ok
-    asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
     world.heal()
     never_stale(world, asked)
@@ -177,7 +177,7 @@ def read_beside_a_deposed_leader(world: World, old: str, reader: str) -> None:
 def read_relayed_by_one_of_five(seed: int) -> None:
     world = World(seed, names=("n1", "n2", "n3", "n4", "n5"), timing=STUBBORN)
     old = world.serve()
-    read_beside_a_deposed_leader(world, old, follower_of(world))
+    read_beside_a_deposed_leader(world, old, pick_follower(world))
 
 
 def read_relayed_by_a_learner(seed: int) -> None:
@@ -198,18 +198,18 @@ def read_of_a_later_term(seed: int) -> None:
     reader = next(name for name in world.names if name not in (old, new))
     world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat | ReadIndex)
     assert world.put(new, b"k", b"newest").ok
-    asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
     (relayed,) = [
-        x for *_, frame in world.held for x in decode_frame(frame)[1] if type(x) is ReadIndex
+        x for *_, frame in world.held_frames for x in decode_frame(frame)[1] if type(x) is ReadIndex
     ]
     envelope = world.nodes[reader].actors.consensus._peer_filter.make_envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
     world.blocked.discard((old, reader))
     world.receive(reader, old, encode_frame(envelope, [relayed]))
     world.run(5 * MS)
     world.heal()
-    world.release()
-    assert world.reply(asked).found.value == b"newest"
+    world.release_held_frames()
+    assert world.wait_for_outcome(asked).item.value == b"newest"
 
 
 @pytest.mark.parametrize("seed", seeds(2))
@@ -241,7 +241,7 @@ def test_a_read_through_any_node_sees_every_write_acknowledged_before_it(seed: i
         if world.put(through, b"k", b"%d" % number, ttl_ms=1_000).ok:
             last = number
         reply = world.get(world.rng.choice(world.names), b"k")
-        assert not reply.ok or int(reply.found.value if reply.found else 0) >= last
+        assert not reply.ok or int(reply.item.value if reply.item else 0) >= last
     assert last > 30
 
 
@@ -250,11 +250,11 @@ def test_a_serializable_read_says_when_the_node_last_heard_from_a_leader() -> No
     leader = world.serve()
     follower = next(n for n in world.names if n != leader)
     assert world.put(follower, b"k", b"v").ok
-    assert world.get(follower, b"k", serializable=True).found.value == b"v"  # its own write
-    world.cut(follower)
+    assert world.get(follower, b"k", serializable=True).item.value == b"v"  # its own write
+    world.partition(follower)
     world.run(3 * SECOND)
     reply = world.get(follower, b"k", serializable=True)
-    assert reply.found.value == b"v"
+    assert reply.item.value == b"v"
     assert 2_500 <= (reply.lag_ms or 0) <= 3_500
     refused = world.call(follower, "get", {"ttl_ms": 500}, key=b"k")
     assert (refused.code, refused.applied) == ("no_leader", "no")
@@ -272,12 +272,12 @@ def test_an_uncommitted_write_is_invisible_and_may_still_be_committed(seed: int)
         node.sync_us = (6 * SECOND, 6 * SECOND)
     late = world.call(leader, "put", key=b"k", value=b"late", expected=at)
     assert late.applied == "unknown"
-    assert world.get(leader, b"k").found.value == b"1"
+    assert world.get(leader, b"k").item.value == b"1"
     for node in followers:
         node.sync_us = usual
     again = world.call(leader, "put", key=b"k", value=b"again", expected=at)
     assert again.code == "condition_failed"
-    found = world.get(leader, b"k").found
+    found = world.get(leader, b"k").item
     assert (found.value, found.version) == (b"late", 2)
 
 
@@ -290,7 +290,7 @@ def test_a_read_waits_one_round_trip_however_many_are_under_way(at_leader: bool)
     world.run(SECOND)
     asked: list[int] = []
     for _ in range(200):
-        asked.append(world.ask(node, "get", key=b"k"))
+        asked.append(world.submit(node, "get", key=b"k"))
         world.run(MS)
         if len(asked) >= 66:
-            assert world.reply(asked[-66], 0).ok
+            assert world.wait_for_outcome(asked[-66], 0).ok

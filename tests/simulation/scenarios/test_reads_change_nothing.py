@@ -23,9 +23,9 @@ from dkv.packing import pack
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.schema import RawOp
 from tests.support.random_operations import KEYS, WRITES, RandomOperations
-from tests.support.requests import do, leased
+from tests.support.requests import execute_op, leased_put
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 READS = tuple(name for name, kind in OPERATIONS.items() if not kind.is_mutation)
 TOKENS = {"token", "cursor"}
@@ -74,8 +74,8 @@ class Reading(RandomOperations):
 
     def step(self) -> None:
         """Send reads of every kind. Some still wait or run while the next entries are applied."""
-        dice = self.dice
-        lease = self.dice.randint(1, 3)
+        dice = self.rng
+        lease = self.rng.randint(1, 3)
         # These have a next page only after much data, so their tokens are made here.
         state = self.world.nodes[self.reader].state
         nonce = state.incarnation.nonce
@@ -84,15 +84,17 @@ class Reading(RandomOperations):
         self.tokens["space"].append(pack((row, state.last_id, nonce)))
         for name in READS * 3:
             self._read(self.op((name,)))
-        attach = [leased(key, lease) for key in dice.sample(KEYS, 3)]
+        attach = [leased_put(key, lease) for key in dice.sample(KEYS, 3)]
         writes = [("grant", lease, 2_000), *attach] if dice.random() < 0.3 else [self.op(WRITES)]
         for op in writes:
-            do(self.world, self.reader, op)
+            execute_op(self.world, self.reader, op)
         self.world.run(dice.choice((0, 0, 200 * MS)))
 
     def _read(self, op: RawOp) -> None:
         number = self.world.send(self.reader, op, ttl_ms=1_000)
-        self.world.then(number, 1, lambda told: self._continue(op, told[0].ok, told[0].result))
+        self.world.on_outcomes(
+            number, 1, lambda told: self._continue(op, told[0].ok, told[0].result)
+        )
 
     def _continue(self, op: RawOp, is_ok: bool, result: Any) -> None:
         """Keep the tokens of a result for later reads, and sometimes ask for the next page."""
@@ -106,7 +108,7 @@ class Reading(RandomOperations):
         parts = result if isinstance(result, list | tuple) else ()
         for token in [part for part in parts if isinstance(part, bytes) and part]:
             self.tokens[name].append(token)
-            if "token" in fields and self.dice.random() < 0.7:
+            if "token" in fields and self.rng.random() < 0.7:
                 self._read(operation(name, **fields | {"token": token}))
 
     def compare(self) -> None:
@@ -132,7 +134,7 @@ def read_at_one_replica(seed: int) -> set[str]:
     reading = Reading(seed)
     for number in range(ROUNDS):
         if number % 2:
-            assert do(reading.world, reading.reader, ("compact", None, 5)).ok
+            assert execute_op(reading.world, reading.reader, ("compact", None, 5)).ok
         for _ in range(STEPS):
             reading.step()
         reading.compare()

@@ -19,8 +19,8 @@ from dkv.limits import SECOND
 from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.storage.restore import create_log, write_state
 from tests.simulation.scenarios.test_held_level import hold
+from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
-from tests.support.world import World
 
 SALT = b"s" * 16
 NAMES = ("n1", "n2", "n3")
@@ -82,7 +82,7 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
     contents = {restore(world, name, data) for name in world.names}
     assert len(contents) == 1
     assert {c.header.index for c in contents} == {named[0]}
-    world.new_era()
+    world.reset_history()
     world.serve()
     for name in world.names:
         assert items(world, name) == expected
@@ -106,8 +106,8 @@ def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int |
     assert restore(world, "n1", save(original, lambda _: "n1")).orphans == (b"orphan",)
     hold(world, "n1", level)
     world.serve()
-    assert not world.get("n1", b"orphan").found
-    assert world.get("n1", b"leased").found
+    assert not world.get("n1", b"orphan").item
+    assert world.get("n1", b"leased").item
 
 
 def test_grants_are_restored() -> None:
@@ -117,7 +117,7 @@ def test_grants_are_restored() -> None:
     data = save(world, lambda _: "n1")
     for name in world.names:
         restore(world, name, data)
-    world.new_era()
+    world.reset_history()
     world.serve()
     world.restart("n2")
     world.run_until(world.is_serving)
@@ -137,7 +137,7 @@ def test_a_backup_continues_at_another_node_and_shows_its_first_moment() -> None
     data = save(world, lambda part: ("n1", "n2", "n3", "n2", "n3")[part], trouble)
     for name in world.names:
         restore(world, name, data)
-    world.new_era()
+    world.reset_history()
     world.serve()
     assert items(world, "n2") == expected
 
@@ -155,9 +155,9 @@ def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
     data = save(world, lambda _: "n1", serializable=True)
     for name in world.names:
         contents = restore(world, name, data)
-    world.new_era()
+    world.reset_history()
     world.serve()
-    assert world.get("n2", b"last").found.value == b"v"
+    assert world.get("n2", b"last").item.value == b"v"
     ticks = [world.nodes[name].raft.cluster_time_ms for name in world.names]
     assert min(ticks) >= contents.cluster_time_ms > 4_000  # cluster time does not go back
 
@@ -167,7 +167,7 @@ def test_a_restored_cluster_forms_when_all_members_have_voted() -> None:
     data = save(world, lambda _: "n1")
     for name in world.names:
         restore(world, name, data)
-    world.new_era()
+    world.reset_history()
     world.start("n1", "n2")
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
@@ -194,19 +194,19 @@ def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str)
             restore(world, "n3", data, b"t" * 16)
         case "another file":
             restore(world, "n3", other)
-    world.new_era()
-    world.invariants.distrusted.add("n3")  # it has another history
+    world.reset_history()
+    world.invariants.tampered_nodes.add("n3")  # it has another history
     world.start()
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
-    said = [s.message for s in world.nodes["n1"].said if s.reason == "misfit"]
+    said = [s.message for s in world.nodes["n1"].log_lines if s.reason == "misfit"]
     assert any("n3 belongs to another cluster" in x and "restored from a backup" in x for x in said)
-    assert all(node.ended is None for node in world.nodes.values())
+    assert all(node.exit_error is None for node in world.nodes.values())
     restore(world, "n3", data)
-    world.new_era()
+    world.reset_history()
     world.start("n3")
     world.run_until(world.is_serving)
-    assert not world.get("n3", b"later").found
+    assert not world.get("n3", b"later").item
 
 
 def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None:
@@ -215,15 +215,15 @@ def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None
     old = world.nodes["n3"].disk
     for name in world.names:
         restore(world, name, data)
-    world.new_era()
+    world.reset_history()
     world.serve()
     world.crash("n3")
     world.run_until(lambda: world.is_serving("n1", "n2"))
     terms = [world.nodes[n].raft.term for n in ("n1", "n2")]
     mine = world.nodes["n3"].disk
     world.nodes["n3"].disk = old
-    old.hard = old.hard._replace(term=old.hard.term + 90)  # type: ignore[union-attr]
-    world.invariants.distrusted.add("n3")
+    old.hard_state = old.hard_state._replace(term=old.hard_state.term + 90)  # type: ignore[union-attr]
+    world.invariants.tampered_nodes.add("n3")
     world.start("n3")
     world.run(5 * SECOND)
     assert [world.nodes[n].raft.term for n in ("n1", "n2")] == terms
@@ -244,11 +244,11 @@ def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused(
     for name in world.names:
         contents = restore(world, name, data)
     assert contents.header.sessions == 1
-    world.new_era()
+    world.reset_history()
     world.serve()
     again = world.call("n2", "put", header, key=b"once", value=b"v")
     assert again.code == "session_lost"
-    assert world.get("n2", b"once").found.version == 1
+    assert world.get("n2", b"once").item.version == 1
     fresh = world.open_session("n2")
     assert abs(fresh - session) > 2**32
     assert fresh > 2**32

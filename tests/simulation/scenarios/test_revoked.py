@@ -17,7 +17,7 @@ from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from dkv_actors.gateway.pending import BARRIER_TIMEOUT_US
 from dkv_actors.gateway.principal import Principal
 from tests.support.outcome import Outcome
-from tests.support.world import Node, World, everything
+from tests.support.simulator.world import Node, World, accept_all
 
 ROOT = "root:admin:1"
 EVE = "eve:admin:1"
@@ -62,13 +62,13 @@ class Secured(World):
         super()._post(node, outbox)
 
     def begin(self, who: str, node: str, op: str, /, **values: Any) -> int:
-        self._asked += 1
-        frame = pack_message(self._asked, (operation(op, **values),))
+        self._last_request_id += 1
+        frame = pack_message(self._last_request_id, (operation(op, **values),))
         self.deliver(node, Local.GATEWAY, FromClient(who.encode(), who, frame, "10.0.0.7"))
-        return self._asked
+        return self._last_request_id
 
     def do(self, who: str, node: str, op: str, /, **values: Any) -> Outcome:
-        return self.reply(self.begin(who, node, op, **values))
+        return self.wait_for_outcome(self.begin(who, node, op, **values))
 
     def present(self, who: str, node: str) -> Outcome:
         return self.do(who, node, "present", certificate=who.encode())
@@ -94,12 +94,12 @@ class Secured(World):
         self.message_filter = passes
 
     def catch_up(self) -> None:
-        self.message_filter = everything
+        self.message_filter = accept_all
         for node, msg in self._late:
             self.deliver(node, Local.MACHINE, msg)
 
     def said(self, node: str, reason: str) -> list[str]:
-        return [line.message for line in self.nodes[node].said if line.reason == reason]
+        return [line.message for line in self.nodes[node].log_lines if line.reason == reason]
 
 
 def is_revoked(outcome: Outcome) -> bool:
@@ -127,8 +127,8 @@ def test_what_waits_is_denied_first_and_then_the_connections_end() -> None:
     poll = world.begin(EVE, world.follower, "watch", revision=1, wait_ms=4_000)
     world.wait(50 * MS)
     world.revoke("eve")
-    assert is_revoked(world.reply(tail, 200 * MS))
-    assert is_revoked(world.reply(poll, 200 * MS))
+    assert is_revoked(world.wait_for_outcome(tail, 200 * MS))
+    assert is_revoked(world.wait_for_outcome(poll, 200 * MS))
     told_us = world.now_us
     world.run_until(lambda: len(world.cut_off) == 3, SECOND)
     assert sorted(each[:2] for each in world.cut_off) == [(name, {EVE}) for name in world.names]
@@ -142,14 +142,14 @@ def test_a_revoked_admin_gets_nothing_from_a_follower_that_lags(op: str) -> None
     world.revoke("eve")
     leader = world.nodes[world.first].raft
     before = leader.term, leader.config
-    late = world.reply(
+    late = world.wait_for_outcome(
         world.begin(EVE, world.follower, op, **CHANGES.get(op, {})), 2 * BARRIER_TIMEOUT_US
     )
     assert (late.code, late.applied, late.error["retry"]) == ("not_ready", "no", "other")
     asked = world.begin(EVE, world.follower, op, **CHANGES.get(op, {}))
     world.wait(100 * MS)
     world.catch_up()
-    assert is_revoked(world.reply(asked))
+    assert is_revoked(world.wait_for_outcome(asked))
     assert (leader.term, leader.config) == before
 
 
@@ -174,7 +174,7 @@ def test_a_change_that_has_waited_for_a_leader_is_confirmed_again() -> None:
 def test_members_change_while_one_is_down_and_a_node_without_a_leader_shows_its_log() -> None:
     world = Secured()
     (third,) = set(world.names) - {world.first, world.follower}
-    world.cut(third)
+    world.partition(third)
     assert world.do(EVE, world.follower, "member_remove", name=third).ok
     world.wait(2 * SECOND)
     assert world.do(EVE, third, "tail").result["leader"] == ""
@@ -218,9 +218,9 @@ def test_a_watch_works_right_after_its_grant_at_a_follower_that_lags() -> None:
     other = watch(world, b"c")
     world.wait(100 * MS)
     world.catch_up()
-    assert world.reply(other, 100 * MS).code == "denied"
+    assert world.wait_for_outcome(other, 100 * MS).code == "denied"
     assert world.do(ROOT, world.first, "put", key=b"b1", value=b"v").ok
-    assert [event[0] for event in world.reply(granted).result[0]] == [b"b1"]
+    assert [event[0] for event in world.wait_for_outcome(granted).result[0]] == [b"b1"]
 
 
 def test_a_watch_ends_soon_after_its_grant_is_removed() -> None:
@@ -229,7 +229,7 @@ def test_a_watch_ends_soon_after_its_grant_is_removed() -> None:
     poll = watch(world, b"a")
     world.wait(200 * MS)
     world.change("access_remove", name="web")
-    assert world.reply(poll, 200 * MS).code == "denied"
+    assert world.wait_for_outcome(poll, 200 * MS).code == "denied"
     assert world.nodes[world.follower].actors.gateway.status()["in_flight"] == 0
     assert len(world.said(world.follower, "denied")) == 1
 
@@ -240,7 +240,7 @@ def test_a_restricted_name_sees_nothing_of_other_keys_in_the_status() -> None:
     assert world.do(WEB, world.first, "status").result["machine"]["state_hash"]
     world.change("access_grant", name="web", prefix=b"a")
     asked = [world.begin(who, world.first, "status") for who in (WEB, ROOT)]
-    restricted, whole = (world.reply(each).result for each in asked)
+    restricted, whole = (world.wait_for_outcome(each).result for each in asked)
     assert (restricted["machine"]["state_hash"], restricted["machine"]["keys"]) == (None, None)
     assert whole["machine"]["state_hash"]
     assert (whole["gateway"]["grants"], whole["gateway"]["revocations"]) == (1, 0)
@@ -275,7 +275,7 @@ def test_refusals_and_actions_are_logged_with_name_address_operation_and_key() -
         f"root at 10.0.0.7: access_revoke name='web' serial=1 until={INT_MAX}",
         "eve at 10.0.0.7: member_add name='n4'",
     ]
-    assert not [line for line in world.nodes[node].said if "secret" in line.message]
+    assert not [line for line in world.nodes[node].log_lines if "secret" in line.message]
 
 
 def test_a_write_in_the_session_of_another_name_is_told_and_logged_why() -> None:
@@ -283,7 +283,7 @@ def test_a_write_in_the_session_of_another_name_is_told_and_logged_why() -> None
     session = world.do(EVE, world.first, "open_session").result[0]
     frame = pack_message(999, (("put", b"k", b"v"),), session=session, first=1, lowest=1)
     world.deliver(world.first, Local.GATEWAY, FromClient(WEB.encode(), WEB, frame))
-    assert "belongs to another name" in world.reply(999).error["words"]
+    assert "belongs to another name" in world.wait_for_outcome(999).error["words"]
     assert "belongs to another name" in world.said(world.first, "denied")[0]
 
 
@@ -293,6 +293,6 @@ def test_a_revoked_key_gets_no_list_of_members_that_has_waited_for_a_leader() ->
     asked = world.begin(WEB, world.follower, "member_list")
     world.revoke("web")
     world.wait(100 * MS)
-    world.message_filter = everything
+    world.message_filter = accept_all
     assert world.do(ROOT, world.first, "leader_transfer", name=world.follower).ok
-    assert is_revoked(world.reply(asked))
+    assert is_revoked(world.wait_for_outcome(asked))

@@ -5,9 +5,9 @@ from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, is_revoked
-from tests.support.intruder import verify
-from tests.support.operator import certificate_of, key_of
-from tests.support.world import World
+from tests.support.simulator.admin import fake_certificate, fake_key
+from tests.support.simulator.intruder import verify
+from tests.support.simulator.world import World
 
 
 def revoke(world: World, leader: str, name: str, serial: int = 1) -> None:
@@ -20,15 +20,15 @@ def only_a_new_key_takes_the_invitation(seed: int) -> None:
     leader = world.serve()
     name = next(each for each in world.names if each != leader)
     world.wipe(name)
-    assert not isinstance(world.manage(leader, "member_remove", name=name), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=name), Code)
     revoke(world, leader, name)
     assert world.join(name, leader) is Code.CERTIFICATE_REFUSED
-    updated = world.manage(leader, "member_update", name=name, certificate=b"-", shown=0)
+    updated = world.call_admin(leader, "member_update", name=name, certificate=b"-", shown=0)
     assert updated is Code.CERTIFICATE_REFUSED
     world.wipe(name)
-    world.newcomer(name, 1)
+    world.create_joining_node(name, 1)
     world.start(name)
-    assert not isinstance(world.come(name, leader), Code)
+    assert not isinstance(world.request_join(name, leader), Code)
     world.run_until(lambda: name in world.voters())
 
 
@@ -45,7 +45,7 @@ def test_a_follower_that_lags_does_not_forward_the_join_of_a_revoked_node() -> N
     asked = world.begin("n4:node", world.follower, "join", name="n4", disk=1)
     world.wait(100 * MS)
     world.catch_up()
-    assert is_revoked(world.reply(asked))
+    assert is_revoked(world.wait_for_outcome(asked))
 
 
 def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder() -> None:
@@ -53,9 +53,9 @@ def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder(
     leader = world.serve()
     name = next(each for each in world.names if each != leader)
     revoke(world, leader, name, serial=2)
-    member = MemberAddress(name, f"{name}:2380", key_of(name, 1), f"{name}:3000")
+    member = MemberAddress(name, f"{name}:2380", fake_key(name, 1), f"{name}:3000")
     peer_list = PeerList(
-        (member,), certificates=(MemberCertificate(name, certificate_of(name, 1)),)
+        (member,), certificates=(MemberCertificate(name, fake_certificate(name, 1)),)
     )
     world.deliver(leader, Local.CONSENSUS, peer_list)
     node = world.nodes[name]
@@ -63,7 +63,7 @@ def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder(
         peer_list=peer_list
     )  # its messages now come with the revoked key
     world.run(2 * SECOND)
-    members = world.manage(leader, "member_list")["members"]
+    members = world.call_admin(leader, "member_list")["members"]
     assert [each["name"] for each in members if not each["alive"]] == [name]
 
 

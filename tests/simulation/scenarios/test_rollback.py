@@ -15,8 +15,8 @@ from dkv.limits import SECOND, ClusterLimits, LogRetention
 from dkv.messages.entries import LogPosition
 from dkv.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds
+from tests.support.simulator.world import World, accept_all
 from tests.support.stores import SimDisk
-from tests.support.world import World, everything
 
 
 class Scene(NamedTuple):
@@ -53,18 +53,18 @@ def refused_with(found: Scene, disk: SimDisk) -> str:
     continue."""
     world = found.world
     victim = found.victim
-    world.invariants.distrusted.add(victim)
+    world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = disk
     words = ""
     for _ in range(2):
         world.start(victim)
-        world.run_until(lambda: world.nodes[victim].ended is not None, 3 * SECOND)
-        fault = world.nodes[victim].ended
+        world.run_until(lambda: world.nodes[victim].exit_error is not None, 3 * SECOND)
+        fault = world.nodes[victim].exit_error
         assert isinstance(fault, FatalError)
         assert fault.exit_code is ExitCode.STORAGE_FAULT
         words = words or str(fault)
     for name in world.running():
-        assert world.get(name, b"late/4").found
+        assert world.get(name, b"late/4").item
     assert world.put(world.running()[0], b"more", b"").ok
     return words
 
@@ -74,13 +74,13 @@ def test_an_intact_disk_is_accepted() -> None:
     found.world.nodes[found.victim].disk = found.latest
     found.world.start(found.victim)
     found.world.run_until(found.world.is_serving)
-    assert found.world.get(found.victim, b"late/4").found
+    assert found.world.get(found.victim, b"late/4").item
 
 
 def test_a_log_rolled_back_is_found_by_its_watermark() -> None:
     found = scene(2)
     disk = found.latest
-    disk.hard = found.earlier.hard
+    disk.hard_state = found.earlier.hard_state
     disk.entries = found.earlier.entries
     disk.meta = found.earlier.meta
     assert "shows that it had entry" in refused_with(found, disk)
@@ -111,8 +111,8 @@ def test_a_flipped_bit_in_the_last_entry_is_damage_and_not_a_torn_write() -> Non
 def test_a_forgotten_term_and_vote_are_found_by_the_watermark() -> None:
     found = scene(6)
     disk = found.latest
-    assert disk.hard is not None
-    disk.hard = disk.hard._replace(term=disk.hard.term - 1, voted_for=0)
+    assert disk.hard_state is not None
+    disk.hard_state = disk.hard_state._replace(term=disk.hard_state.term - 1, voted_for=0)
     assert "older than those in the file 'watermark'" in refused_with(found, disk)
 
 
@@ -137,14 +137,14 @@ def test_a_completely_rolled_back_disk_is_found_by_the_leaders_match() -> None:
     for name in found.world.running():
         found.world.crash(name)
     found.world.start(found.victim)  # no member runs, but its own watermark knows by now
-    assert "shows that it had entry" in str(found.world.nodes[found.victim].ended)
+    assert "shows that it had entry" in str(found.world.nodes[found.victim].exit_error)
 
 
 # -- with another leader -------------------------------------------------------------------------
 def move_leadership(world: World) -> None:
     leader = world.leader() or ""
     transferee = next(n for n in world.running() if n != leader)
-    assert world.manage(leader, "leader_transfer", name=transferee) == {"leader": transferee}
+    assert world.call_admin(leader, "leader_transfer", name=transferee) == {"leader": transferee}
     world.run_until(world.is_serving)
 
 
@@ -172,7 +172,7 @@ def test_a_rolled_back_disk_of_the_leader_is_found(seed: int) -> None:
     earlier = world.nodes[first].disk.copy()
     world.start(first)
     world.run_until(world.is_serving)
-    world.manage(world.leader() or "", "leader_transfer", name=first)
+    world.call_admin(world.leader() or "", "leader_transfer", name=first)
     world.run_until(world.is_serving)
     assert world.leader() == first
     for number in range(5):
@@ -215,16 +215,16 @@ def test_a_rolled_back_disk_elects_no_leader_with_nodes_that_were_away(seed: int
     world.crash(heard)
     for name in (leader, victim, witness):
         world.crash(name)
-    world.peer_filter = everything
-    world.invariants.distrusted.add(victim)
+    world.peer_filter = accept_all
+    world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = earlier
     world.start(victim, *away)
-    world.run_until(lambda: world.nodes[victim].ended is not None)
+    world.run_until(lambda: world.nodes[victim].exit_error is not None)
     world.run(5 * SECOND)
     assert world.leader() is None
     world.start(leader)
     world.run_until(lambda: world.is_serving(leader, *away))
-    assert world.get(heard, b"late/4").found
+    assert world.get(heard, b"late/4").item
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -240,14 +240,14 @@ def test_new_replaced_and_lagging_disks_are_not_taken_for_rolled_back(seed: int)
     world.run_until(world.is_serving)
     world.run(SECOND)  # the removal is refused until `away` has installed its snapshot
     world.wipe(lost)
-    assert not isinstance(world.manage(leader, "member_remove", name=lost), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
     for name in (lost, "n4"):
         assert not isinstance(world.join(name, leader), Code)
         world.run_until(lambda name=name: name in world.voters())  # type: ignore[misc]
     for name in world.names:
         world.restart(name)
         world.run_until(world.is_serving)
-    assert [n for n in world.names if world.nodes[n].ended] == []
+    assert [n for n in world.names if world.nodes[n].exit_error] == []
 
 
 @pytest.mark.parametrize("seed", [10, 11, 12])
@@ -261,16 +261,16 @@ def test_a_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_found(
     victim = found.victim
     leader = world.leader() or ""
     third = next(n for n in world.names if n not in (leader, victim))
-    world.cut(third)
-    world.invariants.distrusted.add(victim)
+    world.partition(third)
+    world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = found.earlier
     world.start(victim)
-    world.run_until(lambda: world.nodes[victim].ended is not None, 3 * SECOND)
+    world.run_until(lambda: world.nodes[victim].exit_error is not None, 3 * SECOND)
     world.run(3 * SECOND)
     assert set(world.invariants.leaders.values()) == {leader}
     world.heal()
     world.run_until(lambda: world.is_serving(leader, third))
-    assert world.get(third, b"late/4").found
+    assert world.get(third, b"late/4").item
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -288,7 +288,7 @@ def test_a_snapshot_does_not_hide_that_a_disk_was_put_back(seed: int) -> None:
     for _ in range(20):
         assert world.put(leader, b"more", b"").ok
         world.run(SECOND // 2)
-    world.invariants.distrusted.add(victim)
+    world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = earlier
     sent: set[type] = set()
 
@@ -302,9 +302,9 @@ def test_a_snapshot_does_not_hide_that_a_disk_was_put_back(seed: int) -> None:
     world.start(victim)
     world.run(3 * SECOND)
     assert InstallSnapshot in sent
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.run(SECOND)
-    assert "lost entries it had acknowledged" in str(world.nodes[victim].ended)
+    assert "lost entries it had acknowledged" in str(world.nodes[victim].exit_error)
 
 
 def test_a_state_newer_than_its_log_is_refused() -> None:
@@ -336,11 +336,11 @@ def test_a_state_older_than_the_base_of_its_log_is_refused() -> None:
     world.run(3 * SECOND)
     world.crash(victim)
     disk = world.nodes[victim].disk
-    assert disk.hard is not None
-    assert disk.hard.base > LogPosition(256, 0, b"")
+    assert disk.hard_state is not None
+    assert disk.hard_state.base > LogPosition(256, 0, b"")
     latest = disk.copy()
     disk.meta = earlier.meta
     disk.versions = earlier.versions
     world.put(leader, b"late/4", b"")
     words = refused_with(Scene(world, victim, earlier, latest), disk)
-    assert f"the log begins after entry {disk.hard.base.index}" in words
+    assert f"the log begins after entry {disk.hard_state.base.index}" in words

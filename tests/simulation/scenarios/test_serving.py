@@ -2,11 +2,11 @@
 
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import PreVoteResponse
-from tests.support.world import World, everything
+from tests.support.simulator.world import World, accept_all
 
 
 def lines(world: World, name: str, reason: str) -> list[str]:
-    return [say.message for say in world.nodes[name].said if say.reason == reason]
+    return [say.message for say in world.nodes[name].log_lines if say.reason == reason]
 
 
 def test_one_node_of_three_logs_which_members_it_misses_and_not_that_it_serves() -> None:
@@ -16,7 +16,7 @@ def test_one_node_of_three_logs_which_members_it_misses_and_not_that_it_serves()
     for name in world.names:
         world.crash(name)
     for node in world.nodes.values():
-        node.said.clear()
+        node.log_lines.clear()
     world.restart("n1")
     world.run(60 * SECOND)
     assert lines(world, "n1", "open") == []
@@ -48,13 +48,13 @@ def test_a_node_that_has_started_and_found_no_leader_sends_clients_to_another_at
     assert world.put(leader, b"k", b"v").ok
     world.run(5 * SECOND)
     late = next(name for name in world.names if name != leader)
-    world.cut(late)
+    world.partition(late)
     world.restart(late)
     world.run(100 * MS)
     for op, values in (("put", {"key": b"k", "value": b"w"}), ("get", {"key": b"k"})):
-        told = world.reply(world.ask(late, op, **values), 10 * MS)
+        told = world.wait_for_outcome(world.submit(late, op, **values), 10 * MS)
         assert (told.code, told.applied, told.error["retry"]) == ("not_ready", "no", "other")
-    assert world.get(late, b"k", serializable=True).found.value == b"v"
+    assert world.get(late, b"k", serializable=True).item.value == b"v"
     world.heal()
     world.run_until(world.is_serving)
     assert world.put(late, b"k", b"w").ok
@@ -68,7 +68,7 @@ def test_a_node_that_has_served_keeps_a_write_until_the_election_has_ended() -> 
     world.crash(leader)
     world.run_until(lambda: world.nodes[other].raft.role.leader is None)
     world.run(MS)
-    asked = world.ask(other, "put", key=b"k", value=b"v")
+    asked = world.submit(other, "put", key=b"k", value=b"v")
     world.run(100 * MS)
-    world.peer_filter = everything
-    assert world.reply(asked).ok
+    world.peer_filter = accept_all
+    assert world.wait_for_outcome(asked).ok

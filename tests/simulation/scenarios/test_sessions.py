@@ -5,7 +5,7 @@ import pytest
 
 from dkv.limits import MS, SECOND, SESSION_IDLE_MS, ClusterLimits
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 LIMITS = ClusterLimits(sessions_per_name_max=3)
 IDLE_US = (SESSION_IDLE_MS + 100) * MS
@@ -27,7 +27,7 @@ def test_a_program_that_never_closes_its_sessions_is_not_locked_out(seed: int) -
             world.restart(str(world.leader()))
             world.run_until(world.is_serving)
         world.run(int(1.2 * SECOND))
-    assert world.get(node, b"k").found.value == b"11"
+    assert world.get(node, b"k").item.value == b"11"
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -40,7 +40,7 @@ def test_a_retry_in_an_evicted_session_is_refused_and_not_executed(seed: int) ->
     held = [world.open_session(leader) for _ in range(3)]
     retry = world.put(leader, b"k", b"once", **place(first))
     assert retry.code == "session_lost"
-    assert world.get(leader, b"k").found.version == 1
+    assert world.get(leader, b"k").item.version == 1
     full = world.call(leader, "open_session")  # all three are in use
     assert full.code == "sessions_full"
     assert "has as many sessions as it may, and all are in use" in full.error["words"]

@@ -11,10 +11,10 @@ from dkv.limits import MS, SECOND, LogRetention
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk
-from tests.support.plans import changed
 from tests.support.seeds import seeds
-from tests.support.stores import Fuse
-from tests.support.world import World, everything
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World, accept_all
+from tests.support.stores import FaultInjector
 
 SHORT = LogRetention(tail=4, entries=8, step=4)
 SMALL = StepSizes(chunk_bytes=200, staged_bytes=500)
@@ -26,7 +26,7 @@ def left_behind(world: World, values: int = 30) -> tuple[str, str]:
     lagging = next(n for n in world.names if n != leader)
     assert world.put(leader, b"before", b"").ok
     world.run(SECOND)
-    world.cut(lagging)
+    world.partition(lagging)
     write(world, leader, values)
     world.run(3 * SECOND)
     assert is_behind(world, leader, lagging)
@@ -75,7 +75,7 @@ def begins(world: World, lagging: str, chunks: int) -> None:
 
     world.message_filter = count
     world.run_until(lambda: len(seen) >= chunks)
-    world.message_filter = everything
+    world.message_filter = accept_all
     assert machine._receiver.store is not None
 
 
@@ -117,7 +117,7 @@ def test_another_sender_continues_where_the_first_one_was_killed(seed: int) -> N
     asked = chunks_from_now(world)
     world.run_until(lambda: installs(world, lagging) == 1)
     assert asked[0] >= row > 0
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.start(leader)
     becomes_equal(world)
 
@@ -131,7 +131,7 @@ def test_a_receiver_that_was_killed_continues_after_the_rows_on_its_disk(seed: i
     asked = chunks_from_now(world)
     world.run_until(lambda: installs(world, lagging) == 1)
     assert asked[0] > 0
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     becomes_equal(world)
 
 
@@ -166,13 +166,13 @@ def test_a_late_snapshot_does_not_replace_newer_state() -> None:
     leader, lagging = left_behind(world)
     world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta and not x.has_more)
     world.heal()
-    world.run_until(lambda: bool(world.held))
-    late = [*world.held]
-    world.peer_filter = everything
+    world.run_until(lambda: bool(world.held_frames))
+    late = [*world.held_frames]
+    world.peer_filter = accept_all
     world.run_until(lambda: installs(world, lagging) == 1)
     becomes_equal(world)
-    world.held = late
-    world.release()
+    world.held_frames = late
+    world.release_held_frames()
     applied = world.nodes[lagging].state.applied_index
     world.run(SECOND)
     assert installs(world, lagging) == 1
@@ -189,7 +189,7 @@ def test_two_members_get_snapshots_at_the_same_time(seed: int) -> None:
     for _ in range(5):
         assert world.call(leader, "open_session").ok
     world.run(SECOND)
-    world.cut(*lagging)
+    world.partition(*lagging)
     write(world, leader, 40)
     world.run(3 * SECOND)
     world.heal()
@@ -203,7 +203,7 @@ def test_a_receiver_answers_retries_from_the_sessions_in_the_snapshot(seed: int)
     leader = world.serve()
     lagging = next(n for n in world.names if n != leader)
     world.run(SECOND)
-    world.cut(lagging)
+    world.partition(lagging)
     session = world.open_session(leader)
     place = {"session": session, "first": 1, "lowest": 1}
     first = world.put(leader, b"once", b"1", **place)
@@ -214,7 +214,7 @@ def test_a_receiver_answers_retries_from_the_sessions_in_the_snapshot(seed: int)
     world.run_until(lambda: installs(world, lagging) == 1)
     again = world.put(lagging, b"once", b"1", **place)
     assert again.result == first.result
-    assert world.get(lagging, b"once").found.version == 1
+    assert world.get(lagging, b"once").item.version == 1
     becomes_equal(world)
 
 
@@ -229,32 +229,34 @@ def test_a_receivers_own_proposal_is_answered_although_it_never_applied_the_entr
     world.run(SECOND)
     world.peer_filter = lambda _a, to, x: not (to == lagging and isinstance(x, AppendEntries))
     place = {"session": session, "first": 1, "lowest": 1, "ttl_ms": 60_000}
-    asked = world.ask(lagging, "put", place, key=b"once", value=b"1")
+    asked = world.submit(lagging, "put", place, key=b"once", value=b"1")
     write(world, leader, 40)
     world.run(3 * SECOND)
-    assert world.told_of(asked) is None
-    world.peer_filter = everything
-    world.held.clear()
+    assert world.get_outcome(asked) is None
+    world.peer_filter = accept_all
+    world.held_frames.clear()
     world.run_until(lambda: installs(world, lagging) == 1)
-    assert world.reply(asked, 300 * MS).ok  # long before the gateway would propose it again
-    assert world.get(lagging, b"once").found.version == 1
+    assert world.wait_for_outcome(
+        asked, 300 * MS
+    ).ok  # long before the gateway would propose it again
+    assert world.get(lagging, b"once").item.version == 1
     becomes_equal(world)
 
 
 # == a crash at every point ======================================================================
-def run_story(fuse: Fuse) -> list[str]:
+def run_story(fuse: FaultInjector) -> list[str]:
     """Receive and install a snapshot with a fuse in the receiver's disk. Returns the disk's
     steps."""
     world = World(5, retention=SHORT, sizes=SMALL)
     leader, lagging = left_behind(world, 12)
-    world.nodes[lagging].disk.fuse = fuse
+    world.nodes[lagging].disk.injector = fuse
     world.heal()
     node = world.nodes[lagging]
     world.run_until(lambda: node.actors is None or installs(world, lagging) == 1)
     world.run(300 * MS)
     steps = [*fuse.steps]
     world.restart(lagging)
-    assert node.ended is None, node.ended
+    assert node.exit_error is None, node.exit_error
     becomes_equal(world)
     assert world.leader() == leader
     return steps
@@ -262,7 +264,7 @@ def run_story(fuse: Fuse) -> list[str]:
 
 @pytest.fixture(scope="module")
 def steps() -> list[str]:
-    return run_story(Fuse())
+    return run_story(FaultInjector())
 
 
 def test_the_install_has_every_kind_of_step(steps: list[str]) -> None:
@@ -276,9 +278,9 @@ def test_a_power_cut_at_any_step_leaves_a_node_that_can_start(
     steps: list[str], after: bool
 ) -> None:
     for step in range(len(steps)):
-        fuse = Fuse()
-        fuse.blow_at = step
-        fuse.after = after
+        fuse = FaultInjector()
+        fuse.crash_at = step
+        fuse.crash_after = after
         assert run_story(fuse) == steps[: step + 1]
 
 
@@ -287,7 +289,9 @@ def test_a_member_logs_that_a_snapshot_fails_its_checks() -> None:
     leader, lagging = left_behind(world)
     world.nodes[leader].state.id_sum += 1
     world.heal()
-    world.run_until(lambda: "snapshot_damaged" in [x.reason for x in world.nodes[lagging].said])
+    world.run_until(
+        lambda: "snapshot_damaged" in [x.reason for x in world.nodes[lagging].log_lines]
+    )
 
 
 def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
@@ -296,29 +300,29 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     world = World(3, retention=SHORT, sizes=SMALL)
     leader = world.serve()
     lagging, keeper = (n for n in world.names if n != leader)
-    world.nodes[keeper].plan = changed(world.nodes[keeper].plan, retention=None)
+    world.nodes[keeper].plan = update_plan(world.nodes[keeper].plan, retention=None)
     world.restart(keeper)
     world.run(SECOND)
-    world.cut(lagging)
+    world.partition(lagging)
     write(world, leader, 30)
     world.run(3 * SECOND)
     world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta)
     world.heal()
-    world.run_until(lambda: bool(world.held))
-    _envelope, (chunk,) = decode_frame(world.held[0][2])
-    world.held.clear()
+    world.run_until(lambda: bool(world.held_frames))
+    _envelope, (chunk,) = decode_frame(world.held_frames[0][2])
+    world.held_frames.clear()
     world.crash(leader)
     machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]
     world.run_until(lambda: world.leader() == keeper)
     assert world.put(keeper, b"newer", b"").ok
-    world.run_until(lambda: world.get(lagging, b"newer", serializable=True).found)
+    world.run_until(lambda: world.get(lagging, b"newer", serializable=True).item)
     applied = world.nodes[lagging].state.applied_index
     assert machine._receiver.last_id == chunk.version_id
     world.deliver(lagging, Local.MACHINE, chunk)
     world.run(SECOND)
     assert world.nodes[lagging].state.applied_index >= applied
     assert installs(world, lagging) == 0
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.start(leader)
     becomes_equal(world)
 
@@ -329,7 +333,7 @@ def test_a_snapshot_waits_for_disk_space_and_continues_after_its_last_row(seed: 
     leader, lagging = left_behind(world)
     begins(world, lagging, 3)
     node = world.nodes[lagging]
-    node.disk.space_level = 1
+    node.disk.pressure = 1
     world.run(SECOND)
     held = node.actors.machine._receiver.last_id
     assert held > 0
@@ -339,7 +343,7 @@ def test_a_snapshot_waits_for_disk_space_and_continues_after_its_last_row(seed: 
     assert world.put(leader, b"meanwhile", b"").ok
     assert installs(world, lagging) == 0
     rows = chunks_from_now(world)
-    node.disk.space_level = 0
+    node.disk.pressure = 0
     world.run_until(lambda: installs(world, lagging) > 0)
     assert min(rows) == held  # nothing is sent twice
     becomes_equal(world)
@@ -349,13 +353,13 @@ def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
     world = World(1, retention=SHORT, sizes=SMALL)
     _leader, lagging = left_behind(world)
     node = world.nodes[lagging]
-    node.disk.space_level = 1
+    node.disk.pressure = 1
     world.heal()
     world.run(3 * SECOND)
     assert node.actors.machine._receiver.last_id == 0
-    assert node.ended is None
-    assert [line.reason for line in node.said].count("snapshot_waits") == 1
-    node.disk.space_level = 0
+    assert node.exit_error is None
+    assert [line.reason for line in node.log_lines].count("snapshot_waits") == 1
+    node.disk.pressure = 0
     becomes_equal(world)
 
 
@@ -363,13 +367,13 @@ def test_a_member_that_the_log_brings_up_to_date_no_longer_waits_for_room() -> N
     world = World(3, retention=SHORT, sizes=SMALL)
     leader = world.serve()
     lagging, keeper = (n for n in world.names if n != leader)
-    world.nodes[keeper].plan = changed(world.nodes[keeper].plan, retention=None)
+    world.nodes[keeper].plan = update_plan(world.nodes[keeper].plan, retention=None)
     world.restart(keeper)
     world.run(SECOND)
-    world.cut(lagging)
+    world.partition(lagging)
     write(world, leader, 30)
     world.run(3 * SECOND)
-    world.nodes[lagging].disk.space_level = 1
+    world.nodes[lagging].disk.pressure = 1
     world.heal()
     world.run(SECOND)
     assert world.call(lagging, "status").result["machine"]["waiting_for_space"]

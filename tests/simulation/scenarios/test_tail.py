@@ -7,7 +7,7 @@ import pytest
 from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES, LogRetention
 from tests.support.outcome import Outcome
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 SHORT = LogRetention(tail=4, entries=8, step=4)
 
@@ -24,7 +24,7 @@ class Reader:
         self.page: dict[str, Any] = {}
 
     def ask(self, **more: Any) -> int:
-        return self.world.ask(self.node, "tail", **{**self.fields, **self.next, **more})
+        return self.world.submit(self.node, "tail", **{**self.fields, **self.next, **more})
 
     def take(self, reply: Outcome) -> dict[str, Any]:
         page = self.page = reply.result
@@ -34,7 +34,7 @@ class Reader:
         return page
 
     def read(self, **more: Any) -> dict[str, Any]:
-        return self.take(self.world.reply(self.ask(**more)))
+        return self.take(self.world.wait_for_outcome(self.ask(**more)))
 
     @property
     def commands(self) -> list[Any]:
@@ -75,7 +75,7 @@ def test_values_are_never_shown() -> None:
     world = World(seed=2)
     leader = world.serve()
     assert world.put(leader, b"key", b"secret").ok
-    reply = world.reply(world.ask(leader, "tail", after=1))
+    reply = world.wait_for_outcome(world.submit(leader, "tail", after=1))
     assert b"secret" not in repr(reply.result).encode()
 
 
@@ -88,7 +88,7 @@ def test_a_waiting_request_is_answered_when_an_entry_comes_or_its_wait_ends() ->
     world.run(700 * MS)
     began_us = world.now_us
     assert world.put(leader, b"k", b"v").ok
-    assert len(reader.take(world.reply(waits))["items"]) == 1
+    assert len(reader.take(world.wait_for_outcome(waits))["items"]) == 1
     assert world.now_us - began_us < 100 * MS
     began_us = world.now_us
     assert reader.read(wait_ms=2_000)["items"] == ()
@@ -99,8 +99,8 @@ def test_a_request_never_waits_longer_than_its_deadline() -> None:
     world = World(seed=4)
     leader = world.serve()
     began_us = world.now_us
-    request = world.ask(leader, "tail", {"ttl_ms": 1_500}, wait_ms=10_000)
-    assert world.reply(request).ok
+    request = world.submit(leader, "tail", {"ttl_ms": 1_500}, wait_ms=10_000)
+    assert world.wait_for_outcome(request).ok
     assert 1_000 * MS <= world.now_us - began_us < 1_100 * MS
 
 
@@ -109,14 +109,14 @@ def test_an_entry_that_is_not_committed_is_only_counted() -> None:
     leader = world.serve()
     reader = Reader(world, leader)
     reader.read()
-    world.cut(leader)
-    put = world.ask(leader, "put", key=b"k", value=b"v")
+    world.partition(leader)
+    put = world.submit(leader, "put", key=b"k", value=b"v")
     began_us = world.now_us
     assert reader.read(wait_ms=300)["items"] == ()
     assert world.now_us - began_us >= 300 * MS
     assert reader.page["last"] == reader.page["commit"] + 1
     world.heal()
-    assert world.reply(put).ok
+    assert world.wait_for_outcome(put).ok
     assert reader.read(wait_ms=1_000)["applied"] == reader.page["after"]
     assert reader.commands == [("put", b"k", "insecure", 1, 1, 0, "ok")]
 
@@ -132,7 +132,7 @@ def test_a_request_beyond_the_end_of_the_log_waits_for_the_log() -> None:
     began_us = world.now_us
     for key in (b"1", b"2", b"3"):
         assert world.put(leader, key, b"").ok
-    assert indexes(reader.take(world.reply(waits))) == [last + 3]
+    assert indexes(reader.take(world.wait_for_outcome(waits))) == [last + 3]
     assert world.now_us - began_us < 100 * MS
 
 
@@ -144,15 +144,15 @@ def test_an_entry_that_is_replaced_is_never_shown() -> None:
     assert world.put(old, b"before", b"").ok
     world.run(SECOND)
     reader.read(after=1)
-    world.cut(old)
+    world.partition(old)
     for n in range(3):
-        world.ask(old, "put", {"ttl_ms": 1_000}, key=b"lost %d" % n, value=b"v")
+        world.submit(old, "put", {"ttl_ms": 1_000}, key=b"lost %d" % n, value=b"v")
         world.run(50 * MS)
     reader.read(wait_ms=500)
     assert [c[1] for c in reader.commands] == [b"before"]
     rest = others(world, old)
-    world.run_until(lambda: any(world.nodes[n].leads for n in rest))
-    new = next(n for n in rest if world.nodes[n].leads)
+    world.run_until(lambda: any(world.nodes[n].is_leader for n in rest))
+    new = next(n for n in rest if world.nodes[n].is_leader)
     assert world.put(new, b"kept", b"").ok
     world.heal()
     world.run(SECOND)
@@ -182,7 +182,7 @@ def test_a_node_that_got_a_snapshot_reports_the_entries_that_it_lacks() -> None:
     behind = others(world, leader)[0]
     reader = Reader(world, behind)
     reader.read(after=1)
-    world.cut(behind)
+    world.partition(behind)
     for n in range(30):
         assert world.put(leader, b"%d" % n, b"").ok
     world.run(3 * SECOND)
@@ -224,8 +224,8 @@ def test_a_reader_ends_with_the_log_that_the_node_has(seed: int) -> None:
     for number in range(40):
         _disturb(world)
         for name in world.running():
-            world.ask(name, "put", {"ttl_ms": 500}, key=b"%d" % number, value=b"v")
-        world.run(world.between(20, 400) * MS)
+            world.submit(name, "put", {"ttl_ms": 500}, key=b"%d" % number, value=b"v")
+        world.run(world.random_int(20, 400) * MS)
         for reader in readers:
             _go_on(world, reader, waiting)
     world.heal()
@@ -246,7 +246,7 @@ def _disturb(world: World) -> None:
         case 0 if len(world.running()) == 3:
             world.crash(name)
         case 1:
-            world.cut(world.leader() or name)
+            world.partition(world.leader() or name)
         case 2 | 3:
             world.heal()
         case 4:
@@ -259,8 +259,8 @@ def _disturb(world: World) -> None:
 def _go_on(world: World, reader: Reader, waiting: dict[str, int]) -> None:
     """Ask again if the node has ended, because its requests ended with it."""
     request = waiting.pop(reader.node, 0)
-    if world.told_of(request) is not None:
-        reply = world.reply(request, 0)
+    if world.get_outcome(request) is not None:
+        reply = world.wait_for_outcome(request, 0)
         if reply.ok:
             reader.take(reply)
     if reader.node in world.running():
@@ -281,7 +281,7 @@ def test_filters_leave_out_commands_and_the_position_advances() -> None:
     leader = world.serve()
     for key in (b"a/1", b"b/1", b"a/2"):
         assert world.put(leader, key, b"v").ok
-    assert world.reply(world.ask(leader, "delete_range", start=b"a/", end=b"a0")).ok
+    assert world.wait_for_outcome(world.submit(leader, "delete_range", start=b"a/", end=b"a0")).ok
     reader = Reader(world, leader, prefix=b"a/")
     page = reader.read(after=1)
     assert [(c[0], c[1]) for c in reader.commands] == [
@@ -323,7 +323,7 @@ def test_a_refused_command_is_shown_with_its_error_code() -> None:
     world = World(seed=14)
     leader = world.serve()
     assert world.put(leader, b"k", b"v").ok
-    refused = world.reply(world.ask(leader, "put", key=b"k", value=b"w", expected=7))
+    refused = world.wait_for_outcome(world.submit(leader, "put", key=b"k", value=b"w", expected=7))
     assert refused.code == "condition_failed"
     reader = Reader(world, leader)
     reader.read(after=1)
@@ -341,9 +341,9 @@ def test_extreme_arguments_end_no_node() -> None:
         (1, 0, 3),
     ):
         fields = {"after": after, "after_term": term, "settled": settled}
-        assert world.reply(world.ask(leader, "tail", **fields, wait_ms=10)).ok
+        assert world.wait_for_outcome(world.submit(leader, "tail", **fields, wait_ms=10)).ok
     for wrong in ({"limit": 0}, {"limit": 257}, {"wait_ms": 10_001}, {"after": -1}, {"brief": 1}):
-        assert world.reply(world.ask(leader, "tail", **wrong)).code == "bad_request"
+        assert world.wait_for_outcome(world.submit(leader, "tail", **wrong)).code == "bad_request"
     assert world.put(leader, b"k", b"v").ok
 
 
@@ -354,5 +354,5 @@ def test_a_stopping_node_answers_waiting_requests_at_once() -> None:
     world.run(10 * MS)
     began_us = world.now_us
     world.stop(leader)
-    assert world.reply(waits).code == "stopping"
+    assert world.wait_for_outcome(waits).code == "stopping"
     assert world.now_us - began_us < 2 * SECOND

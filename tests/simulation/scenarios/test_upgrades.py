@@ -11,11 +11,11 @@ import pytest
 from dkv.errors import ExitCode
 from dkv.limits import MS, RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import CURRENT_RELEASE
-from tests.support.clients import LoadClient, settle
 from tests.support.next_release import NEXT
 from tests.support.outcome import Outcome
 from tests.support.seeds import seeds
-from tests.support.world import World
+from tests.support.simulator.load_clients import LoadClient, stop_and_verify
+from tests.support.simulator.world import World
 
 PUT_NEW = ("put_new", b"new", b"v")
 DELETE_BEFORE = ("delete", b"old", None, 1)
@@ -41,16 +41,16 @@ class Pioneer:
         world = self._world
         node = self._rng.choice(self._world.names)
         if not self._session:
-            world.then(world.ask(node, "open_session"), 1, self._opened)
+            world.on_outcomes(world.submit(node, "open_session"), 1, self._opened)
         elif self._rng.random() < 0.5:
             op = self._rng.choice((PUT_NEW, DELETE_BEFORE))
-            world.then(world.send(node, op), 1, self._told_at_once)
+            world.on_outcomes(world.send(node, op), 1, self._told_at_once)
         else:
             self._sequence += 4
             first = self._sequence
             ops = ("put", b"old", b"v"), PUT_NEW, DELETE_BEFORE, ("delete", b"new")
             number = world.send(node, *ops, session=self._session, first=first, lowest=first)
-            world.then(number, 4, self._told_in_the_log)
+            world.on_outcomes(number, 4, self._told_in_the_log)
         world.after(self._rng.randint(5, 50) * MS, self._turn)
 
     def _opened(self, told: list[Outcome]) -> None:
@@ -83,7 +83,7 @@ class Pioneer:
 
 def becomes_new(world: World) -> None:
     """Run until the cluster has the level of the next release, and serves."""
-    world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())
+    world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
 
 
 @pytest.mark.parametrize("seed", seeds(10))
@@ -102,7 +102,7 @@ def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) ->
     if rng.random() < 0.4:
         steps[1:1] = [(order[0], CURRENT_RELEASE), (order[0], NEXT)]
     for name, release in steps:
-        assert world.levels() == {CURRENT_RELEASE.level}
+        assert world.feature_levels() == {CURRENT_RELEASE.level}
         world.run(rng.randint(50, 800) * MS)
         (world.crash if rng.random() < 0.5 else world.stop)(name)
         world.run(rng.randint(0, 800) * MS)
@@ -120,12 +120,12 @@ def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) ->
     assert pioneer.refused_in_the_log
     assert pioneer.executed > executed
     for name in world.names:
-        [done, again] = world.outcomes(name, *[("put_new", name.encode(), b"v")] * 2)
+        [done, again] = world.call_many(name, *[("put_new", name.encode(), b"v")] * 2)
         assert (done.ok, again.result) == (True, 0)
-        assert world.outcomes(name, ("delete", name.encode(), None, done.result))[0].result == 0
-        assert world.outcomes(name, ("delete", name.encode(), None, done.result + 1))[0].result
-    settle(world, clients)
-    assert world.endings == []
+        assert world.call_many(name, ("delete", name.encode(), None, done.result))[0].result == 0
+        assert world.call_many(name, ("delete", name.encode(), None, done.result + 1))[0].result
+    stop_and_verify(world, clients)
+    assert world.exits == []
 
 
 def test_an_upgraded_cluster_may_restart() -> None:
@@ -140,7 +140,7 @@ def test_an_upgraded_cluster_may_restart() -> None:
     for name in world.names:
         world.restart(name)
     world.run_until(world.is_serving)
-    assert all(world.outcomes(n, ("put_new", n.encode(), b"v"))[0].ok for n in world.names)
+    assert all(world.call_many(n, ("put_new", n.encode(), b"v"))[0].ok for n in world.names)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -153,21 +153,21 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
     for name in (back, *(n for n in world.names if n != back)):
         world.reinstall(name)
         world.run_until(world.is_serving)
-    world.run_until(lambda: NEXT.level in world.levels())
+    world.run_until(lambda: NEXT.level in world.feature_levels())
     leader = world.leader() or ""
     back = next(name for name in world.names if name != leader)
     assert world.nodes[back].raft.config.feature_level == CURRENT_RELEASE.level
     world.crash(back)
     world.run(SECOND)
     for number in range(30):
-        assert world.outcomes(leader, ("put_new", b"%d" % number, b"v"))[0].ok
+        assert world.call_many(leader, ("put_new", b"%d" % number, b"v"))[0].ok
     world.run(2 * SECOND)
     disk = world.nodes[back].disk
     applied = disk.meta.applied_index
     last = max(disk.entries)
     world.reinstall(back, CURRENT_RELEASE)
-    world.run_until(lambda: world.nodes[back].ended is not None)
-    assert world.endings == [(back, ExitCode.NEWER_NEEDED.name.lower())]
+    world.run_until(lambda: world.nodes[back].exit_error is not None)
+    assert world.exits == [(back, ExitCode.NEWER_NEEDED.name.lower())]
     assert (disk.meta.applied_index, max(disk.entries)) == (applied, last)
     world.reinstall(back)
     becomes_new(world)

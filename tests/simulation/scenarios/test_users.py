@@ -37,12 +37,23 @@ class WithPort(Secured):
         serial: int = 5,
         password_id: bytes = b"",
     ) -> int:
-        self._asked += 1
+        self._last_request_id += 1
         frame = pack(
-            (PROTOCOL_VERSION, self._asked, 0, 0, 0, 5_000, (op,), user, serial, password_id)
+            (
+                PROTOCOL_VERSION,
+                self._last_request_id,
+                0,
+                0,
+                0,
+                5_000,
+                (op,),
+                user,
+                serial,
+                password_id,
+            )
         )
         self.deliver(node or self.first, Local.GATEWAY, FromClient(by.encode(), by, frame))
-        return self._asked
+        return self._last_request_id
 
     def set_password(self, hashed: str) -> bytes:
         """Give pg a password, and return its id."""
@@ -50,7 +61,7 @@ class WithPort(Secured):
         return access_from_dict(self.do(ROOT, self.first, "access").result).users["pg"].password_id
 
     def do_for(self, user: str, op: RawOp, **more: Any) -> Outcome:
-        return self.reply(self.send_for(user, op, **more))
+        return self.wait_for_outcome(self.send_for(user, op, **more))
 
 
 def _verify(text: bytes, user: str, wall_s: int) -> Principal:
@@ -90,7 +101,7 @@ def test_a_change_of_a_user_holds_at_a_gateway_that_has_not_heard_of_it(
     asked = world.send_for("pg", op, world.follower)
     world.wait(100_000)
     world.catch_up()
-    assert world.reply(asked).code == "denied"
+    assert world.wait_for_outcome(asked).code == "denied"
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
@@ -106,7 +117,7 @@ def test_an_old_password_is_denied_behind_a_gateway_that_lags(is_recreated: bool
     asked = [world.send_for("pg", op, world.follower, password_id=old) for op in (PUT, GET, watch)]
     world.wait(100_000)
     world.catch_up()
-    assert [world.reply(each).code for each in asked] == ["denied"] * 3
+    assert [world.wait_for_outcome(each).code for each in asked] == ["denied"] * 3
     assert world.do_for("pg", PUT, password_id=new).ok
     assert world.do_for("pg", PUT).ok  # with a certificate
 

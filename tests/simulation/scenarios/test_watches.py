@@ -15,8 +15,8 @@ from tests.simulation.scenarios.test_snapshots import SHORT, write
 from tests.simulation.scenarios.test_transactions import opened
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
-from tests.support.requests import do_all, follower_of, keys_of, poll, txn
-from tests.support.world import World
+from tests.support.requests import event_keys, execute_writes, pick_follower, poll, txn
+from tests.support.simulator.world import World
 
 
 def alone(seed: int) -> World:
@@ -38,14 +38,18 @@ def prefix(start: bytes) -> dict[str, bytes]:
 
 def test_attack_12_watches_that_come_from_another_node_share_the_reading() -> None:
     world = alone(1)
-    do_all(world, "n1", [("put", b"other/%d" % number, bytes(300)) for number in range(3_000)])
-    do_all(world, "n1", [("put", b"%d/%d" % divmod(number, 300), b"") for number in range(1_500)])
+    execute_writes(
+        world, "n1", [("put", b"other/%d" % number, bytes(300)) for number in range(3_000)]
+    )
+    execute_writes(
+        world, "n1", [("put", b"%d/%d" % divmod(number, 300), b"") for number in range(1_500)]
+    )
     asked = [
         poll(world, "n1", revision=1 + n % 20, limit=1, **prefix(b"%d/" % (n % 5)))
         for n in range(500)
     ]
     with Profile() as profile:
-        told = [keys_of(world.reply(number)) for number in asked]
+        told = [event_keys(world.wait_for_outcome(number)) for number in asked]
     assert told == [[b"%d/0" % (n % 5)] for n in range(500)]
     calls = {getattr(x.code, "co_name", ""): x.callcount for x in profile.getstats()}
     assert 0 < calls["_read_segment"] < 40
@@ -53,12 +57,12 @@ def test_attack_12_watches_that_come_from_another_node_share_the_reading() -> No
 
 def test_a_watch_of_few_keys_reads_no_other_history() -> None:
     world = alone(1)
-    world.outcomes("n1", ("put", b"k/b", b""), ("put", b"k/a", b""), ("delete", b"k/b"))
-    do_all(world, "n1", [("put", b"other/%d" % number, b"") for number in range(300)])
+    world.call_many("n1", ("put", b"k/b", b""), ("put", b"k/a", b""), ("delete", b"k/b"))
+    execute_writes(world, "n1", [("put", b"other/%d" % number, b"") for number in range(300)])
     state = world.nodes["n1"].state
     began_us = state.budget.spent_us
-    told = world.reply(poll(world, "n1", revision=1, **prefix(b"k/")))
-    assert keys_of(told) == [b"k/b", b"k/a", b"k/b"]
+    told = world.wait_for_outcome(poll(world, "n1", revision=1, **prefix(b"k/")))
+    assert event_keys(told) == [b"k/b", b"k/a", b"k/b"]
     assert state.budget.spent_us - began_us < MS  # a slice of history takes longer
 
 
@@ -67,54 +71,54 @@ def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:
     crowd = [poll(world, "n1", revision=1, **prefix(b"hot")) for _ in range(2_000)]
     single = poll(world, "n1", revision=1, **prefix(b"other"))
     world.run(SECOND)
-    world.outcomes("n1", ("put", b"hot", b""), ("put", b"other", b""))
-    assert keys_of(world.reply(single)) == [b"other"]
-    assert sum(world.told_of(number) is not None for number in crowd) < 500
-    assert all(keys_of(world.reply(number)) == [b"hot"] for number in crowd)
+    world.call_many("n1", ("put", b"hot", b""), ("put", b"other", b""))
+    assert event_keys(world.wait_for_outcome(single)) == [b"other"]
+    assert sum(world.get_outcome(number) is not None for number in crowd) < 500
+    assert all(event_keys(world.wait_for_outcome(number)) == [b"hot"] for number in crowd)
 
 
 def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
     world = World(3, retention=SHORT)
     leader = serve(world)
-    lagging = follower_of(world)
+    lagging = pick_follower(world)
     asked = poll(world, lagging, revision=1, **prefix(b"007"))
     world.run(SECOND)
-    world.cut(lagging)
+    world.partition(lagging)
     write(world, leader, 30)
     world.run(2 * SECOND)
     world.heal()
-    assert keys_of(world.reply(asked)) == [b"007", b"007"]
+    assert event_keys(world.wait_for_outcome(asked)) == [b"007", b"007"]
     assert world.nodes[lagging].state.meta().snapshot_index
 
 
 def test_attack_15_a_node_that_lags_repeats_nothing() -> None:
     world = World(4)
     leader = serve(world)
-    lagging = follower_of(world)
-    world.cut(lagging)
+    lagging = pick_follower(world)
+    world.partition(lagging)
     world.put(leader, b"told", b"")
     cursor = world.call(leader, "watch").result[1]
     assert world.call(lagging, "watch", cursor=cursor).result == ((), cursor, 1, True)
     asked = poll(world, lagging, cursor=cursor)
     world.put(leader, b"new", b"")
     world.heal()
-    assert keys_of(world.reply(asked)) == [b"new"]
+    assert event_keys(world.wait_for_outcome(asked)) == [b"new"]
 
 
 def test_attack_16_progress_reaches_a_quiet_watch_and_overtakes_no_event() -> None:
     world = alone(5)
     quiet = poll(world, "n1", revision=1, wait_ms=5_000, **prefix(b"quiet"))
-    do_all(world, "n1", [("put", b"%d" % number, b"") for number in range(40 * 128)])
+    execute_writes(world, "n1", [("put", b"%d" % number, b"") for number in range(40 * 128)])
     assert world.call("n1", "watch", revision=1, limit=200).result[2:] == (1, False)
     assert world.call("n1", "compact").ok
-    assert world.reply(quiet).result[::2] == ((), 40)
+    assert world.wait_for_outcome(quiet).result[::2] == ((), 40)
 
 
 def test_attack_17_a_deletion_at_the_compacted_revision_is_told() -> None:
     world = alone(6)
-    world.outcomes("n1", ("put", b"k", bytes(KIB)), ("delete", b"k"), ("compact",))
+    world.call_many("n1", ("put", b"k", bytes(KIB)), ("delete", b"k"), ("compact",))
     world.run_until(lambda: is_swept(world))
-    assert keys_of(world.call("n1", "watch", revision=2)) == [b"k"]
+    assert event_keys(world.call("n1", "watch", revision=2)) == [b"k"]
     assert world.call("n1", "watch", revision=1).error["first"] == 2
     assert world.call("n1", "watch", revision=2, previous=True).error["first"] == 3
     assert world.nodes["n1"].state.store.sizes()["live_bytes"] == 1  # a full store gets its room
@@ -178,7 +182,7 @@ def test_attack_26_ranges_that_every_change_pays_for_are_limited() -> None:
     world.put("n1", b"!", b"")  # in no range, but it wakes those for which there was no room
     world.run(SECOND)
     world.put("n1", b"k" * 100, b"")
-    assert all(keys_of(world.reply(number)) == [b"k" * 100] for number in asked)
+    assert all(event_keys(world.wait_for_outcome(number)) == [b"k" * 100] for number in asked)
 
 
 def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
@@ -208,9 +212,9 @@ def test_a_withdrawn_poll_frees_its_place_and_gets_no_answer() -> None:
     world.run(MS)
     assert len(world.nodes["n1"].actors.machine._watches) == 1
     world.put("n1", b"k", b"")
-    assert keys_of(world.reply(kept)) == [b"k"]
+    assert event_keys(world.wait_for_outcome(kept)) == [b"k"]
     assert world.call("n1", "withdraw", id=kept).result is False
-    assert world.told_of(withdrawn) is None
+    assert world.get_outcome(withdrawn) is None
 
 
 def test_a_feed_of_all_changes_keeps_up_with_few_polls() -> None:
@@ -219,10 +223,10 @@ def test_a_feed_of_all_changes_keeps_up_with_few_polls() -> None:
     for turn in range(5):
         asked = poll(world, "n1", cursor=cursor, limit=10_000)
         keys = [b"%d/%d" % (turn, number) for number in range(2_000)]
-        do_all(world, "n1", [("put", key, b"") for key in keys])
-        first = world.reply(asked)
+        execute_writes(world, "n1", [("put", key, b"") for key in keys])
+        first = world.wait_for_outcome(asked)
         rest = world.call("n1", "watch", cursor=first.result[1], limit=10_000)
-        told, (_events, cursor, through, whole) = keys_of(first) + keys_of(rest), rest.result
+        told, (_events, cursor, through, whole) = event_keys(first) + event_keys(rest), rest.result
         assert (told, through, whole) == (keys, world.nodes["n1"].state.revision, True)
 
 
@@ -230,21 +234,23 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
     front = GatewayHarness()
     front.handle(LeaderAlive(1))
     front.send(operation("watch", revision=1))
-    Pipe(front.gateway.unsent, b"c1").post(9 * MIB)
-    front.handle(ReadResponse(front.inside[0].batch, (0,), (pack_response(1, (bytes(MIB),)),)))
+    Pipe(front.gateway.unsent, b"c1").send(9 * MIB)
+    front.handle(
+        ReadResponse(front.actor_messages[0].batch, (0,), (pack_response(1, (bytes(MIB),)),))
+    )
     assert front.codes() == ["busy"]
 
 
 def test_a_node_that_is_cut_off_or_stops_ends_its_watches() -> None:
     world = World(12)
     leader = serve(world)
-    away = follower_of(world)
+    away = pick_follower(world)
     cut_off = poll(world, away, revision=1)
     stopped = poll(world, leader, revision=1)
-    world.cut(away)
-    assert world.reply(cut_off, 4 * SECOND).code == "no_leader"
+    world.partition(away)
+    assert world.wait_for_outcome(cut_off, 4 * SECOND).code == "no_leader"
     world.stop(leader)
-    assert world.reply(stopped).code == "stopping"
+    assert world.wait_for_outcome(stopped).code == "stopping"
 
 
 def test_an_invented_token_of_history_ends_no_node() -> None:
@@ -257,19 +263,19 @@ def test_an_invented_token_of_history_ends_no_node() -> None:
 def test_a_node_that_hears_the_leader_but_takes_no_entries_ends_its_watches() -> None:
     world = World(20)
     leader = world.serve()
-    full = follower_of(world)
-    world.nodes[full].disk.space_level = 2
+    full = pick_follower(world)
+    world.nodes[full].disk.pressure = 2
     assert world.put(leader, b"other", b"").ok  # a Write checks the space
     world.run(SECOND)
     asked = poll(world, full, revision=1, **prefix(b"k"))
     assert world.put(leader, b"k", b"").ok
     world.run(4 * SECOND)
-    assert world.told_of(asked) is not None
-    assert world.reply(asked).code == "no_leader"
-    world.nodes[full].disk.space_level = 0
+    assert world.get_outcome(asked) is not None
+    assert world.wait_for_outcome(asked).code == "no_leader"
+    world.nodes[full].disk.pressure = 0
     world.run_until(lambda: world.nodes[full].state.revision == 2)
     world.run(SECOND)
-    assert keys_of(world.call(full, "watch", revision=2)) == [b"k"]
+    assert event_keys(world.call(full, "watch", revision=2)) == [b"k"]
 
 
 def test_a_node_that_always_lags_a_little_keeps_its_watches() -> None:
@@ -279,4 +285,4 @@ def test_a_node_that_always_lags_a_little_keeps_its_watches() -> None:
     for second in range(1, 10):
         node.wait(SECOND)
         node.handle(LeaderAlive(100 * second, lag=100))
-    assert not node.told
+    assert not node.responses

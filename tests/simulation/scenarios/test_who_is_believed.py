@@ -27,14 +27,14 @@ from dkv.messages.messages import (
 )
 from dkv.raft.configuration import MemberRecord
 from dkv.release import CURRENT_RELEASE
-from tests.support.operator import certificate_of, key_of
 from tests.support.seeds import seeds
-from tests.support.thief import lie_to_everybody
-from tests.support.world import World, everything
+from tests.support.simulator.admin import fake_certificate, fake_key
+from tests.support.simulator.forgery import send_forged_messages
+from tests.support.simulator.world import World, accept_all
 
 
 def ending_of(world: World, name: str) -> ExitCode | None:
-    ended = world.nodes[name].ended
+    ended = world.nodes[name].exit_error
     return ended.exit_code if isinstance(ended, FatalError) else None
 
 
@@ -44,22 +44,22 @@ def lies_change_nothing(world: World, *names: str, keys: tuple[MemberRecord, ...
     leader = world.leader()
     terms = {name: world.nodes[name].raft.term for name in names}
     for _ in range(5):
-        assert lie_to_everybody(world, world.rng, *keys)
+        assert send_forged_messages(world, world.rng, *keys)
         world.run(300 * MS)
     assert world.leader() == leader
     assert {name: world.nodes[name].raft.term for name in names} == terms
-    assert not world.get(names[0], b"forged").found
+    assert not world.get(names[0], b"forged").item
     assert world.put(names[0], b"k", b"v").ok
 
 
 def replace_disk(world: World, leader: str, lost: str, certificate: int = 0) -> None:
     """Remove the lost disk, and let a node of the same name join with another."""
     world.wipe(lost)
-    assert not isinstance(world.manage(leader, "member_remove", name=lost), Code)
-    assert not isinstance(world.manage(leader, "member_add", name=lost), Code)
-    world.newcomer(lost, certificate)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
+    assert not isinstance(world.call_admin(leader, "member_add", name=lost), Code)
+    world.create_joining_node(lost, certificate)
     world.start(lost)
-    assert not isinstance(world.come(lost, leader), Code)
+    assert not isinstance(world.request_join(lost, leader), Code)
     world.run_until(lambda: lost in world.voters())
     world.run(SECOND)
 
@@ -71,8 +71,8 @@ def test_a_thief_with_the_key_of_a_removed_member_changes_nothing(seed: int) -> 
     leader = world.serve()
     assert not isinstance(world.join("n4", leader), Code)
     world.run_until(lambda: "n4" in world.voters())
-    assert not isinstance(world.manage(leader, "member_remove", name="n4"), Code)
-    world.run_until(lambda: world.nodes["n4"].ended is not None)
+    assert not isinstance(world.call_admin(leader, "member_remove", name="n4"), Code)
+    world.run_until(lambda: world.nodes["n4"].exit_error is not None)
     world.run(SECOND)
     lies_change_nothing(world, "n1", "n2", "n3")
     for name in ("n1", "n2", "n3"):  # nor after a restart, though its certificate is still stored
@@ -104,16 +104,16 @@ def test_a_leader_being_removed_ignores_a_thief_with_a_replaced_nodes_key(seed: 
     replace_disk(world, leader, lost)
     world.peer_filter = lambda _a, b, x: b != leader or not isinstance(x, AppendAccepted)
     raft = world.nodes[leader].raft
-    removal = world.ask_leader(leader, "member_remove", name=leader)
+    removal = world.submit_admin(leader, "member_remove", name=leader)
     world.run_until(lambda: raft.config.record(leader) is None)
     term = raft.term
-    assert lie_to_everybody(world, world.rng)
+    assert send_forged_messages(world, world.rng)
     world.run(300 * MS)
     assert (world.leader(), raft.term) == (leader, term)
-    world.peer_filter = everything
+    world.peer_filter = accept_all
     world.heal()
-    assert world.answer(removal).code == Code.OK
-    world.run_until(lambda: world.nodes[leader].ended is not None)
+    assert world.wait_for_admin_response(removal).code == Code.OK
+    world.run_until(lambda: world.nodes[leader].exit_error is not None)
     assert ending_of(world, leader) is ExitCode.REMOVED
 
 
@@ -125,12 +125,12 @@ def test_thieves_with_the_keys_of_two_replaced_nodes_change_nothing() -> None:
     for name in lost:
         world.wipe(name)
     for name in lost:
-        assert not isinstance(world.manage(leader, "member_replace", name=name), Code)
-        world.newcomer(name)
+        assert not isinstance(world.call_admin(leader, "member_replace", name=name), Code)
+        world.create_joining_node(name)
         world.start(name)
     world.run(3 * SECOND)
     for name in lost:
-        assert not isinstance(world.come(name, leader), Code)
+        assert not isinstance(world.request_join(name, leader), Code)
     world.run_until(lambda: world.voters() == sorted(world.names))
     world.run(SECOND)
     assert {seat.name for seat in world.nodes[leader].raft.config.removed} == set(lost)
@@ -145,14 +145,14 @@ def renew_key(world: World, leader: str, name: str) -> None:
     """Its files were replaced, and it was told to read them again, as were the others."""
     for node in world.nodes.values():
         members = tuple(
-            MemberAddress(n, p, key_of(n, 1) if n == name else k, c)
+            MemberAddress(n, p, fake_key(n, 1) if n == name else k, c)
             for n, p, k, c in node.plan.peer_list.members
         )
-        texts = {**dict(node.plan.peer_list.certificates), name: certificate_of(name, 1)}
+        texts = {**dict(node.plan.peer_list.certificates), name: fake_certificate(name, 1)}
         peer_list = PeerList(members, certificates=tuple(texts.items()))
         node.plan = node.plan._replace(peer_list=peer_list)
         world.deliver(node.name, Local.CONSENSUS, peer_list)
-    world.run_until(lambda: record_of(world, leader, name).key == key_of(name, 1))
+    world.run_until(lambda: record_of(world, leader, name).key == fake_key(name, 1))
 
 
 def record_of(world: World, by: str, name: str) -> MemberRecord:
@@ -174,14 +174,14 @@ def test_a_key_that_was_replaced_takes_no_members_place(seed: int, disk_is_lost:
     else:
         renew_key(world, leader, name)
     before = record_of(world, leader, name)
-    assert before.certificate == certificate_of(name, 1)
+    assert before.certificate == fake_certificate(name, 1)
     disk = world.nodes[name].raft.disk_id
     for op, fields in (
         ("join", {"disk": disk, **THIEFS}),
         ("join", {"disk": 4711, **THIEFS}),
         ("member_update", {"certificate": b"old"}),
     ):
-        refused = world.manage(leader, op, shown=0, name=name, **fields)
+        refused = world.call_admin(leader, op, shown=0, name=name, **fields)
         assert refused is Code.CERTIFICATE_REFUSED
     assert record_of(world, leader, name) == before
     assert world.is_serving()
@@ -194,11 +194,11 @@ def test_a_key_that_was_replaced_is_not_taken_from_an_old_certificate_in_a_folde
     name, other = (n for n in world.names if n != leader)
     old = world.nodes[other].plan
     renew_key(world, leader, name)
-    world.run_until(lambda: record_of(world, other, name).key == key_of(name, 1))
+    world.run_until(lambda: record_of(world, other, name).key == fake_key(name, 1))
     world.run(SECOND)
     world.crash(other)
     world.start_node(other, old)
-    assert world.nodes[other].address_book.lookup_key(name) == key_of(name, 1)
+    assert world.nodes[other].address_book.lookup_key(name) == fake_key(name, 1)
     world.run_until(world.is_serving)
 
 
@@ -208,7 +208,7 @@ def test_an_older_certificate_of_the_same_key_states_an_address_and_stays_the_ol
     leader = world.serve()
     name = next(n for n in world.names if n != leader)
     before = record_of(world, leader, name)
-    older = certificate_of(name, -1)
+    older = fake_certificate(name, -1)
     fields = {"name": name, "disk": before.disk_id, **THIEFS}
     question = pack_request(AdminRequest("join", fields, name, before.key, older))
     world.deliver(leader, Local.CONSENSUS, AdminCall(1, 5_000, 0, question))
@@ -225,13 +225,13 @@ def test_a_returning_node_follows_a_leader_that_joined_meanwhile(seed: int) -> N
     world.crash(away)
     assert not isinstance(world.join("n4", leader), Code)
     world.run_until(lambda: "n4" in world.voters())
-    assert world.manage(leader, "leader_transfer", name="n4") == {"leader": "n4"}
+    assert world.call_admin(leader, "leader_transfer", name="n4") == {"leader": "n4"}
     world.run_until(lambda: world.is_serving("n4"))
     assert world.put("n4", b"k", b"v").ok
     term = world.nodes["n4"].raft.term
     world.start(away)
     world.run_until(lambda: world.is_serving(away), 3 * SECOND)
-    assert world.get(away, b"k").found
+    assert world.get(away, b"k").item
     assert world.nodes["n4"].raft.term == term  # no election was needed
 
 
@@ -256,9 +256,9 @@ def test_members_introduced_by_a_thief_are_forgotten_with_it() -> None:
     victim = next(n for n in world.names if n != leader)
     for name in world.names:
         if name != victim:
-            friend = (7, ("n0", "n0:2380", key_of("n0"), ""))
+            friend = (7, ("n0", "n0:2380", fake_key("n0"), ""))
             introduce(world, name, introduction(world, victim, name, friend))
-    assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
     lies_change_nothing(world, *[n for n in world.names if n != victim])
 
@@ -268,9 +268,9 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     world = World(seed=6, names=[f"n{i}" for i in range(1, 6)])
     leader = world.serve()
     behind, victim = [n for n in world.names if n != leader][:2]
-    world.cut(behind)
+    world.partition(behind)
     world.run(3 * SECOND)
-    friend = MemberRecord("n0", 7, key=key_of("n0"), peer_address="n0:2380")
+    friend = MemberRecord("n0", 7, key=fake_key("n0"), peer_address="n0:2380")
     introduce(world, behind, introduction(world, victim, behind, *as_told((friend,))))
     node = world.nodes[behind]
     envelope = node.actors.consensus._peer_filter.make_envelope(Peer(behind, 0, 0))  # type: ignore[union-attr]
@@ -278,7 +278,7 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     frame = encode_frame(replace(envelope, name="n0", disk_id=7), [said])
     world.deliver(behind, Local.CONSENSUS, FromPeer(friend.key, frame))
     world.run_until(lambda: "n00" in node.address_book.names(node.raft.config))
-    assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.peer_filter = lambda _a, b, x: b != behind or not isinstance(x, Heartbeat)
     world.heal()
     world.run_until(lambda: node.raft.config.record(victim) is None)
@@ -289,7 +289,7 @@ def forged(world: World, by: str) -> tuple[MemberRecord, ...]:
     """Return records of all other members with a thief's key and address."""
     seats = world.nodes[by].raft.config.records
     thiefs = {"peer_address": "thief:1", "client_address": "thief:2"}
-    return tuple(s._replace(key=key_of(s.name, 9), **thiefs) for s in seats if s.name != by)
+    return tuple(s._replace(key=fake_key(s.name, 9), **thiefs) for s in seats if s.name != by)
 
 
 def as_told(seats: tuple[MemberRecord, ...]) -> list[DiskMember]:
@@ -308,7 +308,7 @@ def test_a_key_that_only_a_thief_has_named_confirms_no_read() -> None:
     envelope = consensus._peer_filter.make_envelope(Peer(leader, 0, 0))
     frame = encode_frame(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
     peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
-    assert peer_filter.receive(key_of(other, 9), frame)[1] == [ReadIndex(1, 0)]
+    assert peer_filter.receive(fake_key(other, 9), frame)[1] == [ReadIndex(1, 0)]
 
 
 def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:
@@ -319,7 +319,7 @@ def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:
     lies = forged(world, victim)
     for name in (leader, other):
         introduce(world, name, introduction(world, victim, name, *as_told(lies)))
-    assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
     for name in (leader, other):
         raft = world.nodes[name].raft
@@ -334,10 +334,10 @@ def test_a_newer_configuration_in_the_log_ends_the_trust_in_a_thief(op: str) -> 
     world = World(seed=8, names=[f"n{i}" for i in range(1, 6)])
     leader = world.serve()
     behind, victim = [n for n in world.names if n != leader][:2]
-    world.cut(behind)
+    world.partition(behind)
     lie = introduction(world, victim, behind, *as_told(forged(world, victim)))
     fields = {"certificate": b"new"} if op == "member_update" else {}
-    assert not isinstance(world.manage(leader, op, name=victim, **fields), Code)
+    assert not isinstance(world.call_admin(leader, op, name=victim, **fields), Code)
     world.run(3 * SECOND)
     introduce(world, behind, lie)
     world.peer_filter = lambda _a, b, x: b != behind or not isinstance(x, Heartbeat)
@@ -359,10 +359,10 @@ def test_a_thief_cannot_hide_a_leader_that_joined_meanwhile(seed: int) -> None:
     world.crash(away)
     assert not isinstance(world.join("n4", leader), Code)
     world.run_until(lambda: "n4" in world.voters())
-    assert world.manage(leader, "leader_transfer", name="n4") == {"leader": "n4"}
-    assert not isinstance(world.manage("n4", "member_remove", name=victim), Code)
+    assert world.call_admin(leader, "leader_transfer", name="n4") == {"leader": "n4"}
+    assert not isinstance(world.call_admin("n4", "member_remove", name=victim), Code)
     world.run(SECOND)
-    world.cut(away)
+    world.partition(away)
     world.start(away)
     world.run(SECOND)
     introduce(world, away, lie)
@@ -378,7 +378,7 @@ def test_claims_about_members_are_not_passed_on() -> None:
     leader = world.serve()
     alone, other = (n for n in world.names if n != leader)
     lies = forged(world, other)
-    world.cut(alone)
+    world.partition(alone)
     world.run(3 * SECOND)
     introduce(world, alone, introduction(world, other, alone, *as_told(lies)))
     world.run(SECOND)
@@ -422,7 +422,7 @@ def test_a_thief_counts_once_however_many_members_it_introduces(
             )
             world.deliver(target, Local.CONSENSUS, replace(lie, frame=other))
     world.run(SECOND)
-    assert world.nodes[target].ended is None
+    assert world.nodes[target].exit_error is None
 
 
 def test_a_thief_completes_no_majority_for_an_isolated_leader() -> None:
@@ -433,10 +433,10 @@ def test_a_thief_completes_no_majority_for_an_isolated_leader() -> None:
     victim = next(n for n in world.names if n != leader)
     lies = forged(world, victim)
     frame = introduction(world, victim, leader, *as_told(lies))
-    world.cut(leader)
+    world.partition(leader)
     raft = world.nodes[leader].raft
     commit = raft.commit_index
-    asked = world.ask(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v")
+    asked = world.submit(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v")
     world.run_until(lambda: raft.persisted_index > commit)
     world.deliver(leader, Local.CONSENSUS, frame)
     for seat in lies:
@@ -445,7 +445,7 @@ def test_a_thief_completes_no_majority_for_an_isolated_leader() -> None:
         world.deliver(leader, Local.CONSENSUS, as_somebody(frame, seat, acknowledged))
     world.run(100 * MS)
     assert raft.commit_index == commit
-    assert not world.reply(asked, 5 * SECOND).ok
+    assert not world.wait_for_outcome(asked, 5 * SECOND).ok
 
 
 def test_addresses_announced_by_a_thiefs_friend_are_forgotten_with_the_thief() -> None:
@@ -460,7 +460,7 @@ def test_addresses_announced_by_a_thiefs_friend_are_forgotten_with_the_thief() -
         moved = Hello(peer_address="thief:3", client_address="thief:4")
         world.deliver(target, Local.CONSENSUS, as_somebody(frame, seat, moved))
     world.run(SECOND)
-    assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
     raft = world.nodes[target].raft
     assert "thief" not in str(world.nodes[target].address_book.peer_list(raft.config))
@@ -490,7 +490,7 @@ def test_a_leader_does_not_hear_a_copy_of_a_node_that_is_active(seed: int) -> No
     for _ in range(20):
         copy_speaks(world, original)
         world.run(100 * MS)
-        assert world.nodes[leader].knows[original] == f"{original}:2380"
+        assert world.nodes[leader].peer_addresses[original] == f"{original}:2380"
     assert world.nodes[leader].raft.peers[original].boot_id == world.nodes[original].raft.me.boot_id
     assert world.is_serving()
 
@@ -505,19 +505,19 @@ def test_a_started_copy_of_a_node_leaves_nothing_that_keeps_the_original_out(
     world = World(seed)
     leader = world.serve()
     original = next(n for n in world.names if n != leader)
-    world.moved[original] = f"{original}:2380"  # it is found only there
+    world.new_addresses[original] = f"{original}:2380"  # it is found only there
     node = world.nodes[original]
     world.pause(original)
     world.run(SECOND)
     copy_speaks(world, original)
     if announced:
         where = {"peer_address": "copy:1", "client_address": "copy:2"}
-        world.ask_leader(leader, "join", name=original, disk=node.raft.disk_id, **where)
-    world.run_until(lambda: world.nodes[leader].knows[original] == "copy:1")
+        world.submit_admin(leader, "join", name=original, disk=node.raft.disk_id, **where)
+    world.run_until(lambda: world.nodes[leader].peer_addresses[original] == "copy:1")
     world.resume(original)
     world.run(5 * SECOND)
     world.run_until(lambda: world.is_serving(*world.names), 5 * SECOND)
-    assert world.nodes[leader].knows[original] == f"{original}:2380"
+    assert world.nodes[leader].peer_addresses[original] == f"{original}:2380"
     assert node.raft.me.boot_id == world.nodes[leader].raft.peers[original].boot_id
 
 
@@ -528,7 +528,7 @@ def removed_while_away(seed: int) -> tuple[World, str, str, str]:
     leader = world.serve()
     other, gone = (n for n in world.names if n != leader)
     world.crash(gone)
-    assert not isinstance(world.manage(leader, "member_remove", name=gone), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=gone), Code)
     world.run(SECOND)
     return world, leader, other, gone
 
@@ -539,10 +539,10 @@ def test_a_node_ends_if_a_majority_says_so_and_not_for_one_member(seed: int) -> 
     world.crash(other)
     world.start(gone)
     world.run(10 * SECOND)
-    assert world.nodes[gone].ended is None
-    assert f"{leader} says that {gone} was removed" in str(world.nodes[gone].said)
+    assert world.nodes[gone].exit_error is None
+    assert f"{leader} says that {gone} was removed" in str(world.nodes[gone].log_lines)
     world.start(other)
-    world.run_until(lambda: world.nodes[gone].ended is not None)
+    world.run_until(lambda: world.nodes[gone].exit_error is not None)
     assert ending_of(world, gone) is ExitCode.REMOVED
 
 
@@ -551,12 +551,12 @@ def test_the_remaining_one_of_two_members_is_a_majority() -> None:
     leader = world.serve()
     gone = next(n for n in world.names if n != leader)
     world.peer_filter = lambda _a, b, x: b != gone or not isinstance(x, AppendEntries | Removed)
-    assert not isinstance(world.manage(leader, "member_remove", name=gone), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=gone), Code)
     world.restart(gone)
     world.run(3 * SECOND)
-    assert world.nodes[gone].ended is None
-    world.peer_filter = everything
-    world.run_until(lambda: world.nodes[gone].ended is not None)
+    assert world.nodes[gone].exit_error is None
+    world.peer_filter = accept_all
+    world.run_until(lambda: world.nodes[gone].exit_error is not None)
     assert ending_of(world, gone) is ExitCode.REMOVED
 
 
@@ -566,16 +566,16 @@ def test_a_node_that_joined_again_is_not_ended_by_news_of_its_earlier_removal() 
     leader = world.serve()
     back, behind = [n for n in world.names if n != leader][:2]
     world.wipe(back)
-    assert not isinstance(world.manage(leader, "member_remove", name=back), Code)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=back), Code)
     world.run(SECOND)
     world.crash(behind)
     assert not isinstance(world.join(back, leader), Code)
     world.run_until(lambda: back in world.voters())
-    assert world.manage(leader, "leader_transfer", name=back) == {"leader": back}
+    assert world.call_admin(leader, "leader_transfer", name=back) == {"leader": back}
     world.run_until(lambda: world.is_serving(back))
     world.start(behind)
     world.run_until(lambda: world.is_serving(behind, back))
-    assert [n for n in world.names if world.nodes[n].ended] == []
+    assert [n for n in world.names if world.nodes[n].exit_error] == []
 
 
 def test_a_stolen_key_of_a_current_member_can_remove_another_member() -> None:

@@ -16,13 +16,13 @@ from dkv.messages.messages import DiskSpaceChanged, Durable
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.random.seed_world import SeedWorld
-from tests.support.client_process import ClientProcess
-from tests.support.intruder import INTRUDERS, intrude
-from tests.support.outcome import outcomes
-from tests.support.requests import do, follower_of, txn
+from tests.support.outcome import parse_outcomes
+from tests.support.requests import execute_op, pick_follower, txn
 from tests.support.seeds import seeds
-from tests.support.thief import lie_to_everybody
-from tests.support.world import World
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.forgery import send_forged_messages
+from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_requests
+from tests.support.simulator.world import World
 
 OLD = Release(FEATURE_LEVEL_3, "0.4.0")
 BULK = bytes(200 * KIB)
@@ -42,8 +42,8 @@ def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release
     for name in world.names:
         world.install(name, release)
     leader = world.serve()
-    removed = follower_of(world)
-    assert not isinstance(world.manage(leader, "member_remove", name=removed), Code)
+    removed = pick_follower(world)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=removed), Code)
     world.crash(removed)
     world.open_session(leader)
     world.run(SECOND)
@@ -51,13 +51,13 @@ def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release
     codes = set[str]()
     for certificate in (*INTRUDERS, f"{removed}:node"):
         for node in world.running():
-            replies = intrude(world, node, certificate, dice, 150)
-            assert lie_to_everybody(world, dice)
+            replies = send_unauthorized_requests(world, node, certificate, dice, 150)
+            assert send_forged_messages(world, dice)
             world.run(100 * MS)
-            codes |= {told.code for frame in replies for *_place, told in outcomes(frame)}
+            codes |= {told.code for frame in replies for *_place, told in parse_outcomes(frame)}
             assert last_index(world) == before, (certificate, node)
     assert codes >= {"ok", "denied", "unsupported", "certificate_needed", "not_invited"}
-    intrude(world, leader, "anna:writer", dice, 150)
+    send_unauthorized_requests(world, leader, "anna:writer", dice, 150)
     world.run_until(lambda: last_index(world) > before)
     assert world.put(leader, b"k", b"v").ok
 
@@ -73,7 +73,7 @@ def compare(size: int) -> RawOp:
 def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) -> None:
     world = World(seed=1)
     leader = world.serve()
-    node = follower_of(world)
+    node = pick_follower(world)
     place = {"session": world.open_session(node), "lowest": 1}
     for name in world.names:
         world.deliver(name, Local.CONSENSUS, full)
@@ -88,14 +88,14 @@ def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) ->
         (compare(MAX_CONDITION_BYTES // 2),) * 2,
         (txn(*[("get", bytes(4 * KIB))] * 40),),
     ):
-        assert world.outcomes(node, *ops, first=1, **place)[0].code == code
-    assert do(world, leader, compare(len(BULK))).code == code
-    assert world.outcomes(node, *UNKNOWN, first=1, **place)[0].code == "unsupported"
+        assert world.call_many(node, *ops, first=1, **place)[0].code == code
+    assert execute_op(world, leader, compare(len(BULK))).code == code
+    assert world.call_many(node, *UNKNOWN, first=1, **place)[0].code == "unsupported"
     assert last_index(world) == before
     deletes = [("delete", b"%d" % number * KIB) for number in range(50)]
-    assert do(world, node, txn(*deletes)).ok
-    assert do(world, node, compare(MAX_CONDITION_BYTES - 100)).ok
-    assert all(told.ok for told in world.outcomes(node, *deletes, first=1, **place))
+    assert execute_op(world, node, txn(*deletes)).ok
+    assert execute_op(world, node, compare(MAX_CONDITION_BYTES - 100)).ok
+    assert all(told.ok for told in world.call_many(node, *deletes, first=1, **place))
 
 
 @pytest.mark.parametrize(("count", "size"), [(256, 150), (2, MAX_GROUP_BYTES - 100)])
@@ -124,7 +124,7 @@ def test_tail_shows_no_text_of_a_sender_as_an_operation_and_no_bulk_as_a_key() -
     session = world.open_session(leader)
     before = last_index(world)
     ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", BULK)
-    world.outcomes(leader, *ops, session=session, first=1, lowest=1)
+    world.call_many(leader, *ops, session=session, first=1, lowest=1)
     (item,) = world.call(leader, "tail", after=before).result["items"]
     shown = [row[:2] for row in item["commands"]]
     assert shown == [("delete", b"k"), ("unknown", b""), ("unknown", b""), ("delete", b"")]

@@ -14,7 +14,7 @@ from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
 from dkv.protocol.schema import RawOp
 from tests.support.outcome import Outcome
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 KINDS = {name: kind for name, kind in vars(messages).items() if isinstance(kind, type)}
 
@@ -88,7 +88,7 @@ class WatchedWorld(World):
 
     def _turn(self, node: Any, desk: Any) -> None:
         super()._turn(node, desk)
-        if node.leads:
+        if node.is_leader:
             self._watch(node.name, node.raft)
 
     def _watch(self, name: str, raft: Any) -> None:
@@ -163,18 +163,18 @@ class ScriptCluster:
         """Remove the held letters that match a rule, and return them with one frame per letter."""
         taken = []
         left = []
-        for sender, receiver, frame in self.world.held:
+        for sender, receiver, frame in self.world.held_frames:
             envelope, letters = decode_frame(frame)
             for msg in letters:
                 one = (sender, receiver, encode_frame(envelope, [msg]))
                 if Spoken(sender, receiver, msg) in self._lost:
                     continue
                 (taken if rule.meets(sender, receiver, msg) else left).append(one)
-        self.world.held[:] = left
+        self.world.held_frames[:] = left
         self._lost.clear()
         return taken
 
-    def release(self, frames: list[tuple[str, str, bytes]]) -> None:
+    def release_held_frames(self, frames: list[tuple[str, str, bytes]]) -> None:
         """Deliver these frames now, in this order, even across a cut."""
         for sender, receiver, frame in frames:
             self.world.receive(sender, receiver, frame)
@@ -212,7 +212,7 @@ class ScriptCluster:
     def turn_now(self, name: str) -> None:
         node = self.world.nodes[name]
         if node.actors is not None:
-            self.world._wake(node, node.hosted[Local.CONSENSUS], self.world.now_us)
+            self.world._wake(node, node.runners[Local.CONSENSUS], self.world.now_us)
 
     def until(self, holds: Callable[[], bool], within_us: int) -> bool:
         """Run until `holds` is true, and return whether that happened in time."""
@@ -225,6 +225,6 @@ class ScriptCluster:
         if not disk:
             return "nobody"
         for name, node in self.world.nodes.items():
-            if node.disk.hard is not None and node.disk.hard.disk_id == disk:
+            if node.disk.hard_state is not None and node.disk.hard_state.disk_id == disk:
                 return name
         return "an unknown disk"

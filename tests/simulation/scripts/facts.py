@@ -72,10 +72,10 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     """Return everything that facts can say about a node."""
     node = cluster.world.nodes[name]
     if node.actors is None or getattr(node.raft, "role", None) is None:
-        return {"role": "ended" if node.ended else "down"}
+        return {"role": "ended" if node.exit_error else "down"}
     raft = node.raft
     role = node.raft.role
-    hard = node.disk.hard
+    hard = node.disk.hard_state
     return {
         "role": ROLES[type(role)],
         "term": raft.term,
@@ -90,8 +90,8 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
         "applied": node.state.applied_index,
         "disk": max(node.disk.entries, default=0) if not node.disk.undo else "syncing",
         "disk-term": hard.term if hard else 0,
-        "match": {n: p.match_index for n, p in role.progress.items()} if node.leads else {},
-        "next": {n: p.next_index for n, p in role.progress.items()} if node.leads else {},
+        "match": {n: p.match_index for n, p in role.progress.items()} if node.is_leader else {},
+        "next": {n: p.next_index for n, p in role.progress.items()} if node.is_leader else {},
         "voters": "+".join(sorted(raft.config.voters)),
         "members": "+".join(sorted(raft.config.names)),
         "serving": "yes" if cluster.world.is_serving(name) else "no",
@@ -176,20 +176,20 @@ def _is(which: str, msg: Any) -> bool:
 def _answer(cluster: ScriptCluster, name: str, expected: str) -> str | None:
     """Compare with the answer to the message's first operation."""
     asked = cluster.asked[name]
-    reply = cluster.world.told_of(asked.number)
+    reply = cluster.world.get_outcome(asked.number)
     if reply is None:
         return None if expected == "unanswered" else "is unanswered"
     said = [reply.code, "answered"]
     if not reply.ok:
         said.append({"no": "not applied"}.get(reply.applied, reply.applied))
     elif asked.ops[0][0] == "get":
-        said += [f"value {reply.found.value.decode()}"] if reply.found else ["not found"]
+        said += [f"value {reply.item.value.decode()}"] if reply.item else ["not found"]
     wanted = {part.strip() for part in expected.split(",")}
     return None if wanted <= set(said) else f"was answered {', '.join(said)}"
 
 
 def _told(cluster: ScriptCluster, name: str, expected: str) -> str | None:
-    told = cluster.world.told.get(cluster.questions[name])
+    told = cluster.world.admin_responses.get(cluster.questions[name])
     said = "unanswered" if told is None else Code(told.code).name.lower()
     return None if said == expected else f"was answered {said}"
 

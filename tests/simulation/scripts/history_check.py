@@ -37,9 +37,11 @@ def objections(cluster: ScriptCluster) -> Iterator[str]:
     yield from _sessions(cluster)
     trusted = [n for n in serving if n not in cluster.damaged] or serving
     disk = cluster.world.nodes[trusted[0]].disk
-    history = [*disk.ever.values()]  # deleted ones too
-    for key, row in {version.key: row for row, version in sorted(disk.ever.items())}.items():
-        if disk.ever[row].value is not None and row not in disk.versions:
+    history = [*disk.all_versions.values()]  # deleted ones too
+    for key, row in {
+        version.key: row for row, version in sorted(disk.all_versions.items())
+    }.items():
+        if disk.all_versions[row].value is not None and row not in disk.versions:
             yield f"{key!r} is no longer there"
     history.sort(key=lambda v: v.revision)
     yield from _writes(cluster, history)
@@ -50,9 +52,13 @@ def objections(cluster: ScriptCluster) -> Iterator[str]:
 
 def _nodes(cluster: ScriptCluster) -> Iterator[str]:
     for name, node in cluster.world.nodes.items():
-        if node.ended is not None and name not in cluster.damaged and not _is_gone(cluster, node):
-            yield f"{name} ended: {node.ended}"
-        if node.ended is None and name in cluster.must_refuse:
+        if (
+            node.exit_error is not None
+            and name not in cluster.damaged
+            and not _is_gone(cluster, node)
+        ):
+            yield f"{name} ended: {node.exit_error}"
+        if node.exit_error is None and name in cluster.must_refuse:
             yield f"{name} goes on with a disk that lost what it had promised"
 
 
@@ -62,8 +68,10 @@ def _is_gone(cluster: ScriptCluster, node: Any) -> bool:
     disks = (
         {disk for _name, disk in cluster.world.nodes[leader].raft.config.members} if leader else {}
     )
-    hard = node.disk.hard
-    return node.ended.exit_code is ExitCode.REMOVED and (hard is None or hard.disk_id not in disks)
+    hard = node.disk.hard_state
+    return node.exit_error.exit_code is ExitCode.REMOVED and (
+        hard is None or hard.disk_id not in disks
+    )
 
 
 def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
@@ -173,7 +181,7 @@ def _reads(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
         if op[0] == "get" and outcome.ok:
             seen = [v for v in by_key.get(op[1], []) if v.revision <= outcome.revision]
             held = seen[-1].value if seen else None
-            told = outcome.found and outcome.found.value
+            told = outcome.item and outcome.item.value
             if told != held:
                 yield (
                     f"a read of {op[1]!r} at {outcome.revision} shows {told!r}, the store held "

@@ -22,9 +22,9 @@ from dkv.protocol.ops import operation
 from dkv.raft.configuration import MemberRecord, pack_members
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
-from tests.support.operator import certificate_of, key_of
+from tests.support.simulator.admin import fake_certificate, fake_key
+from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
-from tests.support.world import World
 
 
 def prepare(world: World, logs: dict[str, list[int]], seen: dict[str, int]) -> None:
@@ -52,7 +52,7 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
             )
         )
     disk = SimDisk()
-    disk.hard = HardState(
+    disk.hard_state = HardState(
         DIRECTORY_FORMAT,
         name,
         disks[name],
@@ -62,7 +62,7 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
         term=max(term, *terms, 0),
     )
     disk.entries = {entry.index: entry for entry in entries}
-    disk.slots[0] = (1, Watermark(0, 0, NO_CHECKSUM, disk.hard.term, 0))
+    disk.slots[0] = (1, Watermark(0, 0, NO_CHECKSUM, disk.hard_state.term, 0))
     return disk
 
 
@@ -74,8 +74,8 @@ def _content(index: int, term: int, disks: dict[str, int]) -> tuple[EntryKind, b
                 d,
                 peer_address=f"{n}:2380",
                 client_address=f"{n}:3000",
-                key=key_of(n),
-                certificate=certificate_of(n),
+                key=fake_key(n),
+                certificate=fake_certificate(n),
             )
             for n, d in disks.items()
         )

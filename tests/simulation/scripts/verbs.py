@@ -29,9 +29,9 @@ from tests.simulation.scripts.language import microseconds
 from tests.simulation.scripts.prepare import prepare
 from tests.simulation.scripts.seeds import read_step
 from tests.support.outcome import Outcome
-from tests.support.put_back import is_remembered
-from tests.support.stores import Fuse, SimDisk
-from tests.support.thief import lie_to_everybody
+from tests.support.simulator.forgery import send_forged_messages
+from tests.support.simulator.rollback import is_rollback_detectable
+from tests.support.stores import FaultInjector, SimDisk
 
 WITHIN_US = 20 * SECOND
 LIVE_WITHIN_US = 10 * SECOND
@@ -157,7 +157,7 @@ class Interpreter:
             self._logs = {}
         for name in names or self._world.names:
             node = self._world.nodes[name]
-            if node.actors is None and (node.ended is None or name in self.cluster.damaged):
+            if node.actors is None and (node.exit_error is None or name in self.cluster.damaged):
                 self._world.start_node(name)
 
     def crash(self, *names: str) -> None:
@@ -183,7 +183,7 @@ class Interpreter:
         """Let the election timeouts of these nodes expire."""
         for name in names:
             node = self._world.nodes[name]
-            if node.actors is not None and hasattr(node.raft, "role") and not node.leads:
+            if node.actors is not None and hasattr(node.raft, "role") and not node.is_leader:
                 node.raft.role.deadline = node.raft.now.us
             self.cluster.turn_now(name)
 
@@ -197,7 +197,7 @@ class Interpreter:
     # -- the network -----------------------------------------------------------------------------
     def cut(self, *names: str) -> None:
         """Stop all letters between these nodes and the others."""
-        self._world.cut(*names)
+        self._world.partition(*names)
 
     def block(self, sender: str, receiver: str) -> None:
         self._world.blocked.add((sender, receiver))
@@ -235,22 +235,22 @@ class Interpreter:
 
     def fuse(self, name: str, steps: str, when: str) -> None:
         """Cut the node's power before or after so many further steps of its disk."""
-        fuse: Fuse = self._world.nodes[name].disk.fuse
-        fuse.blow_at = len(fuse.steps) + int(steps)
-        fuse.after = when == "after"
+        fuse: FaultInjector = self._world.nodes[name].disk.injector
+        fuse.crash_at = len(fuse.steps) + int(steps)
+        fuse.crash_after = when == "after"
 
     def defuse(self) -> None:
         for node in self._world.nodes.values():
-            node.disk.fuse.blow_at = None
+            node.disk.injector.crash_at = None
 
     def fail(self, name: str, step: str) -> None:
         """Let the next step of this name fail on the node's disk, as on a full disk."""
-        self._world.nodes[name].disk.fuse.fail_next = step
+        self._world.nodes[name].disk.injector.fail_next = step
         self.cluster.damaged.add(name)  # it may end, and be started again
 
     def works(self, name: str) -> None:
         """Repair the node's disk."""
-        self._world.nodes[name].disk.fuse.fail_next = ""
+        self._world.nodes[name].disk.injector.fail_next = ""
 
     def wipe(self, name: str) -> None:
         """Empty the node's data directory, unless that could lose data."""
@@ -292,7 +292,7 @@ class Interpreter:
         """Put the copy back, if other members can know what it lacks."""
         image = self._images.pop(name, None)
         world = self._world
-        if image is None or not is_remembered(world, name, image):
+        if image is None or not is_rollback_detectable(world, name, image):
             return
         if self._may_harm(name):
             self.crash(name)
@@ -305,18 +305,18 @@ class Interpreter:
         if name in self.cluster.damaged or 2 * len(harmed) >= len(self._world.names):
             return False
         self.cluster.damaged.add(name)
-        self._world.invariants.distrusted.add(name)
+        self._world.invariants.tampered_nodes.add(name)
         return True
 
     # -- the membership --------------------------------------------------------------------------
     def thief(self) -> None:
         """Send lies with the keys of all removed members."""
-        lie_to_everybody(self._world, self._world.rng)
+        send_forged_messages(self._world, self._world.rng)
 
     def newcomer(self, *names: str) -> None:
         """Start nodes with empty disks. They know the members, but are not members."""
         for name in names:
-            self._world.newcomer(name)
+            self._world.create_joining_node(name)
             self._world.start_node(name)
 
     def ask(self, node: str, op: str, name: str = "", *words: str) -> None:
@@ -330,7 +330,7 @@ class Interpreter:
             fields = {"name": name, "disk": disk, **address}
         fields |= {word: True for word in words if word in ("force", "learner")}
         called = {"transfer": "leader_transfer", "join": "join"}.get(op, f"member_{op}")
-        number = self._world.ask_leader(node, called, **fields)
+        number = self._world.submit_admin(node, called, **fields)
         if "as" in words:
             self.cluster.questions[words[-1]] = number
 
@@ -355,7 +355,7 @@ class Interpreter:
         for name, node in world.nodes.items():
             node.sync_us = (200, 3_000)
             world.set_clock_rate(name, 1.0)
-            node.disk.fuse.fail_next = ""
+            node.disk.injector.fail_next = ""
             self.cluster.loosen(name, None)
         self.resume()
         self.start()
@@ -372,8 +372,10 @@ class Interpreter:
             return [n for n in self._members() if n not in self.cluster.damaged]
 
         world.run_until(lambda: world.is_serving(*well()), LIVE_WITHIN_US)
-        asked = world.ask(world.leader(), "put", {"ttl_ms": 10_000}, key=b"alive", value=b"alive")
-        assert world.reply(asked, LIVE_WITHIN_US).ok, world.describe()
+        asked = world.submit(
+            world.leader(), "put", {"ttl_ms": 10_000}, key=b"alive", value=b"alive"
+        )
+        assert world.wait_for_outcome(asked, LIVE_WITHIN_US).ok, world.describe()
         commit = world.nodes[world.leader()].raft.commit_index
         world.run_until(
             lambda: all(world.nodes[n].state.applied_index >= commit for n in well()),
@@ -404,7 +406,7 @@ class Interpreter:
         self._walk(node, microseconds(pause), b"", [])
 
     def _walk(self, node: str, pause_us: int, token: bytes, found: list[bytes]) -> None:
-        request = self._world.ask(node, "list", {"ttl_ms": 500}, limit=2, token=token)
+        request = self._world.submit(node, "list", {"ttl_ms": 500}, limit=2, token=token)
 
         def turned(told: list[Outcome]) -> None:
             (page,) = told
@@ -417,7 +419,7 @@ class Interpreter:
             else:
                 self.cluster.walks.append((page.revision, keys))
 
-        self._world.then(request, 1, turned)
+        self._world.on_outcomes(request, 1, turned)
 
     def open(self, node: str, *words: str) -> None:
         """`open n1 as s1`: open a session. `session s1 3` then names it and a sequence."""
@@ -462,7 +464,7 @@ class Interpreter:
         """Return the session's number, or 0 if it was never opened: then its requests are
         skipped."""
         opened = self.cluster.asked.get(name)
-        reply = self._world.told_of(opened.number) if opened else None
+        reply = self._world.get_outcome(opened.number) if opened else None
         return int(reply.result[0]) if reply is not None and reply.ok else 0
 
 

@@ -77,7 +77,12 @@ class LogPair:
 
     def play(self, step: Step) -> None:
         dice = Random(step.number)
-        if self._disk.hard is None and step.name not in ("kill", "close", "tidy", "watermark"):
+        if self._disk.hard_state is None and step.name not in (
+            "kill",
+            "close",
+            "tidy",
+            "watermark",
+        ):
             self.both("create", lambda log_store: log_store.create(HARD, (FIRST,)))
         else:
             getattr(self, f"_{step.name}")(dice)
@@ -97,8 +102,8 @@ class LogPair:
     # -- the present content -----------------------------------------------------------------------
     @property
     def hard(self) -> HardState:
-        assert self._disk.hard is not None
-        return self._disk.hard
+        assert self._disk.hard_state is not None
+        return self._disk.hard_state
 
     @property
     def entries(self) -> list[Entry]:
@@ -128,14 +133,14 @@ class LogPair:
     # -- steps -------------------------------------------------------------------------------------
     def _append(self, dice: Random) -> None:
         held = self.entries
-        more = self._more(dice, entry_position(held[-1]) if held else self.hard.base)
+        more = self._more(dice, entry_position(held[-1]) if held else self.hard_state.base)
         self.both("append", lambda log_store: log_store.replace(0, more))
 
     def _truncate(self, dice: Random) -> None:
         held = self.entries
         if held:
             place = dice.randrange(max(0, len(held) - 6), len(held))
-            before = entry_position(held[place - 1]) if place else self.hard.base
+            before = entry_position(held[place - 1]) if place else self.hard_state.base
             more = self._more(dice, before)
             self.both("truncate", lambda log_store: log_store.replace(held[place].index, more))
 
@@ -143,7 +148,7 @@ class LogPair:
         held = self.entries
         if held:
             last = dice.choice(held[:6])
-            hard = self.hard._replace(
+            hard = self.hard_state._replace(
                 base=entry_position(last), base_cluster_time_ms=last.cluster_time_ms
             )
 
@@ -154,7 +159,9 @@ class LogPair:
             self.both("cut", cut)
 
     def _vote(self, dice: Random) -> None:
-        hard = self.hard._replace(term=dice.randint(0, 2**60), voted_for=dice.choice((0, 7, 2**62)))
+        hard = self.hard_state._replace(
+            term=dice.randint(0, 2**60), voted_for=dice.choice((0, 7, 2**62))
+        )
         self.both("vote", lambda log_store: log_store.set_hard_state(hard))
 
     def _sync(self, _dice: Random) -> None:

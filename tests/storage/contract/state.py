@@ -100,7 +100,7 @@ class StatePair:
 
     # -- steps -------------------------------------------------------------------------------------
     def _last(self) -> tuple[int, int]:
-        return divmod(max(self._disk.ever, default=0), MAX_SUB_REVISIONS)
+        return divmod(max(self._disk.all_versions, default=0), MAX_SUB_REVISIONS)
 
     def _add(self, dice: Random) -> None:
         revision, _sub = self._last()

@@ -55,7 +55,9 @@ class _LaterJournal(MemoryLogStore):
 
     def set_hard_state(self, hard_state: HardState) -> None:
         super().set_hard_state(
-            hard_state._replace(voted_for=self.disk.hard.voted_for if self.disk.hard else 0)
+            hard_state._replace(
+                voted_for=self.disk.hard_state.voted_for if self.disk.hard_state else 0
+            )
         )
 
 
@@ -78,7 +80,7 @@ class _LooseTable(MemoryStateStore):
     def _add(self, version: Version) -> None:
         super()._add(version)
         if version.value == b"":
-            self.disk.undo_table.clear()
+            self.disk.state_undo.clear()
 
 
 class _HastyTable(SqliteStateStore):
@@ -112,7 +114,7 @@ class _LastingTable(MemoryStateStore):
 
     def drop(self, rows: list[int]) -> tuple[int, int]:
         found = super().drop(rows)
-        self.disk.undo_table.clear()
+        self.disk.state_undo.clear()
         return found
 
 

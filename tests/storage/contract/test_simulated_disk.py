@@ -54,8 +54,8 @@ def turn(disk: SimDisk) -> None:
 
 
 def found(disk: SimDisk) -> tuple[bool, int, ports.Watermark | None]:
-    assert disk.hard is not None
-    return 2 in disk.entries, disk.hard.term, MemoryWatermarkStore(disk).read()
+    assert disk.hard_state is not None
+    return 2 in disk.entries, disk.hard_state.term, MemoryWatermarkStore(disk).read()
 
 
 def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
@@ -65,8 +65,8 @@ def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
         disk = made()
         disk.begin_turn(LOG)
         turn(disk)
-        assert not disk.holds(2, SECOND.checksum)
-        assert (disk.term, disk.promises()["watermark"]) == (0, (0, 0))
+        assert not disk.has_durable_entry(2, SECOND.checksum)
+        assert (disk.term, disk.durable_votes()["watermark"]) == (0, (0, 0))
         disk.lose_unsynced(Random(seed))
         seen.add(found(disk))
         torn += None in disk.slots
@@ -83,8 +83,8 @@ def test_the_writes_of_a_finished_turn_are_durable() -> None:
             disk.begin_turn(LOG)
         turn(disk)
         disk.end_turn(LOG)
-        assert disk.holds(2, SECOND.checksum)
-        assert disk.holds(1, FIRST.checksum)
+        assert disk.has_durable_entry(2, SECOND.checksum)
+        assert disk.has_durable_entry(1, FIRST.checksum)
         disk.lose_unsynced(Random(1))
         assert found(disk) == (True, 1, SEEN._replace(current_term=1))
 
@@ -178,8 +178,8 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
 def test_damage_stays_in_its_files() -> None:
     disk = made()
     image = disk.copy()
-    disk.rot("hard", Random(1))
-    disk.rot("meta", Random(1))
+    disk.corrupt("hard", Random(1))
+    disk.corrupt("meta", Random(1))
     rotten = disk.copy()
     disk.roll_back(image, (LOG,))
     assert MemoryLogStore(disk).hard_state() == HARD

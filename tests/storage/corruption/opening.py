@@ -33,7 +33,7 @@ from tests.storage.corruption.origin import Files, Origin, write
 from tests.storage.crash.history import alive
 from tests.storage.crash.marks import Promise
 from tests.storage.crash.workload import plan_of
-from tests.support.replica import OpenRead
+from tests.support.replica import SteppedRead
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 STARTED = "started"
@@ -73,7 +73,7 @@ def _judge(
     try:
         node = Node(directory, open_files)
         node.serve(origin)
-        node.sweep(origin)
+        node.run_compaction(origin)
     except (FatalError, Misconfigured) as fault:
         return REFUSED, f"{fault.exit_code.name}: {fault}"
     short = node.compare_promise(origin)
@@ -145,12 +145,14 @@ class Node:
     @staticmethod
     def _compare_answer(origin: Origin, found: ReadResponse, reads: tuple[bytes, ...]) -> None:
         for position, answer in zip(found.indexes, found.responses, strict=True):
-            reading = OpenRead(origin.history.model, unpack_fast(reads[position], use_list=False))
+            reading = SteppedRead(
+                origin.history.model, unpack_fast(reads[position], use_list=False)
+            )
             expected = next(x for x in iter(reading.step, 0) if x is not None)
             if answer != expected:
                 raise Wrong(f"read {position}: {answer!r:.300}, not {expected!r:.300}")
 
-    def sweep(self, origin: Origin) -> None:
+    def run_compaction(self, origin: Origin) -> None:
         """Finish compaction in both, because nobody promises how far it has come."""
         for state in (self.actors.machine._runner.state, origin.history.model):
             try:

@@ -77,7 +77,7 @@ def replay(log: list[dict[str, Any]], *, restarts: bool = False) -> Iterator[Out
         if restarts:
             replica.state.commit()
             replica = replica.restart()
-            replica.sweep()
+            replica.run_compaction()
         yield outcome
 
 
@@ -103,10 +103,10 @@ class _Log:
         self.replica = Replica(LIMITS)
         self.agreed = (0, 0)  # the last state hash that replicas compare, and its index
 
-    def enter(self, about: str, kind: EntryKind, payload: bytes = b"") -> None:
+    def apply_entry(self, about: str, kind: EntryKind, payload: bytes = b"") -> None:
         state = self.replica.state
-        results = self.replica.enter(kind, payload)
-        tick = self.replica.tick
+        results = self.replica.apply_entry(kind, payload)
+        tick = self.replica.cluster_time_ms
         entry = (state.applied_index, state.term, kind, tick, 1_000 + tick, payload, state.checksum)
         state_hash, answers = _told(state, results)
         record = {"about": about, "entry": pack(entry).hex(), "hash": state_hash}
@@ -115,12 +115,14 @@ class _Log:
 
     def write(self, about: str, *requests: bytes) -> list[Any]:
         """Add an entry with these requests, and return the results of the first one."""
-        self.enter(about, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests))
+        self.apply_entry(
+            about, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests)
+        )
         results: list[Any] = self.records[-1]["answers"][0][2]
         return results
 
     def wait(self, ms: int) -> None:
-        self.replica.tick += ms
+        self.replica.cluster_time_ms += ms
 
 
 def _request(
@@ -154,12 +156,14 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
 # -- what is in the log ----------------------------------------------------------------------------
 def _begin(log: _Log) -> None:
     seed = ClusterSeed(b"", "golden", ("n1", "n2"))
-    log.enter("the cluster's seed and limits", EntryKind.GENESIS, genesis(seed, LIMITS).payload)
-    log.enter("a leader begins", EntryKind.NOOP)
-    log.enter(
+    log.apply_entry(
+        "the cluster's seed and limits", EntryKind.GENESIS, genesis(seed, LIMITS).payload
+    )
+    log.apply_entry("a leader begins", EntryKind.NOOP)
+    log.apply_entry(
         "the first configuration", EntryKind.INITIAL_CONFIG, pack_members(m[:2] for m in MEMBERS)
     )
-    log.enter("clients are served", EntryKind.BOOTSTRAPPED)
+    log.apply_entry("clients are served", EntryKind.BOOTSTRAPPED)
 
 
 def _write_keys(log: _Log) -> None:
@@ -269,15 +273,15 @@ def _lose_sessions(log: _Log) -> None:
     log.write("a session ends", _request(("close_session", 1), ("keep_alive", 1)))
     log.write("it is kept", _request(_put(b"kept"), session=3, first=1))
     log.wait(LIMITS.session_ttl_ms - 1)
-    log.enter("no session expires yet", EntryKind.EXPIRE)
+    log.apply_entry("no session expires yet", EntryKind.EXPIRE)
     log.write("one is used in time", _request(("keep_alive", 3)))
     log.wait(LIMITS.session_ttl_ms)
-    log.enter("all sessions expire", EntryKind.EXPIRE)
+    log.apply_entry("all sessions expire", EntryKind.EXPIRE)
     log.write("a retry after that", _request(_put(b"kept"), session=3, first=1))
 
 
 def _set_level(log: _Log, level: int) -> None:
-    log.enter(
+    log.apply_entry(
         f"the feature level {level}", EntryKind.CONFIG_CHANGE, pack_change(MEMBERS, (), level)
     )
 
@@ -298,7 +302,7 @@ def _use_level_2(log: _Log) -> None:
     for number, (about, step) in enumerate(level_2.STEPS.items(), 1):
         if isinstance(step, int):
             log.wait(step)
-            log.enter(about, EntryKind.EXPIRE)
+            log.apply_entry(about, EntryKind.EXPIRE)
         else:
             log.write(about, _request(*step, session=session, first=number * SEQUENCE_WINDOW))
 
@@ -320,13 +324,15 @@ def _end(log: _Log) -> None:
             for level in (FEATURE_LEVEL_3, TXN_LEVEL)
         ],
     )
-    log.enter(
+    log.apply_entry(
         "the nonce of a new cluster",
         EntryKind.BOOTSTRAPPED,
         pack_bootstrapped(CURRENT_RELEASE.level, b"a nonce."),
     )
     log.write("it chooses the ids of sessions", _request(("open_session",)))
-    log.enter("replicas compare their states", EntryKind.STATE_HASH, pack_state_hash(*log.agreed))
+    log.apply_entry(
+        "replicas compare their states", EntryKind.STATE_HASH, pack_state_hash(*log.agreed)
+    )
     log.write("a write after the comparison", _request(_put(b"a", b"last")))
 
 

@@ -12,7 +12,7 @@ from dkv.kv.apply import EntryResults
 from dkv.kv.response import is_rejection, unpack_response
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
-from tests.support.model.interpreter import Refused, agrees
+from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica
 
@@ -29,7 +29,7 @@ class Comparison:
         self.expired: list[int] = []
         self._answers: dict[tuple[int, int], bytes] = {}  # by session and first sequence
 
-    def follow(self, entry: Entry, replica: Replica, results: EntryResults) -> None:
+    def check_entry(self, entry: Entry, replica: Replica, results: EntryResults) -> None:
         model = self.model
         before = self.model.revision
         self.executed = []
@@ -42,7 +42,7 @@ class Comparison:
         elif entry.kind == EntryKind.EXPIRE:
             self.expired = model.expire(entry)
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
-            model.rise(read_level(entry.payload))
+            model.set_level(read_level(entry.payload))
         self._compare(replica, before)
 
     def _is_retry(self, request: Request, answer: bytes) -> bool:
@@ -64,10 +64,10 @@ class Comparison:
                 continue
             result = self.model.write(op, request.author, entry)
             refusal = refusals.get(place)
-            if isinstance(result, Refused):
-                fits = refusal and result.explains(*refusal)
+            if isinstance(result, RejectedError):
+                fits = refusal and result.matches(*refusal)
             else:
-                fits = not refusal and agrees(result, results[place], with_reads=False)
+                fits = not refusal and results_match(result, results[place], with_reads=False)
             assert fits, f"the model answers {result!r}, dkv {refusal or results[place]}: {op}"
             self.executed.append((op, result))
 
@@ -80,7 +80,9 @@ class Comparison:
         assert ours == theirs, f"the model is at {ours}, dkv at {theirs}"
         for revision in range(before + 1, model.revision + 1):
             written: list[Any] = []
-            while version := replica.disk.ever.get(revision * MAX_SUB_REVISIONS + len(written)):
+            while version := replica.disk.all_versions.get(
+                revision * MAX_SUB_REVISIONS + len(written)
+            ):
                 written.append(version.to_item())
             changes = model.changes[revision]
             assert written == changes, f"the model writes {changes}, dkv {written}"

@@ -27,7 +27,7 @@ class Item(NamedTuple):
     lease: int = 0
 
 
-class Refused(Exception):
+class RejectedError(Exception):
     """`at` is the place of the refused operation in the outermost branch."""
 
     def __init__(self, code: str) -> None:
@@ -35,13 +35,13 @@ class Refused(Exception):
         self.code = code
         self.at = None
 
-    def explains(self, code: str, at: int | None) -> bool:
+    def matches(self, code: str, at: int | None) -> bool:
         return self.code == CONFLICT or (code == self.code and at in (None, self.at))
 
 
-def refuse_if(is_wrong: object, code: str) -> None:
+def reject_if(is_wrong: object, code: str) -> None:
     if is_wrong:
-        raise Refused(code)
+        raise RejectedError(code)
 
 
 def is_within(key: bytes, start: bytes, end: bytes) -> bool:
@@ -79,7 +79,7 @@ class Interpreter:
         self._revoked: list[int] = []
 
     def execute(self, op: tuple[Any, ...]) -> Any:
-        """Return the result of an operation, or raise `Refused`."""
+        """Return the result of an operation, or raise `RejectedError`."""
         return getattr(self, f"_{op[0]}")(**named_arguments(op))
 
     def _txn(self, body: bytes) -> tuple[bool, tuple[Any, ...]]:
@@ -89,7 +89,7 @@ class Interpreter:
         for place, op in enumerate(then if succeeded else otherwise):
             try:
                 results.append(self.execute(op))
-            except Refused as refused:
+            except RejectedError as refused:
                 refused.at = place
                 raise
         return succeeded, tuple(results)
@@ -113,23 +113,23 @@ class Interpreter:
     ) -> int:
         keep_lease = flags["keep_lease"]
         keep_value = flags["keep_value"]
-        refuse_if((keep_lease and lease) or (keep_value and value), "invalid")
+        reject_if((keep_lease and lease) or (keep_value and value), "invalid")
         if flags["stamp"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode()
         old = self._writable(key)
-        refuse_if(lease in self._revoked, CONFLICT)
+        reject_if(lease in self._revoked, CONFLICT)
         self._expect(key, expected)
-        refuse_if((keep_lease or keep_value) and not old.version, "condition_failed")
-        refuse_if(lease and lease not in self.ttls, "no_such_lease")
+        reject_if((keep_lease or keep_value) and not old.version, "condition_failed")
+        reject_if(lease and lease not in self.ttls, "no_such_lease")
         self._set(old, old.value if keep_value else value, old.lease if keep_lease else lease)
         return 1
 
     def _add(self, key: bytes, by: int) -> int:
         old = self._writable(key)
         text = b"0" if old.value is None else old.value
-        refuse_if(not re.fullmatch(rb"-?\d+", text), "condition_failed")
+        reject_if(not re.fullmatch(rb"-?\d+", text), "condition_failed")
         total = int(text) + by
-        refuse_if(total not in range(-(2**63), 2**63), "condition_failed")
+        reject_if(total not in range(-(2**63), 2**63), "condition_failed")
         self._set(old, str(total).encode(), old.lease)
         return total
 
@@ -141,22 +141,22 @@ class Interpreter:
         return self._remove(self._claim(start, end))
 
     def _copy(self, prefix: bytes, to: bytes, move: bool) -> int:
-        refuse_if(prefix.startswith(to) or to.startswith(prefix), "invalid")
+        reject_if(prefix.startswith(to) or to.startswith(prefix), "invalid")
         items = self._claim(prefix, prefix + b"\xff")  # no key of the tests has this byte
         for item in items:
-            refuse_if(move and item.lease in self._foreign, "denied")
+            reject_if(move and item.lease in self._foreign, "denied")
             target = self._writable(to + item.key.removeprefix(prefix))
             self._set(target, item.value, item.lease if move else 0)
             self._remove([item] if move else [])
         return len(items)
 
     def _grant(self, lease: int, ttl_ms: int) -> int:
-        refuse_if(lease in self.ttls or lease in self._revoked, "lease_exists")
+        reject_if(lease in self.ttls or lease in self._revoked, "lease_exists")
         self.ttls[lease] = max(ttl_ms, 2_000)
         return self.ttls[lease]
 
     def _revoke(self, lease: int) -> int:
-        refuse_if(lease not in self.ttls, "no_such_lease")
+        reject_if(lease not in self.ttls, "no_such_lease")
         del self.ttls[lease]
         self._revoked.append(lease)
         for item in (*self._before.values(), *self.keys.values()):
@@ -166,18 +166,18 @@ class Interpreter:
 
     def _expect(self, key: bytes, expected: int | None) -> None:
         at = self._before.get(key, Item(key)).revision
-        refuse_if(expected not in (None, at), "condition_failed")
+        reject_if(expected not in (None, at), "condition_failed")
 
     def _writable(self, key: bytes) -> Item:
         """Return a key as it is, unless an earlier operation has changed, deleted or copied it."""
-        refuse_if(any(change.key == key for change in self.changes), CONFLICT)
-        refuse_if(any(is_within(key, *claimed) for claimed in self._claimed), CONFLICT)
+        reject_if(any(change.key == key for change in self.changes), CONFLICT)
+        reject_if(any(is_within(key, *claimed) for claimed in self._claimed), CONFLICT)
         return self.keys.get(key, Item(key))
 
     def _claim(self, start: bytes, end: bytes) -> list[Item]:
         """Return the keys of a range, unless an earlier operation has written one of them."""
         items = items_within(self.keys, start, end)
-        refuse_if(any(item.revision == self._revision for item in items), CONFLICT)
+        reject_if(any(item.revision == self._revision for item in items), CONFLICT)
         self._claimed.append((start, end))
         return items
 
@@ -194,8 +194,8 @@ class Interpreter:
 
     # -- reads -----------------------------------------------------------------------------------
     def _as_of(self, revision: int) -> dict[bytes, Item]:
-        refuse_if(revision >= self._revision, "future_revision")
-        refuse_if(0 < revision < self._compacted, "compacted")
+        reject_if(revision >= self._revision, "future_revision")
+        reject_if(0 < revision < self._compacted, "compacted")
         return self._past[revision] if revision else self.keys
 
     def _get(self, key: bytes, revision: int, **_level: bool) -> "Read":
@@ -227,10 +227,12 @@ class ReadPage(Read):
         return told[:2] == self.found[:2] and bool(told[2]) >= self.found[2]
 
 
-def agrees(result: Any, told: Any, *, with_reads: bool = True) -> bool:
+def results_match(result: Any, told: Any, *, with_reads: bool = True) -> bool:
     """Return whether dkv has told the model's result."""
     if isinstance(result, Read):
         return result.is_told_by(told) if with_reads else told == result.changes_before
     if isinstance(result, tuple) and isinstance(told, tuple) and len(result) == len(told):
-        return all(agrees(*pair, with_reads=with_reads) for pair in zip(result, told, strict=True))
+        return all(
+            results_match(*pair, with_reads=with_reads) for pair in zip(result, told, strict=True)
+        )
     return bool(result == told)

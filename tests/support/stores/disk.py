@@ -11,8 +11,8 @@ from dkv.kv.store import Meta
 from dkv.kv.version import Version
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import HardState, Watermark
-from tests.support.stores import rot
-from tests.support.stores.fuse import DiskError, Fuse
+from tests.support.stores import corruption
+from tests.support.stores.fault_injector import DiskError, FaultInjector
 
 LOG = "log"
 STATE = "state"
@@ -21,7 +21,7 @@ PARTS = (LOG, STATE, WATERMARK)
 _SYNCS = {LOG: "log.commit", STATE: "state.commit", WATERMARK: "watermark.write"}
 
 
-class Change(NamedTuple):
+class UndoRecord(NamedTuple):
     """The content before a step, so that the step can be undone."""
 
     what: str  # entry, hard, slot; version, session, meta
@@ -29,31 +29,31 @@ class Change(NamedTuple):
     before: Any
 
 
-class Shelf:
+class StateFile:
     """One state.db, with its uncommitted changes, and those of the commit that goes on."""
 
     def __init__(self) -> None:
         self.meta: Meta | None = None
         self.sessions: dict[int, bytes] = {}
         self.versions: dict[int, tuple[Version, int]] = {}
-        self.undo: list[Change] = []
-        self.going: list[Change] = []
+        self.undo: list[UndoRecord] = []
+        self.committing: list[UndoRecord] = []
 
-    def copy(self) -> "Shelf":
-        twin = Shelf()
+    def copy(self) -> "StateFile":
+        twin = StateFile()
         twin.meta = self.meta
         twin.sessions = {**self.sessions}
         twin.versions = {**self.versions}
         twin.undo = [*self.undo]
-        twin.going = [*self.going]
+        twin.committing = [*self.committing]
         return twin
 
     def begin_commit(self) -> None:
-        self.going = self.undo
+        self.committing = self.undo
         self.undo = []
 
     def end_commit(self) -> None:
-        self.going = []
+        self.committing = []
 
     def forget(self) -> None:
         """Roll back what was not given to a commit."""
@@ -63,10 +63,10 @@ class Shelf:
         """Cut the power. A commit that goes on is lost, or has reached the disk just now."""
         self.forget()
         if dice is None or dice.random() < 0.5:
-            self._roll_back(self.going)
+            self._roll_back(self.committing)
         self.end_commit()
 
-    def _roll_back(self, changes: list[Change]) -> None:
+    def _roll_back(self, changes: list[UndoRecord]) -> None:
         for what, number, before in reversed(changes):
             match what:
                 case "meta":
@@ -87,38 +87,40 @@ def _of_state(name: str) -> Any:
 
 class SimDisk:
     def __init__(self) -> None:
-        self.fuse = Fuse()
-        self.space_level = 0
+        self.injector = FaultInjector()
+        self.pressure = 0
         self.sync_us = 0  # what a commit of the log reports as its duration
         self.full = False  # every write fails, though the node should have noticed before
-        self.undo: list[Change] = []  # uncommitted changes of the log
-        self._flying: dict[str, list[list[Change]]] = {}  # committed in a turn that has not ended
-        self.rotten: set[rot.Place] = set()
+        self.undo: list[UndoRecord] = []  # uncommitted changes of the log
+        self._flying: dict[
+            str, list[list[UndoRecord]]
+        ] = {}  # committed in a turn that has not ended
+        self.corrupt_items: set[corruption.CorruptItem] = set()
         self._clear(PARTS)
 
     def _clear(self, parts: Iterable[str]) -> None:
         if LOG in parts:
-            self.hard: HardState | None = None
+            self.hard_state: HardState | None = None
             self.entries: dict[int, Entry] = {}
         if WATERMARK in parts:
             self.slots: list[tuple[int, Watermark] | None] = [None, None]
         if STATE in parts:
-            self.state = Shelf()
-            self.staged: Shelf | None = None
-            self.ever: dict[int, Version] = {}  # also deleted ones, to check answers with
-        self.rotten = {place for place in self.rotten if place.part not in parts}
+            self.state = StateFile()
+            self.staged: StateFile | None = None
+            self.all_versions: dict[int, Version] = {}  # also deleted ones, to check answers with
+        self.corrupt_items = {place for place in self.corrupt_items if place.part not in parts}
 
     # -- the current state.db --------------------------------------------------------------------
     meta = _of_state("meta")
     sessions = _of_state("sessions")
     versions = _of_state("versions")
-    undo_table = _of_state("undo")
+    state_undo = _of_state("undo")
 
     def step(self, name: str, do: Callable[[], Any]) -> Any:
         """Execute a change. Every change of durable data goes through here."""
         if self.full:
             raise DiskError(f"database or disk is full at {name}")
-        return self.fuse.step(name, do)
+        return self.injector.step(name, do)
 
     # -- turns -----------------------------------------------------------------------------------
     def begin_turn(self, part: str) -> None:
@@ -131,7 +133,7 @@ class SimDisk:
         """End the turn. Its commits are durable, and its letters leave."""
         self._flying.pop(part, None)
 
-    def committed(self, part: str, changes: list[Change]) -> None:
+    def committed(self, part: str, changes: list[UndoRecord]) -> None:
         """Record a committed transaction."""
         if part in self._flying:
             self._flying[part].append([*changes])
@@ -158,9 +160,9 @@ class SimDisk:
             for part in sorted(self._flying):
                 self._tear(self._flying[part], dice)
         self._flying.clear()
-        self.fuse = Fuse()
+        self.injector = FaultInjector()
 
-    def _tear(self, commits: list[list[Change]], dice: Random) -> None:
+    def _tear(self, commits: list[list[UndoRecord]], dice: Random) -> None:
         found = dice.randint(0, len(commits))
         for changes in reversed(commits[found:]):
             self._undo(changes)
@@ -168,21 +170,21 @@ class SimDisk:
         if begun and begun[0].what == "slot" and dice.random() < 0.5:
             self.slots[begun[0].number] = None
 
-    def _undo(self, changes: list[Change]) -> None:
+    def _undo(self, changes: list[UndoRecord]) -> None:
         for what, number, before in reversed(changes):
             match what:
                 case "hard":
-                    self.hard = before
+                    self.hard_state = before
                 case "slot":
                     self.slots[number] = before
                 case "entry":
                     _put_back(self.entries, number, before)
 
     # -- what a crash would leave ----------------------------------------------------------------
-    def holds(self, index: int, check: bytes) -> bool:
+    def has_durable_entry(self, index: int, check: bytes) -> bool:
         """Return whether the log on disk has this entry, or has deleted it because all members have
         it."""
-        hard = self._durable("hard", 0, self.hard)
+        hard = self._durable("hard", 0, self.hard_state)
         if self.undo or hard is None:
             return False
         entry = self._durable("entry", index, self.entries.get(index))
@@ -193,18 +195,18 @@ class SimDisk:
         return next((c.before for c in changes if c[:2] == (what, number)), now)
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         """The last index of the log."""
-        return max(self.entries, default=self.hard.base.index if self.hard else 0)
+        return max(self.entries, default=self.hard_state.base.index if self.hard_state else 0)
 
     @property
     def term(self) -> int:
-        hard = self._durable("hard", 0, self.hard)
+        hard = self._durable("hard", 0, self.hard_state)
         return hard.term if hard and not self.undo else 0
 
-    def promises(self) -> dict[str, tuple[int, int]]:
+    def durable_votes(self) -> dict[str, tuple[int, int]]:
         """Return (term, vote) of the log and of the watermark."""
-        hard = self._durable("hard", 0, self.hard)
+        hard = self._durable("hard", 0, self.hard_state)
         slots = [self._durable("slot", n, slot) for n, slot in enumerate(self.slots)]
         seen = [slot for slot in slots if slot is not None]
         watermark = max(seen)[1] if seen else None
@@ -234,28 +236,28 @@ class SimDisk:
 
     def _take(self, other: "SimDisk", parts: Iterable[str]) -> None:
         if LOG in parts:
-            self.hard = other.hard
+            self.hard_state = other.hard_state
             self.entries = {**other.entries}
         if WATERMARK in parts:
             self.slots = [*other.slots]
         if STATE in parts:
             self.state = other.state.copy()
             self.staged = other.staged.copy() if other.staged else None
-            self.ever = {**other.ever}
-        kept = {place for place in self.rotten if place.part not in parts}
-        self.rotten = kept | {place for place in other.rotten if place.part in parts}
+            self.all_versions = {**other.all_versions}
+        kept = {place for place in self.corrupt_items if place.part not in parts}
+        self.corrupt_items = kept | {place for place in other.corrupt_items if place.part in parts}
 
     # -- what goes wrong -------------------------------------------------------------------------
-    def rot(self, what: str, dice: Random) -> str:
-        """Damage a row, slot or page: one of `rot.DAMAGES`. Returns a description, or an empty text
+    def corrupt(self, what: str, dice: Random) -> str:
+        """Damage a row, slot or page: one of `corruption.CORRUPTIONS`. Returns a description, or an empty text
         if there was nothing of this kind to damage."""
-        return rot.DAMAGES[what](self, dice)
+        return corruption.CORRUPTIONS[what](self, dice)
 
     def fail_sync(self, part: str, *, done: bool = False) -> None:
         """Let the next commit of LOG or STATE, or write of the watermark, fail. With `done` it has
         reached the disk nevertheless, which the kernel does not tell."""
-        self.fuse.fail_next = _SYNCS[part]
-        self.fuse.fail_done = done
+        self.injector.fail_next = _SYNCS[part]
+        self.injector.fail_after_write = done
 
 
 def _put_back(rows: dict[int, Any], number: int, before: Any) -> None:

@@ -9,4 +9,4 @@ class MemoryDiskSpace:
         self._disk = disk
 
     def measure(self) -> DiskPressure:
-        return DiskPressure(self._disk.space_level)
+        return DiskPressure(self._disk.pressure)

@@ -5,21 +5,21 @@ from collections.abc import Iterable, Iterator
 from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import HardState
-from tests.support.stores.disk import LOG, Change
-from tests.support.stores.port import Port
-from tests.support.stores.rot import Place
+from tests.support.stores.base import MemoryStoreBase
+from tests.support.stores.corruption import CorruptItem
+from tests.support.stores.disk import LOG, UndoRecord
 
-_HARD = Place(LOG, "hard")
+_HARD = CorruptItem(LOG, "hard")
 
 
-class MemoryLogStore(Port):
+class MemoryLogStore(MemoryStoreBase):
     part = LOG
 
     def hard_state(self) -> HardState | None:
         self.read_pages()
-        if _HARD in self.disk.rotten:
+        if _HARD in self.disk.corrupt_items:
             raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
-        return self.disk.hard
+        return self.disk.hard_state
 
     def create(self, hard_state: HardState, entries: Iterable[Entry]) -> None:
         self.set_hard_state(hard_state)
@@ -53,14 +53,14 @@ class MemoryLogStore(Port):
 
     def set_hard_state(self, hard_state: HardState) -> None:
         def do() -> None:
-            self._changed("hard", 0, self.disk.hard)
-            self.disk.hard = hard_state
-            self.disk.rotten.discard(_HARD)
+            self._changed("hard", 0, self.disk.hard_state)
+            self.disk.hard_state = hard_state
+            self.disk.corrupt_items.discard(_HARD)
 
         self.disk.step("log.keep", do)
 
     def _changed(self, what: str, number: int, before: object) -> None:
-        self.disk.undo.append(Change(what, number, before))
+        self.disk.undo.append(UndoRecord(what, number, before))
 
     def commit(self) -> int:
         if not self.disk.undo:

@@ -13,19 +13,19 @@ from dkv.kv.store import Meta
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX
 from dkv.packing import new_packer
-from tests.support.stores.disk import STATE, Change, Shelf, SimDisk
-from tests.support.stores.fuse import DiskError
-from tests.support.stores.port import Port
-from tests.support.stores.rot import Place
+from tests.support.stores.base import MemoryStoreBase
+from tests.support.stores.corruption import CorruptItem
+from tests.support.stores.disk import STATE, SimDisk, StateFile, UndoRecord
+from tests.support.stores.fault_injector import DiskError
 
-_META = Place(STATE, "meta")
+_META = CorruptItem(STATE, "meta")
 _SLICE = 500  # versions per scan
 
 # Called with what ends a commit, which it calls later. It may have ended by then.
-Later = Callable[[Callable[[], None]], None]
+CommitScheduler = Callable[[Callable[[], None]], None]
 
 
-def at_once(end: Callable[[], None]) -> None:
+def run_immediately(end: Callable[[], None]) -> None:
     end()
 
 
@@ -36,38 +36,42 @@ def _check(version: Version) -> int:
     return crc32(_pack(astuple(version)))
 
 
-class MemoryStateStore(Port):
+class MemoryStateStore(MemoryStoreBase):
     part = STATE
     needs_merge = False
 
     def __init__(
-        self, disk: SimDisk, number: int, shelf: Shelf | None = None, later: Later = at_once
+        self,
+        disk: SimDisk,
+        number: int,
+        shelf: StateFile | None = None,
+        later: CommitScheduler = run_immediately,
     ) -> None:
         super().__init__(disk)
-        self.shelf = shelf or disk.state
+        self.file = shelf or disk.state
         self._later = later
         self._commits = 0  # how many have begun
         self._ended = 0  # the last one that has ended
         self._error: DiskError | None = None  # of a commit
         self._held: SortedList[int] = SortedList()  # the ids that must exist
         self.read_pages()
-        if self.shelf.meta is None:
-            self.shelf.meta = Meta(number)
-        if _META in disk.rotten:
+        if self.file.meta is None:
+            self.file.meta = Meta(number)
+        if _META in disk.corrupt_items:
             raise self._damaged("its meta row")
 
     # -- meta and sessions -----------------------------------------------------------------------
     def meta(self) -> Meta:
-        assert self.shelf.meta is not None
-        return self.shelf.meta
+        assert self.file.meta is not None
+        return self.file.meta
 
     def records(self) -> Iterable[tuple[int, bytes]]:
         self.poll_commit(wait=True)
         self.read_pages()
-        for number in self.shelf.sessions:
-            if Place(STATE, "session", number) in self.disk.rotten:
+        for number in self.file.sessions:
+            if CorruptItem(STATE, "session", number) in self.disk.corrupt_items:
                 raise self._damaged(f"session {number}")
-        return sorted(self.shelf.sessions.items())
+        return sorted(self.file.sessions.items())
 
     # -- versions --------------------------------------------------------------------------------
     def add(self, version: Version) -> None:
@@ -75,15 +79,15 @@ class MemoryStateStore(Port):
 
     def _add(self, version: Version) -> None:
         version_id = version.id
-        assert version_id not in self.shelf.versions, version_id
-        self.disk.ever[version_id] = version
-        self.shelf.versions[version_id] = (self.disk.ever[version_id], _check(version))
+        assert version_id not in self.file.versions, version_id
+        self.disk.all_versions[version_id] = version
+        self.file.versions[version_id] = (self.disk.all_versions[version_id], _check(version))
         self._held.add(version_id)
         self._changed("version", version_id, None)
 
     def version(self, version_id: int) -> Version:
         self.read_pages()
-        version, check = self.shelf.versions.get(version_id, (None, 0))
+        version, check = self.file.versions.get(version_id, (None, 0))
         if not version or _check(version) != check:
             raise self._damaged(f"version {version_id}")
         return version
@@ -97,10 +101,10 @@ class MemoryStateStore(Port):
             self._session(number, packed)
         for number in ended:
             self._session(number, None)
-        self._changed("meta", 0, self.shelf.meta)
-        self.shelf.meta = meta
-        self.disk.rotten.discard(_META)
-        self.shelf.begin_commit()
+        self._changed("meta", 0, self.file.meta)
+        self.file.meta = meta
+        self.disk.corrupt_items.discard(_META)
+        self.file.begin_commit()
         self._commits += 1
         self._later(partial(self._end, self._commits))
 
@@ -110,10 +114,10 @@ class MemoryStateStore(Port):
             return
         self._ended = number
         try:
-            self.disk.step("state.commit", self.shelf.end_commit)
+            self.disk.step("state.commit", self.file.end_commit)
         except DiskError as error:
             self._error = error
-            self.shelf.lose_unsynced(None)
+            self.file.lose_unsynced(None)
 
     def poll_commit(self, *, wait: bool = False) -> bool:
         if wait:
@@ -123,12 +127,12 @@ class MemoryStateStore(Port):
         return self._ended == self._commits
 
     def _changed(self, what: str, number: int, before: object) -> None:
-        self.shelf.undo.append(Change(what, number, before))
+        self.file.undo.append(UndoRecord(what, number, before))
 
     def _session(self, number: int, packed: bytes | None) -> None:
-        sessions = self.shelf.sessions
+        sessions = self.file.sessions
         self._changed("session", number, sessions.get(number))
-        self.disk.rotten.discard(Place(STATE, "session", number))
+        self.disk.corrupt_items.discard(CorruptItem(STATE, "session", number))
         if packed is None:
             sessions.pop(number, None)
         else:
@@ -136,15 +140,13 @@ class MemoryStateStore(Port):
 
     def mark_diverged(self, meta: Meta) -> None:
         self.poll_commit(wait=True)
-        self.shelf.forget()
-        self.shelf.meta = meta
+        self.file.forget()
+        self.file.meta = meta
 
     # -- many versions ---------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
         self.read_pages()
-        ids = sorted(version_id for version_id in self.shelf.versions if version_id > after)[
-            :_SLICE
-        ]
+        ids = sorted(version_id for version_id in self.file.versions if version_id > after)[:_SLICE]
         self._held.update(ids)
         return [self.version(version_id) for version_id in ids]
 
@@ -167,15 +169,15 @@ class MemoryStateStore(Port):
 
     def _take(self, version_id: int) -> None:
         self._held.remove(version_id)
-        self._changed("version", version_id, self.shelf.versions.pop(version_id))
+        self._changed("version", version_id, self.file.versions.pop(version_id))
 
     def sizes(self) -> dict[str, int]:
-        live = sum(len(v.key) + len(v.value or b"") for v, _check in self.shelf.versions.values())
+        live = sum(len(v.key) + len(v.value or b"") for v, _check in self.file.versions.values())
         return {"state_bytes": live, "live_bytes": live, "free_bytes": 0}
 
     def close(self) -> None:
         self._end(self._commits)
-        self.shelf.forget()
+        self.file.forget()
 
     def _damaged(self, what: str) -> FatalError:
         words = f"{what} is damaged; this disk must not be trusted any more"
@@ -183,12 +185,12 @@ class MemoryStateStore(Port):
 
 
 class MemoryStores:
-    def __init__(self, disk: SimDisk, later: Later = at_once) -> None:
+    def __init__(self, disk: SimDisk, later: CommitScheduler = run_immediately) -> None:
         self._disk = disk
         self._later = later
         self._number = 0
 
-    def _open(self, shelf: Shelf) -> MemoryStateStore:
+    def _open(self, shelf: StateFile) -> MemoryStateStore:
         return MemoryStateStore(self._disk, self._number, shelf, self._later)
 
     def state_store(self, disk: int) -> MemoryStateStore:
@@ -200,7 +202,7 @@ class MemoryStores:
         return self._open(shelf) if shelf else None
 
     def stage(self, _number: int) -> MemoryStateStore:
-        self._disk.staged = Shelf()
+        self._disk.staged = StateFile()
         return self._open(self._disk.staged)
 
     def adopt(self) -> None:
@@ -210,4 +212,4 @@ class MemoryStores:
         self._disk.staged = None
 
     def has_space_for(self, _size: int) -> bool:
-        return self._disk.space_level == 0
+        return self._disk.pressure == 0

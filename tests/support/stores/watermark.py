@@ -1,12 +1,12 @@
 """The watermark in memory: two slots, of which a crash can tear the one being written."""
 
 from dkv_actors.storage.interfaces import Watermark
-from tests.support.stores.disk import LOG, Change, SimDisk
-from tests.support.stores.fuse import Crash, DiskError
-from tests.support.stores.port import Port
+from tests.support.stores.base import MemoryStoreBase
+from tests.support.stores.disk import LOG, SimDisk, UndoRecord
+from tests.support.stores.fault_injector import DiskError, PowerLossError
 
 
-class MemoryWatermarkStore(Port):
+class MemoryWatermarkStore(MemoryStoreBase):
     def __init__(self, disk: SimDisk) -> None:
         super().__init__(disk)
         self._sequence = 0
@@ -27,14 +27,14 @@ class MemoryWatermarkStore(Port):
             self.disk.slots[slot] = (self._sequence, watermark)
             # Inside the step: a power cut right after it may undo the transaction before it, and
             # then this slot too.
-            self.disk.committed(LOG, [Change("slot", slot, before)])
+            self.disk.committed(LOG, [UndoRecord("slot", slot, before)])
 
         try:
             self.disk.step("watermark.write", do)
         except DiskError as error:
             raise self.to_fatal_error(error) from error
-        except Crash:
+        except PowerLossError:
             if self.disk.slots[slot] != (self._sequence, watermark):
                 self.disk.slots[slot] = None  # torn
-                self.disk.committed(LOG, [Change("slot", slot, before)])
+                self.disk.committed(LOG, [UndoRecord("slot", slot, before)])
             raise

@@ -15,7 +15,7 @@ from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.protocol.frames import pack_message
 from dkv.security.identity import load_identity
-from tests.support.outcome import outcomes
+from tests.support.outcome import parse_outcomes
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import wait_until
 
@@ -46,7 +46,7 @@ def test_a_watch_is_denied_and_then_its_connection_ends(node: Cluster) -> None:
             socket.send(pack_message(2, (("watch", b"a", b"b", 1, b"", 30_000),), ttl_ms=40_000))
             socket.recv()
             revoke(node, "reader")
-            assert [told.code for _id, _place, told in outcomes(socket.recv())] == ["denied"]
+            assert [told.code for _id, _place, told in parse_outcomes(socket.recv())] == ["denied"]
             assert monitor.poll(30_000)
             socket.disable_monitor()
     wait_until(

@@ -5,7 +5,7 @@ They are counted with marks: messages whose release ZeroMQ reports.
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
 from dkv_actors.unsent import TRACKING_INTERVAL_BYTES, UnsentResponses
-from tests.support.pipes import Mark, Pipe
+from tests.support.pipes import FakeTracker, Pipe
 
 
 def test_one_message_per_64_kib_is_marked() -> None:
@@ -15,7 +15,7 @@ def test_one_message_per_64_kib_is_marked() -> None:
     for number in range(100):
         marks.append(unsent.add(b"c", 8 * KIB))
         if marks[-1]:
-            unsent.track(b"c", Mark())
+            unsent.track(b"c", FakeTracker())
         assert marks[-1] == (number % 8 == 7)
 
 
@@ -23,7 +23,7 @@ def test_small_replies_to_many_connections_are_no_marks() -> None:
     unsent = UnsentResponses()
     pipes = [Pipe(unsent, b"%d" % number) for number in range(10_000)]
     for pipe in pipes:
-        pipe.post(100)
+        pipe.send(100)
         pipe.take_all()
     assert not any(unsent.add(b"%d" % number, 100) for number in range(10_000))
 
@@ -33,8 +33,8 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
     slow = Pipe(unsent, b"slow")
     quick = Pipe(unsent, b"quick")
     while not unsent.is_full(b"slow"):
-        slow.post(100 * KIB)
-        quick.post(100 * KIB)
+        slow.send(100 * KIB)
+        quick.send(100 * KIB)
         quick.take(1)
     assert not unsent.is_full(b"quick")
     assert (
@@ -48,7 +48,7 @@ def test_small_replies_fill_a_connection_too() -> None:
     unsent = UnsentResponses()
     pipe = Pipe(unsent, b"c")
     for _ in range(MAX_UNSENT_BYTES_PER_CONNECTION // 256 + TRACKING_INTERVAL_BYTES // 256):
-        pipe.post(0)
+        pipe.send(0)
     assert unsent.is_full(b"c")
 
 
@@ -61,7 +61,7 @@ def crowd(unsent: UnsentResponses, name: str) -> list[Pipe]:
         if unsent.is_full(client):
             return pipes
         pipes.append(Pipe(unsent, client))
-        pipes[-1].post(MIB)
+        pipes[-1].send(MIB)
 
 
 def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
@@ -73,10 +73,10 @@ def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
 def test_a_user_far_beyond_its_limit_loses_the_connections_that_hold_most() -> None:
     unsent = UnsentResponses()
     pipes = crowd(unsent, "anna")
-    crowd(unsent, "bert")[0].post(30 * MIB)
-    pipes[3].post(20 * MIB)
+    crowd(unsent, "bert")[0].send(30 * MIB)
+    pipes[3].send(20 * MIB)
     assert unsent.evict("anna") == []
-    pipes[5].post(15 * MIB)
+    pipes[5].send(15 * MIB)
     assert unsent.evict("anna") == [b"anna 3", b"anna 5"]
     assert not unsent.is_full(b"anna 0")
 
@@ -94,13 +94,13 @@ def test_many_connections_of_a_full_name_get_fewer_small_replies() -> None:
     unsent = UnsentResponses()
     pipes = crowd(unsent, "anna")
     assert not unsent.is_blocked(b"anna 0")
-    pipes[0].post(MIB)
+    pipes[0].send(MIB)
     assert unsent.is_blocked(b"anna 0")
 
 
 def test_a_closed_connection_is_not_full() -> None:
     unsent = UnsentResponses()
-    Pipe(unsent, b"c").post(MAX_UNSENT_BYTES_PER_CONNECTION)
+    Pipe(unsent, b"c").send(MAX_UNSENT_BYTES_PER_CONNECTION)
     assert unsent.is_full(b"c")
     unsent.drop(b"c")
     assert not unsent.is_full(b"c")

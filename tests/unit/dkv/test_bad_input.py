@@ -42,8 +42,13 @@ from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.process.logger import configure_logging, log_event
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.node_logging import configure_logging_with_clock
-from tests.support.operator import key_of
-from tests.support.raft_harness import FORMED, log_of, row_of, start_of
+from tests.support.raft_harness import (
+    BOOTSTRAP_CHECKSUM,
+    build_entry,
+    build_log,
+    build_recovered_state,
+)
+from tests.support.simulator.admin import fake_key
 
 GET = ("get", b"k")
 BAD_REQUEST = ("bad_request", "no")
@@ -53,7 +58,7 @@ TOO_LARGE = ("too_large", "no")
 def refused(*op: Any) -> tuple[str, str]:
     """How an operation is refused that is alone in its message."""
     front = GatewayHarness()
-    front.frame(msgpack.packb((2, 1, 0, 0, 0, 5, [op])))
+    front.send_frame(msgpack.packb((2, 1, 0, 0, 0, 5, [op])))
     return front.error()
 
 
@@ -70,8 +75,8 @@ def refused(*op: Any) -> tuple[str, str]:
 )
 def test_row_01_what_is_no_message_is_dropped(frame: bytes) -> None:
     front = GatewayHarness()
-    front.frame(frame)
-    assert front.silence() == "client_messages_malformed"
+    front.send_frame(frame)
+    assert front.expect_dropped() == "client_messages_malformed"
 
 
 def test_row_02_a_message_beyond_its_limit_is_refused() -> None:
@@ -87,7 +92,9 @@ def test_row_07_nested_arrays_never_reach_the_log(depth: int) -> None:
         nested = [nested]
     assert refused("put", b"k", nested) == BAD_REQUEST
     front = GatewayHarness()
-    front.frame(msgpack.packb((2, 1, 3, 1, 1, 5, [("put", b"k", b"v"), ("put", b"k", nested)])))
+    front.send_frame(
+        msgpack.packb((2, 1, 3, 1, 1, 5, [("put", b"k", b"v"), ("put", b"k", nested)]))
+    )
     assert front.error() == BAD_REQUEST
 
 
@@ -100,12 +107,12 @@ def test_row_14_text_must_be_utf_8_and_a_key_may_be_any_bytes() -> None:
     for text in (b"\xff\xfe", b"\xed\xa0\x80", b"\xc0\x80"):
         front = GatewayHarness()
         name = bytes((0xA0 | len(text),)) + text
-        front.frame(b"\x97\x02\1\0\0\0\5\x91\x91" + name)
+        front.send_frame(b"\x97\x02\1\0\0\0\5\x91\x91" + name)
         assert front.error() == ("bad_request", "no")
     for key in (b"\0", b"\xff\xfe", b"\xed\xa0\x80"):
         front = GatewayHarness()
         front.send(("put", key, b"v"))
-        assert front.posted()
+        assert front.take_actor_message()
 
 
 def test_row_15_an_unknown_operation_is_refused() -> None:
@@ -117,7 +124,9 @@ def test_row_15_an_unknown_operation_is_refused() -> None:
 # -- peers ---------------------------------------------------------------------------------------
 FOUNDING = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
 CHARTER = ClusterIdentity(FOUNDING, ClusterLimits(), FOUNDING.cluster_id(), bytes(8), "/data/n1")
-LEADER = Envelope(CHARTER.cluster_id, CHARTER.genesis_checksum, "n2", 12, 102, 11, 101, FORMED)
+LEADER = Envelope(
+    CHARTER.cluster_id, CHARTER.genesis_checksum, "n2", 12, 102, 11, 101, BOOTSTRAP_CHECKSUM
+)
 
 
 class Peering:
@@ -125,9 +134,9 @@ class Peering:
 
     def __init__(self) -> None:
         peer_list = PeerList(
-            tuple(MemberAddress(n, f"{n}:1", key_of(n), f"{n}:2") for n in FOUNDING.names)
+            tuple(MemberAddress(n, f"{n}:1", fake_key(n), f"{n}:2") for n in FOUNDING.names)
         )
-        start = start_of(1, 1, term=3)
+        start = build_recovered_state(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
         self.actor = Consensus(Raft(start, 101, RaftSettings(timing), rng), CHARTER, peer_list)
@@ -140,7 +149,7 @@ class Peering:
 
     def take(self, envelope: Envelope, *letters: Any, whose: str = "n2") -> list[tuple[Any, Any]]:
         """Handle these letters, sent over a connection with the key of `whose`."""
-        return self.handle([FromPeer(key_of(whose), encode_frame(envelope, letters))])
+        return self.handle([FromPeer(fake_key(whose), encode_frame(envelope, letters))])
 
     def status(self) -> tuple[int, ...]:
         raft = self.actor._raft
@@ -174,7 +183,7 @@ def test_a_correct_letter_is_accepted() -> None:
 
 def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
     """One round can confirm thousands of batches of reads, and one step-down refuse them."""
-    asked = [FromPeer(key_of("n2"), encode_frame(LEADER, [ReadIndex(n)])) for n in range(5_000)]
+    asked = [FromPeer(fake_key("n2"), encode_frame(LEADER, [ReadIndex(n)])) for n in range(5_000)]
     assert [refused.batch for refused in answers(Peering().handle(asked))] == [*range(5_000)]
 
 
@@ -226,13 +235,14 @@ def test_row_17_a_sender_name_that_the_key_does_not_prove_is_dropped() -> None:
 def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
     """Not even one that knows everything that a member knows."""
     peering = Peering()
-    append = AppendEntries(1_000_000, 3, 1, log_of(1, 1)[2].checksum, (), 3, 0, 0)
+    append = AppendEntries(1_000_000, 3, 1, build_log(1, 1)[2].checksum, (), 3, 0, 0)
     out = peering.take(replace(LEADER, name=name), append, HUGE)
     peering.only_counted(out, counter)
 
 
 @pytest.mark.parametrize(
-    ("formed", "counter"), [(FORMED, "peer_disk_unknown"), (bytes(8), "peer_disk_replaced")]
+    ("formed", "counter"),
+    [(BOOTSTRAP_CHECKSUM, "peer_disk_unknown"), (bytes(8), "peer_disk_replaced")],
 )
 def test_row_17_a_foreign_disk_changes_no_term(formed: bytes, counter: str) -> None:
     peering = Peering()
@@ -247,16 +257,16 @@ def test_row_18_an_absurd_term_of_a_member_is_dropped(term: int) -> None:
     peering.only_counted(peering.take(LEADER, RequestVote(term, 9, 1)), "terms_absurd")
 
 
-CHECK = log_of(1)[1].checksum
+CHECK = build_log(1)[1].checksum
 
 
 @pytest.mark.parametrize(
     "msg",
     [
-        AppendEntries(3, 0, 0, bytes(8), (row_of(3),), 0, 0, 0),
-        AppendEntries(3, 2, 1, CHECK, (row_of(3), row_of(2)), 0, 0, 0),
-        AppendEntries(3, 2, 1, CHECK, (row_of(4),), 0, 0, 0),
-        AppendEntries(3, 2, 2, CHECK, (row_of(1),), 0, 0, 0),
+        AppendEntries(3, 0, 0, bytes(8), (build_entry(3),), 0, 0, 0),
+        AppendEntries(3, 2, 1, CHECK, (build_entry(3), build_entry(2)), 0, 0, 0),
+        AppendEntries(3, 2, 1, CHECK, (build_entry(4),), 0, 0, 0),
+        AppendEntries(3, 2, 2, CHECK, (build_entry(1),), 0, 0, 0),
     ],
 )
 def test_row_19_an_incoherent_append_truncates_nothing(msg: AppendEntries) -> None:
@@ -293,7 +303,7 @@ def test_a_request_with_an_unusable_address_is_not_accepted_from_a_peer(address:
 def test_a_letter_that_only_a_gateway_may_send_is_refused_from_a_peer() -> None:
     peering = Peering()
     frame = msgpack.packb((PEER_PROTOCOL_VERSION, astuple(LEADER), [(10, 1, 1, True, [b"x"])]))
-    peering.only_counted(peering.handle([FromPeer(key_of("n2"), frame)]), "peer_frame_malformed")
+    peering.only_counted(peering.handle([FromPeer(fake_key("n2"), frame)]), "peer_frame_malformed")
 
 
 # -- limits and names ----------------------------------------------------------------------------
@@ -309,7 +319,7 @@ def test_row_33_too_large_keys_and_values_are_refused_at_the_gateway() -> None:
         if code:
             assert front.error() == code
         else:
-            assert len(front.posted().requests) == 1
+            assert len(front.take_actor_message().requests) == 1
 
 
 @pytest.mark.parametrize(
@@ -331,7 +341,7 @@ ESCAPE = "n2\x1b[2J\x07\r\n"
 def test_row_37_control_characters_of_a_client_are_shown_escaped() -> None:
     front = GatewayHarness()
     front.send((f"get{ESCAPE}",))
-    words = front.told[0].outcome.error["words"]  # type: ignore[index]
+    words = front.responses[0].outcome.error["words"]  # type: ignore[index]
     assert words.isprintable()
     assert repr(ESCAPE)[1:-1] in words
 
@@ -381,4 +391,4 @@ def test_a_role_allows_what_it_includes(role: str, ok: bool) -> None:
     front = GatewayHarness(secure=True)
     front.present("anna", role, "key")
     front.send(("put", b"k", b"v"), user="key")
-    assert front.posted() if ok else front.error() == ("denied", "no")
+    assert front.take_actor_message() if ok else front.error() == ("denied", "no")

@@ -25,7 +25,7 @@ from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.support.gateway_harness import GatewayHarness
-from tests.support.replica import answers_of
+from tests.support.replica import unpack_op_responses
 from tests.unit.dkv.test_fuzz_state import opened, read
 
 LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)
@@ -113,13 +113,13 @@ def damaged(draw: st.DrawFn, sound: st.SearchStrategy[bytes]) -> bytes:
 def enter(front: GatewayHarness, frame: bytes, user: str) -> None:
     """Give the gateway this frame. It is dropped and counted, refused with a code, or accepted."""
     counted = sum(front.counters.as_dict().values())
-    front.frame(frame, user)
+    front.send_frame(frame, user)
     front.wait(1)
-    for told in front.told:
+    for told in front.responses:
         assert told.outcome.code == "ok" or told.outcome.code in CODE_BY_NAME
         assert told.outcome.ok or told.outcome.applied == "no"
     dropped = sum(front.counters.as_dict().values()) > counted
-    assert dropped or front.told or front.inside
+    assert dropped or front.responses or front.actor_messages
 
 
 @settings(max_examples=400)
@@ -128,9 +128,9 @@ def test_any_frame_is_answered_or_accepted_and_can_be_applied(frame: bytes) -> N
     front = GatewayHarness(limits=LIMITS)
     enter(front, frame, "insecure")
     replica = opened(LIMITS)
-    for msg in front.inside:
+    for msg in front.actor_messages:
         if isinstance(msg, Propose):
-            outcome = replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
+            outcome = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
             assert len(outcome.responses) == len(msg.requests)
 
 
@@ -139,7 +139,7 @@ def test_any_frame_is_answered_or_accepted_and_can_be_applied(frame: bytes) -> N
 def test_any_frame_of_a_guest_is_answered_or_dropped(frame: bytes) -> None:
     front = GatewayHarness(secure=True, limits=LIMITS)
     enter(front, frame, "key")
-    assert front.inside == []
+    assert front.actor_messages == []
 
 
 @settings(max_examples=400)
@@ -181,7 +181,7 @@ def test_any_sound_read_has_an_answer(found: list[Any]) -> None:
         return
     replica = opened(LIMITS)
     replica.put(b"k", b"v")
-    assert answers_of(read(replica, op))[0].revision in (0, 1)
+    assert unpack_op_responses(read(replica, op))[0].revision in (0, 1)
 
 
 def _as_read(found: list[Any]) -> RawOp:

@@ -32,7 +32,7 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.random_operations import WRITES, RandomOperations
-from tests.support.replica import OpenRead, Replica
+from tests.support.replica import Replica, SteppedRead
 from tests.support.sizes import IS_LONG
 
 SEEDS = 100 if IS_LONG else 2
@@ -43,18 +43,18 @@ TOKEN_PLACES = {"list": 2, "watch": 1, "history": 1, "leases": 1}  # in the resu
 
 def opened(limits: ClusterLimits | None = None) -> Replica:
     replica = Replica(limits)
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     return replica
 
 
 def write(replica: Replica, op: RawOp) -> bytes:
     batch = pack_batch("n1", 1, 1, (pack_request("anna", 0, 0, 0, (op,)),))
-    return replica.enter(EntryKind.COMMANDS, batch).responses[0]
+    return replica.apply_entry(EntryKind.COMMANDS, batch).responses[0]
 
 
 def read(replica: Replica, op: RawOp) -> bytes:
     if op[0] != "watch":
-        reading = OpenRead(replica.state, (op,))
+        reading = SteppedRead(replica.state, (op,))
         return next(filter(None, (reading.step() for _ in range(1_000))))
     replica.state.stop_recording()
     runner = JobRunner(replica.state)
@@ -86,12 +86,12 @@ class Fuzzer(RandomOperations):
         self._write(self.op(WRITES))
         self._read(self.op(READS))
         self._read(self.next_page)
-        if self.dice.random() < 0.05:
-            self._write(("compact", None, self.dice.randrange(15)))
+        if self.rng.random() < 0.05:
+            self._write(("compact", None, self.rng.randrange(15)))
             for replica in (self.one, self.other):
-                replica.tick += 900
-                replica.enter(EntryKind.EXPIRE)
-            self.other.sweep()
+                replica.cluster_time_ms += 900
+                replica.apply_entry(EntryKind.EXPIRE)
+            self.other.run_compaction()
             self.other.state.commit()
             self.other = self.other.restart()
         state = self.one.state
@@ -121,7 +121,7 @@ class Fuzzer(RandomOperations):
         if result and name in TOKEN_PLACES and result[TOKEN_PLACES[name]]:
             token = result[TOKEN_PLACES[name]]
             self.tokens[name].append(token)
-            token = self.damaged(token, 0.3)
+            token = self.maybe_corrupt(token, 0.3)
             more = {"cursor": token, "revision": 0} if name == "watch" else {"token": token}
             self.next_page = operation(name, **named_arguments(op) | more)
 

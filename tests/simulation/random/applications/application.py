@@ -10,7 +10,7 @@ from dkv.client.calls import CallSpec
 from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import MS
 from tests.simulation.random.checks.referee import Referee
-from tests.support.client_process import ClientProcess
+from tests.support.simulator.client_process import ClientProcess
 
 OUTAGES = Unavailable, Uncertain
 _MISHAPS = ("block", "suspend", "cut", "deaf", "fading", "kill")
@@ -109,13 +109,13 @@ class Application:
             case "suspend":
                 process.loop.suspend(us)
             case "cut":
-                process.cut()
+                process.partition()
             case "deaf":
-                process.engine.hears = False
+                process.engine.can_receive = False
             case "fading":  # frames take long, and then the network is gone
                 way = self.dice.choice(("reply_us", "reply_us", "request_us"))
                 setattr(process.engine, way, self.dice.randint(200, 900) * MS)
-                self.world.after(us // 3, process.cut)
+                self.world.after(us // 3, process.partition)
             case "kill":
                 process.kill()
                 self._start()

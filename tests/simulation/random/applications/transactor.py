@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from dkv.errors import Rejected
 from tests.simulation.random.applications.application import Application
-from tests.support.model.drawing import Drawing
+from tests.support.model.generator import TxnGenerator
 
 
 class Transactor(Application):
@@ -12,7 +12,7 @@ class Transactor(Application):
 
     async def work(self) -> bool:
         await self.rest(0.7)
-        drawing = Drawing(self.dice, self.model)
+        drawing = TxnGenerator(self.dice, self.model)
         pick = self.dice.random()
         with suppress(Rejected):
             if pick < 0.65:

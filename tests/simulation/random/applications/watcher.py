@@ -13,7 +13,7 @@ from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ranges import end_of_prefix
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.watches import WatchCheck, row_before
-from tests.support.model.drawing import KEYS, PREFIXES, ROOT
+from tests.support.model.generator import KEYS, PREFIXES, ROOT
 
 _PREFIXES = (b"app/", b"app/service/", ROOT, ROOT, PREFIXES[0], b"k/1", b"")
 

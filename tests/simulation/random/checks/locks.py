@@ -64,7 +64,7 @@ class LockCheck:
     def _check_fences(self) -> None:
         revision = self._checked
         for _lock, held, own in self._holders[:-1]:
-            if own.key in self._model.past[revision]:
+            if own.key in self._model.snapshots[revision]:
                 holds = self._model.read(transact(Do.txn([held])).op[1], revision)[0]
                 later = self._holders[-1].own.created
                 assert not holds, f"the fence of {own.created} holds after {later} got the lock"

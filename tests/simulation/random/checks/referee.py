@@ -32,7 +32,9 @@ class Referee:
         world.invariants.on_election = self.leases.elected
 
     def _committed(self, entry: Entry) -> None:
-        self._comparison.follow(entry, self._replica, Applier(self._replica.state).apply(entry))
+        self._comparison.check_entry(
+            entry, self._replica, Applier(self._replica.state).apply(entry)
+        )
         self.transactions.executed(self._comparison.executed, self.world.now_us)
         self.leases.committed(entry, self._comparison.expired)
         self.locks.committed()
@@ -51,7 +53,9 @@ class Referee:
             self.leases.answered(asked, told)
 
     def finish(self) -> None:
-        assert self.world.ever == self._replica.disk.ever, "the nodes' versions are not the model's"
+        assert self.world.all_versions == self._replica.disk.all_versions, (
+            "the nodes' versions are not the model's"
+        )
         self.transactions.finish()
         self.leases.finish()
         self.locks.finish()

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from dkv.errors import RequestError, Unavailable
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
-from tests.support.model.interpreter import Refused, agrees
+from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 
 
@@ -50,7 +50,7 @@ class TransactionCheck:
             results = self._results(asked)
         else:
             return
-        fits = any(agrees(result, told) for result in results)
+        fits = any(results_match(result, told) for result in results)
         assert fits, f"a client is told {told}, the model answers {results}: {asked}"
         self._counts["transactions"] += name in ("txn", "read")
 
@@ -64,7 +64,9 @@ class TransactionCheck:
         elif not results and (isinstance(error, Unavailable) or error.name == "session_lost"):
             self._not_applied.append(asked)
         else:
-            fits = any(isinstance(x, Refused) and x.explains(error.name, error.at) for x in results)
+            fits = any(
+                isinstance(x, RejectedError) and x.matches(error.name, error.at) for x in results
+            )
             assert fits, f"a client is told {error!r}, the model answers {results}: {asked}"
             self._counts["transactions_refused"] += 1
 

@@ -23,7 +23,7 @@ def changes_after(
         for row, item in enumerate(model.changes[revision], revision * MAX_SUB_REVISIONS):
             is_wanted = fields["only"] != ("puts" if item.value is None else "deletes")
             if row > after and is_wanted and is_within(item.key, fields["start"], fields["end"]):
-                previous = model.past[revision - 1].get(item.key)
+                previous = model.snapshots[revision - 1].get(item.key)
                 yield row, item, previous if fields["previous"] else None
 
 
@@ -106,6 +106,8 @@ class WatchCheck:
         position = read_cursor(cursor)
         fields = self._fields
         assert position.through >= self._earliest, "the initial keys are stale"
-        there = items_within(self._model.past[position.through], fields["start"], fields["end"])
+        there = items_within(
+            self._model.snapshots[position.through], fields["start"], fields["end"]
+        )
         assert self._initial == there, f"the initial keys are {self._initial}, not {there}"
         self.after = position.version_id

@@ -16,7 +16,7 @@ def front() -> GatewayHarness:
     made = GatewayHarness(secure=True)
     made.present("web", "reader", "w")
     made.present("root", "admin", "r")
-    made.said.clear()
+    made.log_lines.clear()
     return made
 
 
@@ -30,7 +30,7 @@ def test_a_flood_of_refusals_is_counted_and_hides_no_action(
     made.wait(SECOND)
     made.send(PUT, user="w")
     configure_logging_with_clock(lambda: 5.0)
-    for line in made.said:
+    for line in made.log_lines:
         log_event(line.severity, line.reason, line.message, line.request_id)
     lines = capsys.readouterr().err.splitlines()
     reasons = [line.split()[3] for line in lines]
@@ -45,7 +45,7 @@ def test_the_lines_of_actions_have_a_limit_too() -> None:
     made = front()
     for client in (b"c1", b"c2"):
         made.send(*[COMPACT] * (MAX_ADMIN_LINES_PER_S // 2 + 1), user="r", client=client)
-    assert len(made.said) == MAX_ADMIN_LINES_PER_S
+    assert len(made.log_lines) == MAX_ADMIN_LINES_PER_S
     assert made.counters.as_dict()["admin_actions"] == MAX_ADMIN_LINES_PER_S + 2
 
 
@@ -54,7 +54,7 @@ def test_a_snapshot_has_one_line_even_if_its_first_part_is_left_out() -> None:
     counts = []
     for client, after in ((b"c1", 0), (b"c1", 9), (b"c2", 9), (b"c2", 20), (b"c2", 0)):
         made.send(operation("snapshot", after=after), user="r", client=client)
-        counts.append(len(made.said))
+        counts.append(len(made.log_lines))
     assert counts == [1, 1, 2, 2, 3]
 
 
@@ -62,9 +62,9 @@ def test_a_flood_of_refusals_hides_no_other_name() -> None:
     made = front()
     made.present("thief", "reader", "t")
     for _ in range(2):
-        made.said.clear()
+        made.log_lines.clear()
         for user in "w" * MAX_DENIED_LINES_PER_S + "wttw":
             made.send(PUT, user=user)
-        names = [line.message.split()[0] for line in made.said]
+        names = [line.message.split()[0] for line in made.log_lines]
         assert names == ["web"] * MAX_DENIED_LINES_PER_S + ["thief"]
         made.wait(SECOND)

@@ -19,7 +19,7 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.intake import TURN_BUDGET
 from dkv_actors.gateway.writes import BATCH_LINGER_US, LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
-from tests.support.gateway_harness import DONE, GatewayHarness
+from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 from tests.support.pipes import Pipe
 from tests.support.requests import txn
 
@@ -38,8 +38,8 @@ def messages(
 
 
 def proposed(front: GatewayHarness) -> list[Propose]:
-    found = [x for x in front.inside if isinstance(x, Propose)]
-    front.inside.clear()
+    found = [x for x in front.actor_messages if isinstance(x, Propose)]
+    front.actor_messages.clear()
     return found
 
 
@@ -48,7 +48,7 @@ def count_proposed(front: GatewayHarness) -> int:
 
 
 def apply(front: GatewayHarness, msg: Propose) -> None:
-    front.handle(Applied(msg.batch, (DONE,) * len(msg.requests)))
+    front.handle(Applied(msg.batch, (OK_RESPONSE,) * len(msg.requests)))
 
 
 def secured() -> GatewayHarness:
@@ -89,7 +89,7 @@ def test_a_turn_reads_few_messages_that_prove_costly(user: str) -> None:
     """A signature is checked for each."""
     front = secured()
     front.handle(*messages(("present", b"anna:reader:other"), count=100, user=user))
-    assert len(front.told) <= 8
+    assert len(front.responses) <= 8
 
 
 @pytest.mark.parametrize("last", [PUT, ("unknown",)], ids=["sound", "unsound"])
@@ -100,7 +100,7 @@ def test_a_turn_reads_few_transactions_of_many_parts(last: RawOp, session: int) 
     ops = [txn(*[("delete", b"%d" % n) for n in range(127)], last), *[PUT] * bool(session)]
     frame = pack_message(1, ops, session=session, first=1, lowest=1)
     front.handle(*[FromClient(FLOOD, "insecure", frame)] * 100)
-    assert 0 < count_proposed(front) + len(front.told) <= 12
+    assert 0 < count_proposed(front) + len(front.responses) <= 12
 
 
 def test_a_renewal_passes_the_messages_of_its_own_connection() -> None:
@@ -126,7 +126,7 @@ def test_what_begins_like_a_renewal_gets_no_second_share_of_the_room_to_wait(use
     clients = [b"%d" % number for number in range(MAX_WAITING_BYTES // MIB)]
     flood = [FromClient(each, user, frame) for each in clients for frame in frames]
     front.handle(*flood, *messages(LARGE, client=GENTLE, user="b"))
-    assert GENTLE not in [told.client for told in front.told]
+    assert GENTLE not in [told.client for told in front.responses]
 
 
 def test_a_connection_may_have_its_window_waiting_and_not_much_more() -> None:
@@ -142,7 +142,7 @@ def test_a_name_has_half_of_the_room_to_wait_and_a_small_message_needs_none() ->
     clients = [b"%d" % number for number in range(MAX_WAITING_BYTES // MIB)]
     flood = [messages(LARGE, client=each, user="b")[0] for each in clients]
     front.handle(*flood, *messages(LARGE, user="a"), *messages(PUT, client=GENTLE, user="b"))
-    refused = [told.client for told in front.told if told.outcome.code == "busy"]
+    refused = [told.client for told in front.responses if told.outcome.code == "busy"]
     assert len(refused) == MAX_WAITING_BYTES // MIB // 2 - 1
     assert {FLOOD, GENTLE}.isdisjoint(refused)
 
@@ -152,14 +152,14 @@ def test_the_waiting_messages_of_an_ended_connection_are_dropped() -> None:
     front.gateway.notify_connection_closed(FLOOD)
     front.handle(*messages(MEMBERS, count=5 * TURN_BUDGET), *messages(("renew", 7)))
     front.wait(SECOND)
-    assert (len(front.told), front.inside) == (TURN_BUDGET, [])
+    assert (len(front.responses), front.actor_messages) == (TURN_BUDGET, [])
     assert (front.gateway._intake._limiter.total, front.gateway.unsent.principals) == (0, {})
 
 
 def test_a_connection_that_reads_no_replies_is_refused_unread() -> None:
     front = GatewayHarness()
     pipe = Pipe(front.gateway.unsent, b"c1")
-    pipe.post(2 * MAX_UNSENT_BYTES_PER_CONNECTION)
+    pipe.send(2 * MAX_UNSENT_BYTES_PER_CONNECTION)
     front.send(MEMBERS, MEMBERS)
     assert front.error() == ("busy", "no")
     pipe.take_all()
@@ -220,7 +220,7 @@ def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it
     for took_ms in commits_ms:
         front.send(PUT)
         front.wait(took_ms * MS)
-        apply(front, front.posted())
+        apply(front, front.take_actor_message())
     front.handle(*messages(PUT, count=3 * MAX_WINDOW))
     for _ in range(2):
         front.wait(100 * MS)
@@ -253,7 +253,7 @@ def test_batches_leave_the_window_although_their_clients_have_given_up(end: str)
     elif end == "refused":
         front.handle(*[Refused(msg.batch, Code.QUOTA) for msg in under_way])
     elif end == "new leader":
-        front.lead("n2", 2)
+        front.set_leader("n2", 2)
     else:
         front.wait(SECOND + 100 * MS)
     assert count_proposed(front) == 8
@@ -264,7 +264,7 @@ def test_a_write_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
     front.handle(*messages(PUT, count=MAX_WINDOW + 100, ttl_ms=50))
     front.wait(200 * MS)
     assert count_proposed(front) == MAX_WINDOW
-    outcomes = [(told.outcome.code, told.outcome.applied) for told in front.told]
+    outcomes = [(told.outcome.code, told.outcome.applied) for told in front.responses]
     assert outcomes.count(("busy", "no")) == 100
 
 
@@ -276,7 +276,7 @@ def test_a_write_that_expires_while_it_gathers_is_told_why(
     front = GatewayHarness()
     front.handle(*messages(op, count=LIGHT_LOAD_OPERATIONS + 1))
     front.send(op, client=GENTLE, ttl_ms=1)
-    front.lead(leader)
+    front.set_leader(leader)
     front.wait(100 * MS)
     assert front.codes() == [code]
 
@@ -285,8 +285,8 @@ def test_one_connection_cannot_take_all_the_room() -> None:
     front = GatewayHarness()
     front.handle(*messages(PUT, count=MAX_REQUESTS_PER_CONNECTION + 1))
     front.wait(MS)
-    (told,) = front.told
+    (told,) = front.responses
     assert (told.client, told.outcome.code, told.outcome.applied) == (FLOOD, "busy", "no")
     assert "this connection" in told.outcome.error["words"]  # type: ignore[index]
     front.send(PUT, client=GENTLE)
-    assert len(front.told) == 1
+    assert len(front.responses) == 1

@@ -82,7 +82,7 @@ def test_small_messages_on_many_connections_take_bounded_memory(front: GatewayHa
 def test_an_unauthenticated_request_is_rejected_before_it_is_decoded(front: GatewayHarness) -> None:
     """Decoding would find that the frame is cut short, and answer `bad_request`."""
     (message,) = messages(*[PUT] * 100)
-    front.frame(message.frame[:-1], user="unknown")
+    front.send_frame(message.frame[:-1], user="unknown")
     assert front.codes() == ["certificate_needed"]
 
 
@@ -90,13 +90,13 @@ def test_users_of_the_etcd_port_wait_in_separate_shares(front: GatewayHarness) -
     message = through_port("anna", b"", LARGE)
     many = [replace(message, client=b"%d" % number) for number in range(MAX_WAITING_BYTES // MIB)]
     front.handle(*many, through_port("bert", GENTLE, LARGE))
-    assert GENTLE not in [told.client for told in front.told]
+    assert GENTLE not in [told.client for told in front.responses]
     assert "busy" in front.codes()
 
 
 def test_users_of_the_etcd_port_pay_for_their_own_unsent_responses(front: GatewayHarness) -> None:
     front.handle(through_port("anna", b"slow", PUT), through_port("bert", GENTLE, PUT))
-    Pipe(front.gateway.unsent, b"slow").post(MAX_UNSENT_BYTES // 4)
+    Pipe(front.gateway.unsent, b"slow").send(MAX_UNSENT_BYTES // 4)
     assert not front.gateway.unsent.is_full(GENTLE)
 
 

@@ -23,7 +23,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.principal import Principal
-from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
+from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
 
 LEAD = [op for op, row in OPERATIONS.items() if row.route == "lead"]
 REMOVE = ("member_remove", "n2")
@@ -47,10 +47,10 @@ class Confirming(GatewayHarness):
 
     def handle(self, *letters: Any) -> None:
         super().handle(*letters)
-        if self.inside and isinstance(self.inside[-1], ReadIndex):
-            self.handle(ReadIndexResponse(self.inside.pop().batch, 1))
-        elif self.inside and isinstance(self.inside[-1], Read):
-            self.handle(ReadResponse(self.inside.pop().batch, (0,), (DONE,), 1))
+        if self.actor_messages and isinstance(self.actor_messages[-1], ReadIndex):
+            self.handle(ReadIndexResponse(self.actor_messages.pop().batch, 1))
+        elif self.actor_messages and isinstance(self.actor_messages[-1], Read):
+            self.handle(ReadResponse(self.actor_messages.pop().batch, (0,), (OK_RESPONSE,), 1))
 
 
 def front(role: str, name: str = "n4") -> GatewayHarness:
@@ -63,8 +63,8 @@ def front(role: str, name: str = "n4") -> GatewayHarness:
 
 def ask(made: GatewayHarness, op: RawOp) -> AdminCall:
     made.send(op, user="k")
-    (msg,) = made.inside
-    made.inside.clear()
+    (msg,) = made.actor_messages
+    made.actor_messages.clear()
     assert isinstance(msg, AdminCall)
     return msg
 
@@ -86,7 +86,7 @@ def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> No
     made.send(operation(op, **values), user="k")
     allowed = {"member_list": ("reader", "writer", "admin"), "join": ("node", "admin")}
     if role in allowed.get(op, ("admin",)):
-        assert [type(msg) for msg in made.inside] == [AdminCall]
+        assert [type(msg) for msg in made.actor_messages] == [AdminCall]
     else:
         assert made.error() == ("denied", "no")
 
@@ -105,7 +105,7 @@ def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> No
 def test_a_nodes_certificate_allows_nothing_but_joining_under_its_own_name(op: RawOp) -> None:
     made = front("node")
     made.send(op, user="k")
-    assert "only" in made.told[0].outcome.error["words"]  # type: ignore[index]
+    assert "only" in made.responses[0].outcome.error["words"]  # type: ignore[index]
     assert made.error() == ("denied", "no")
 
 
@@ -118,7 +118,7 @@ def test_the_address_book_is_for_nodes_and_admins(role: str, given: bool) -> Non
     if not given:
         assert made.error() == ("denied", "no")
         return
-    (told_,) = made.told
+    (told_,) = made.responses
     found = told_.outcome.result
     assert (found["authority"], found["names"]) == (b"authority", ("n1", "n2", "n3"))
     assert found["limits"] == made.limits._asdict()
@@ -181,15 +181,15 @@ def test_a_passing_refusal_is_retried_until_the_deadline_and_then_means_no(
     made = front("admin")
     msg = ask(made, REMOVE)
     rounds = 0
-    while made.now_us < 2 * TTL_US and not made.told:
+    while made.now_us < 2 * TTL_US and not made.responses:
         told(made, msg.batch, code, "not now")
         made.wait(60_000)
-        if made.inside:
-            (msg,) = made.inside
-            made.inside.clear()
+        if made.actor_messages:
+            (msg,) = made.actor_messages
+            made.actor_messages.clear()
             rounds += 1
     assert rounds > 10
-    assert "not now" in made.told[0].outcome.error["words"]  # type: ignore[index]
+    assert "not now" in made.responses[0].outcome.error["words"]  # type: ignore[index]
     assert made.error() == (code.name.lower(), "no")
 
 
@@ -198,7 +198,7 @@ def test_a_retry_says_how_much_time_is_left() -> None:
     first = ask(made, REMOVE)
     told(made, first.batch, Code.NOT_LEADER, "")
     made.wait(60_000)
-    (again,) = made.inside
+    (again,) = made.actor_messages
     assert (first.ttl_ms, again.request) == (5_000, first.request)
     assert 4_900 <= again.ttl_ms < 5_000
 
@@ -206,12 +206,12 @@ def test_a_retry_says_how_much_time_is_left() -> None:
 def test_a_request_waits_while_no_leader_is_known() -> None:
     made = front("admin")
     told(made, ask(made, REMOVE).batch, Code.NO_LEADER, "")
-    made.lead("")
+    made.set_leader("")
     made.wait(1_000_000)
-    assert (made.inside, made.told) == ([], [])
-    made.lead("n2", 2)
+    assert (made.actor_messages, made.responses) == ([], [])
+    made.set_leader("n2", 2)
     made.wait(60_000)
-    assert [type(msg) for msg in made.inside] == [AdminCall]
+    assert [type(msg) for msg in made.actor_messages] == [AdminCall]
 
 
 @pytest.mark.parametrize(
@@ -220,10 +220,10 @@ def test_a_request_waits_while_no_leader_is_known() -> None:
 def test_a_lasting_refusal_is_passed_on_at_once(code: Code, applied: str) -> None:
     made = front("admin")
     told(made, ask(made, REMOVE).batch, code, "words", applied)
-    assert "words" in made.told[0].outcome.error["words"]  # type: ignore[index]
+    assert "words" in made.responses[0].outcome.error["words"]  # type: ignore[index]
     assert made.error() == (code.name.lower(), applied)
     made.wait(2 * TTL_US)
-    assert (made.told, made.inside) == ([], [])
+    assert (made.responses, made.actor_messages) == ([], [])
 
 
 def test_a_change_that_may_have_been_made_is_not_retried() -> None:
@@ -247,7 +247,7 @@ def test_an_answer_is_given_once_and_late_ones_are_dropped() -> None:
     told(made, msg.batch, Code.OK, {"leader": "n1"}, "yes")
     told(made, msg.batch, Code.OK, {"leader": "n2"}, "yes")
     told(made, 99, Code.OK, {}, "yes")
-    (answer,) = made.told
+    (answer,) = made.responses
     assert (answer.outcome.result, answer.outcome.revision) == ({"leader": "n1"}, 0)
 
 
@@ -263,21 +263,21 @@ def test_an_answer_that_names_a_batch_of_writes_changes_nothing() -> None:
     """A member's letter may name any batch. It must not end the writes that wait in that batch."""
     made = GatewayHarness()
     made.send(("put", b"k", b"v"))
-    (batch,) = (msg.batch for msg in made.inside if isinstance(msg, Propose))
+    (batch,) = (msg.batch for msg in made.actor_messages if isinstance(msg, Propose))
     told(made, batch, Code.OK, {})
     told(made, batch, Code.BAD_REQUEST, "no")
     told(made, 2**40, Code.OK, {})
-    assert made.told == []
+    assert made.responses == []
 
 
 @pytest.mark.parametrize("op", [("put", b"k", b"v"), LIST])
 def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: RawOp) -> None:
     made = GatewayHarness()
     made.send(op)
-    made.handle(ReadIndexResponse(made.inside.pop().batch, 1))
-    assert made.inside == []
+    made.handle(ReadIndexResponse(made.actor_messages.pop().batch, 1))
+    assert made.actor_messages == []
     made.wait(2 * TTL_US)
-    assert len(made.told) == 1
+    assert len(made.responses) == 1
 
 
 @pytest.mark.parametrize("op", [("put", b"k", b"v"), ("get", b"k")])
@@ -285,7 +285,7 @@ def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: RawOp) -> Non
 def test_a_refusal_without_a_known_error_means_no_leader(op: RawOp, code: int) -> None:
     made = GatewayHarness()
     made.send(op, ttl_ms=10)
-    made.handle(Refused(made.inside[0].batch, code))
+    made.handle(Refused(made.actor_messages[0].batch, code))
     made.wait(TTL_US)
     assert made.codes() == ["no_leader"]
 
@@ -301,15 +301,15 @@ def test_only_what_changes_nothing_is_sent_again_to_a_new_leader() -> None:
     made = front("admin")
     ask(made, LIST)
     ask(made, REMOVE)
-    made.lead("n2", 2)
-    assert [read_request(x.request).op for x in made.inside if isinstance(x, AdminCall)] == [
-        "member_list"
-    ]
+    made.set_leader("n2", 2)
+    assert [
+        read_request(x.request).op for x in made.actor_messages if isinstance(x, AdminCall)
+    ] == ["member_list"]
 
 
 def test_a_refusal_that_no_leader_would_send_does_not_end_the_node() -> None:
     made = GatewayHarness()
     made.handle(Refused(ask(made, ("member_list",)).batch, Code.NOT_LEADER))
-    made.inside.clear()
+    made.actor_messages.clear()
     made.wait(100_000)
-    assert [type(msg) for msg in made.inside] == [AdminCall]
+    assert [type(msg) for msg in made.actor_messages] == [AdminCall]

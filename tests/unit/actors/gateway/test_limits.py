@@ -23,7 +23,7 @@ def test_only_the_first_errors_of_a_message_are_explained() -> None:
     front = GatewayHarness()
     front.send(*[PUT] * 17)
     errors = [OperationFailure(place, Code.TOO_LARGE) for place in range(17)]
-    front.handle(Applied(front.posted().batch, (pack((errors, 5, (None,) * 17)),)))
+    front.handle(Applied(front.take_actor_message().batch, (pack((errors, 5, (None,) * 17)),)))
     (reply,) = read_replies(front.frames[0][1])
     assert ["too long" in error["words"] for error in reply.errors or ()] == [True] * 16 + [False]
 
@@ -46,9 +46,9 @@ def test_the_key_that_was_silent_longest_must_show_its_certificate_again() -> No
 def test_a_stopping_gateway_waits_two_seconds_for_its_requests() -> None:
     front = GatewayHarness()
     front.send(PUT)
-    front.posted()
+    front.take_actor_message()
     front.handle(Stop())
     front.wait(2 * SECOND - 1)
-    assert front.inside == []
+    assert front.actor_messages == []
     front.wait(1)
-    assert front.inside == [Stopped("gateway")]
+    assert front.actor_messages == [Stopped("gateway")]

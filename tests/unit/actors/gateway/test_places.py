@@ -54,7 +54,7 @@ def test_the_connections_of_one_name_leave_places_to_others(op: RawOp, count: in
         front.send(op, user="a", client=b"%d" % (number % 8), ttl_ms=LONG)
     assert front.codes() == []
     front.send(op, user="a", client=b"another")
-    assert "anna has too many" in front.told[0].outcome.error["words"]  # type: ignore[index]
+    assert "anna has too many" in front.responses[0].outcome.error["words"]  # type: ignore[index]
     assert front.codes() == ["busy"]
     front.send(op, user="b", client=b"bert")
     assert front.codes() == []
@@ -102,7 +102,7 @@ def test_what_costs_little_is_answered_on_a_full_connection() -> None:
 def test_a_status_is_answered_in_its_turn() -> None:
     front = secured()
     front.send(STATUS, STATUS, user="a")
-    assert (front.codes(), in_flight(front), front.inside) == (["ok", "ok"], 0, [])
+    assert (front.codes(), in_flight(front), front.actor_messages) == (["ok", "ok"], 0, [])
 
 
 # -- connections that have ended -------------------------------------------------------------------
@@ -110,14 +110,14 @@ def test_a_status_is_answered_in_its_turn() -> None:
 @pytest.mark.parametrize("op", [GET, PUT, LARGE, LIST, STATUS, COUNT])
 def test_an_ended_connection_holds_no_places(op: RawOp, leader: str) -> None:
     front = secured()
-    front.lead(leader, 2)
+    front.set_leader(leader, 2)
     for _ in range(10):
         front.send(op, user="a", client=b"gone", ttl_ms=LONG)
     front.send(GET, user="b", client=b"stays", ttl_ms=LONG)
     end(front, b"gone")
     front.wait(50 * MS)
     assert in_flight(front) == 1
-    assert {told.client for told in front.told} <= {b"gone"}
+    assert {told.client for told in front.responses} <= {b"gone"}
     assert [b for b in front.gateway._tracker.batches.values() if len(b.requests) > 1] == []
 
 
@@ -127,23 +127,23 @@ def test_a_client_has_no_more_writes_proposed_by_connecting_again_and_again() ->
         front.send(*[PUT] * (MAX_WINDOW // 4), user="a", client=b"%d" % number, ttl_ms=LONG)
         end(front, b"%d" % number)
         front.wait(50 * MS)
-    assert len([x for x in front.inside if isinstance(x, Propose)]) == 4
+    assert len([x for x in front.actor_messages if isinstance(x, Propose)]) == 4
     assert in_flight(front) == 0
 
 
 def test_queued_writes_of_an_ended_connection_are_not_proposed() -> None:
     front = secured()
-    front.lead("", 2)
+    front.set_leader("", 2)
     for _ in range(10):
         front.send(PUT, user="a", client=b"gone", ttl_ms=LONG)
     end(front, b"gone")
-    front.lead("n2", 3)
-    assert [x for x in front.inside if isinstance(x, Propose)] == []
+    front.set_leader("n2", 3)
+    assert [x for x in front.actor_messages if isinstance(x, Propose)] == []
 
 
 def test_connections_that_come_and_go_are_looked_at_twenty_times_a_second() -> None:
     front = secured()
-    front.lead("", 2)
+    front.set_leader("", 2)
     for client in (b"first", b"second"):
         for _ in range(10):
             front.send(PUT, user="a", client=client, ttl_ms=LONG)

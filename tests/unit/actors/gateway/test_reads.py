@@ -5,7 +5,7 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.messages import Read, ReadIndex, ReadIndexResponse, ReadResponse, Refused
-from tests.support.gateway_harness import DONE, GatewayHarness
+from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 
 GET = ("get", b"k")
 
@@ -13,14 +13,14 @@ GET = ("get", b"k")
 def read_early(front: GatewayHarness) -> int:
     """Send a lone get to the leader; returns its batch."""
     front.send(GET)
-    asked, read = front.inside
-    front.inside.clear()
+    asked, read = front.actor_messages
+    front.actor_messages.clear()
     assert (type(asked), type(read), read.batch, read.index) == (ReadIndex, Read, asked.batch, 0)
     return int(read.batch)
 
 
 def found(batch: int, applied: int) -> ReadResponse:
-    return ReadResponse(batch, (0,), (DONE,), applied)
+    return ReadResponse(batch, (0,), (OK_RESPONSE,), applied)
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["read first", "confirmed first"])
@@ -30,13 +30,13 @@ def test_an_early_answer_counts_if_its_state_had_the_index(order: int, applied: 
     batch = read_early(front)
     first, second = [found(batch, applied), ReadIndexResponse(batch, 7)][::order]
     front.handle(first)
-    assert (front.told, front.inside) == ([], [])
+    assert (front.responses, front.actor_messages) == ([], [])
     front.handle(second)
     if applied < 7:
-        again = front.posted()
-        assert (front.told, again.index) == ([], 7)
+        again = front.take_actor_message()
+        assert (front.responses, again.index) == ([], 7)
         front.handle(found(again.batch, 7))
-    assert (front.codes(), front.inside) == (["ok"], [])
+    assert (front.codes(), front.actor_messages) == (["ok"], [])
 
 
 def test_an_early_answer_is_worthless_after_a_refusal() -> None:
@@ -44,8 +44,8 @@ def test_an_early_answer_is_worthless_after_a_refusal() -> None:
     batch = read_early(front)
     front.handle(found(batch, 9), Refused(batch, Code.NOT_LEADER), ReadIndexResponse(batch, 7))
     front.wait(100 * MS)
-    front.handle(ReadIndexResponse(front.posted().batch, 8))
-    assert (front.told, front.posted().index) == ([], 8)
+    front.handle(ReadIndexResponse(front.take_actor_message().batch, 8))
+    assert (front.responses, front.take_actor_message().index) == ([], 8)
 
 
 def test_batches_do_not_wait_for_each_other_and_one_answer_at_most_is_held() -> None:
@@ -53,7 +53,7 @@ def test_batches_do_not_wait_for_each_other_and_one_answer_at_most_is_held() -> 
     read_early(front)
     for number in range(100):
         front.send(GET, client=b"%d" % number)
-        assert isinstance(front.posted(), ReadIndex)
+        assert isinstance(front.take_actor_message(), ReadIndex)
 
 
 @pytest.mark.parametrize(
@@ -63,21 +63,21 @@ def test_all_but_a_lone_get_at_the_leader_is_read_after_its_confirmation(
     leader: str, ops: list[tuple[object, ...]]
 ) -> None:
     front = GatewayHarness()
-    front.lead(leader, 2)
+    front.set_leader(leader, 2)
     front.send(*ops)
-    front.handle(ReadIndexResponse(front.posted().batch, 7))
-    assert front.posted().index == 7
+    front.handle(ReadIndexResponse(front.take_actor_message().batch, 7))
+    assert front.take_actor_message().index == 7
 
 
 def test_reads_that_waited_for_a_leader_share_one_batch() -> None:
     front = GatewayHarness()
-    front.lead("", 2)
+    front.set_leader("", 2)
     for _ in range(10):
         front.send(GET)
-        front.handle(Refused(front.posted().batch, Code.NO_LEADER))
-    front.lead("n2", 3)
-    front.handle(ReadIndexResponse(front.posted().batch, 7))
-    assert len(front.posted().reads) == 10
+        front.handle(Refused(front.take_actor_message().batch, Code.NO_LEADER))
+    front.set_leader("n2", 3)
+    front.handle(ReadIndexResponse(front.take_actor_message().batch, 7))
+    assert len(front.take_actor_message().reads) == 10
 
 
 def test_thousands_of_unconfirmed_reads_that_expire_at_once_take_several_turns() -> None:

@@ -11,7 +11,13 @@ from dkv.protocol.ops import operation
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.process.logger import log_event
-from tests.support.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
+from tests.support.gateway_harness import (
+    CLUSTER_SEED,
+    OK_RESPONSE,
+    GatewayHarness,
+    fake_actor_status,
+    fake_member_key,
+)
 from tests.support.node_logging import configure_logging_with_clock
 
 PUT = ("put", b"the-key", b"the-value")
@@ -30,24 +36,24 @@ class SlowFront(GatewayHarness):
             "n1",
             self.limits,
             Admission(self.limits, None, counters),
-            other_facts,
+            fake_actor_status,
             counters,
-            FOUNDING,
-            no_key,
+            CLUSTER_SEED,
+            fake_member_key,
             slow_us=100 * MS,
         )
         self.handle(LeaderChanged(1, "n1", True, ()))
-        self.said.clear()
+        self.log_lines.clear()
 
 
 def test_a_slow_put_is_logged_with_its_stages_and_neither_key_nor_value() -> None:
     front = SlowFront()
     front.send(PUT)
-    number = front.posted().batch
+    number = front.take_actor_message().batch
     taken_us = front.now_us + 150 * MS
     front.now_us += 180 * MS
-    front.handle(Applied(number, (DONE,), taken_us))
-    (say,) = front.said
+    front.handle(Applied(number, (OK_RESPONSE,), taken_us))
+    (say,) = front.log_lines
     assert (say.severity, say.reason, say.request_id) == ("warning", "slow_request", b"1")
     assert say.message == (
         "put by insecure took 180 ms and ended with ok: 0 ms at the gateway, "
@@ -58,10 +64,10 @@ def test_a_slow_put_is_logged_with_its_stages_and_neither_key_nor_value() -> Non
 
 def test_a_request_that_waited_for_a_leader_until_its_end_is_logged_so() -> None:
     front = SlowFront()
-    front.lead("", 2)
+    front.set_leader("", 2)
     front.send(PUT, ttl_ms=400)
     front.wait(500 * MS)
-    (say,) = [s for s in front.said if s.reason == "slow_request"]
+    (say,) = [s for s in front.log_lines if s.reason == "slow_request"]
     assert "ended with no_leader: 4" in say.message
     assert say.message.endswith("ms at the gateway")
 
@@ -70,10 +76,10 @@ def test_quick_requests_are_not_logged_and_slow_ones_at_most_once_a_second() -> 
     front = SlowFront()
     for took_ms in (100, 101, 102, 103, 1_000):
         front.send(PUT)
-        number = front.posted().batch
+        number = front.take_actor_message().batch
         front.now_us += took_ms * MS
-        front.handle(Applied(number, (DONE,), front.now_us))
-    first, last = front.said
+        front.handle(Applied(number, (OK_RESPONSE,), front.now_us))
+    first, last = front.log_lines
     assert "took 101 ms" in first.message
     assert last.message.endswith("(and 2 more since the last such line)")
 
@@ -112,5 +118,5 @@ def test_a_tail_that_waits_is_not_slow() -> None:
     front.send(operation("tail", wait_ms=4_000))
     front.now_us += 3_000 * MS
     front.handle(Stop())
-    assert (front.said, front.gateway.stats.slow_count) == ([], 0)
+    assert (front.log_lines, front.gateway.stats.slow_count) == ([], 0)
     assert front.gateway.stats.counts() == {("tail", "stopping"): 1}

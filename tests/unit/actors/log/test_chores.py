@@ -62,7 +62,7 @@ def test_a_full_disk_is_noticed_before_the_chores_if_much_is_written(
     size: int, writes: int
 ) -> None:
     running = Running()
-    running.disk.space_level = 1
+    running.disk.pressure = 1
     said = [x for _ in range(writes) for x in running.turn(running.write(size))]
     assert type(said[-1]) is DiskSpaceChanged
 

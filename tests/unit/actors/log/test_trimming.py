@@ -77,8 +77,8 @@ def cut(disk: SimDisk, through: int) -> HardState:
         log_store, watermark_store, disk_space, hard, watermark, last, (), configuring, Counters()
     )
     log.handle([AdvanceBase(through)], Instant(0, 0))
-    assert disk.hard is not None
-    return disk.hard
+    assert disk.hard_state is not None
+    return disk.hard_state
 
 
 @pytest.fixture

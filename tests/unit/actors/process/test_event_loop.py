@@ -165,7 +165,7 @@ def test_the_state_machine_is_notified_when_a_connection_fills_and_drains(harnes
     unsent = harness.clients.unsent
 
     def fill() -> Outbox:
-        Pipe(unsent, b"slow").post(MAX_UNSENT_BYTES_PER_CONNECTION)
+        Pipe(unsent, b"slow").send(MAX_UNSENT_BYTES_PER_CONNECTION)
         return []
 
     def disconnect() -> Outbox:

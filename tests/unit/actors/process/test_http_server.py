@@ -175,10 +175,10 @@ def failure(front: GatewayHarness) -> str | None:
 def test_a_probe_takes_the_way_of_a_read() -> None:
     front = GatewayHarness()
     front.handle(Probe(4))
-    read = front.inside.pop()
+    read = front.actor_messages.pop()
     assert isinstance(read, ReadIndex)
     front.handle(ReadIndexResponse(read.batch, 9))
-    (lookup,) = front.inside
+    (lookup,) = front.actor_messages
     assert isinstance(lookup, Read)
     assert (lookup.index, failure(front)) == (9, None)
     front.handle(ReadResponse(lookup.batch, (0,), (b"",)))
@@ -187,12 +187,12 @@ def test_a_probe_takes_the_way_of_a_read() -> None:
 
 def test_a_probe_says_why_no_read_would_be_answered() -> None:
     front = GatewayHarness()
-    front.lead("", 2)
+    front.set_leader("", 2)
     front.handle(Probe(4))
     assert failure(front) == "it knows no leader: one is being elected"
-    front.lead("n2", 3)
+    front.set_leader("n2", 3)
     front.handle(Probe(4))
-    (read,) = [x for x in front.inside if isinstance(x, ReadIndex)]
+    (read,) = [x for x in front.actor_messages if isinstance(x, ReadIndex)]
     front.handle(Refused(read.batch, Code.NO_LEADER))
     assert "leader" in (failure(front) or "")
     front.handle(LeaderChanged(3, "n2", False, ("n3",)), Probe(4))
@@ -204,8 +204,8 @@ def test_a_probe_says_why_no_read_would_be_answered() -> None:
 def test_only_the_latest_probe_is_answered() -> None:
     front = GatewayHarness()
     front.handle(Probe(3))
-    first = front.inside[-1].batch
-    front.inside.clear()
+    first = front.actor_messages[-1].batch
+    front.actor_messages.clear()
     front.handle(Probe(4))
     front.handle(ReadIndexResponse(first, 9), Refused(first, Code.BUSY))
     assert failure(front) is None

@@ -12,9 +12,9 @@ from dkv_actors.assembly import lacks_own_entry
 from dkv_actors.process.join_client import parse_join_response
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
-from tests.support.operator import certificate_of, key_of, serial_of
+from tests.support.simulator.admin import fake_certificate, fake_key, parse_serial
+from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore
-from tests.support.world import World
 
 
 @pytest.mark.parametrize("leader_runs_0_4", [False, True])
@@ -28,7 +28,7 @@ def test_join_response_overrides_stale_certificates_after_restart(
         del response["configuration"]
     settings = Settings("n2", tmp_path)
     members = MemberAddresses(settings, is_member=False)
-    members.adopt(parse_join_response(response, {"n1": key_of("n1")}))
+    members.adopt(parse_join_response(response, {"n1": fake_key("n1")}))
     members.save()
     members.close()
     restarted = MemberAddresses(settings, is_member=True)
@@ -36,15 +36,15 @@ def test_join_response_overrides_stale_certificates_after_restart(
 
     stale_peers = PeerList(
         members=(
-            MemberAddress("n1", "n1:2380", key_of("n1", -1), ""),
-            MemberAddress("n9", "n9:2380", key_of("n9"), ""),
+            MemberAddress("n1", "n1:2380", fake_key("n1", -1), ""),
+            MemberAddress("n9", "n9:2380", fake_key("n9"), ""),
         ),
-        certificates=(MemberCertificate("n1", certificate_of("n1", -1)),),
+        certificates=(MemberCertificate("n1", fake_certificate("n1", -1)),),
     )
     initial_config = initial_configuration(("n1", "n9"))
     disk = world.nodes["n2"].raft.disk_id
     address_book = AddressBook(
-        "n2", disk, initial_config, stale_peers, serial_of, restarted.join_config
+        "n2", disk, initial_config, stale_peers, parse_serial, restarted.join_config
     )
     assert not address_book.is_bootstrapping(initial_config)
     assert (
@@ -52,7 +52,7 @@ def test_join_response_overrides_stale_certificates_after_restart(
         == world.nodes["n1"].raft.config.members
     )
     assert address_book.names(initial_config) == ("n1", "n2")
-    assert address_book.lookup_key("n1") == key_of("n1")
+    assert address_book.lookup_key("n1") == fake_key("n1")
 
 
 def test_lacks_own_entry_until_membership_change_is_replicated() -> None:

@@ -9,7 +9,7 @@ from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
 from dkv_actors.gateway.request_stats import ROUTES
 from dkv_actors.process.metrics import METRICS, MetricsCollector, MetricSources
-from tests.support.gateway_harness import DONE, GatewayHarness, other_facts
+from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness, fake_actor_status
 
 
 def sources(directory: Path, front: GatewayHarness | None = None) -> MetricSources:
@@ -19,7 +19,7 @@ def sources(directory: Path, front: GatewayHarness | None = None) -> MetricSourc
         syncs.add(took_us)
     handshakes = Counters()
     handshakes.add("zap_peer_300", 2)
-    consensus = {**other_facts()["consensus"], "term": 7, "members": {}}
+    consensus = {**fake_actor_status()["consensus"], "term": 7, "members": {}}
     return MetricSources(
         "n1",
         {"gateway": front.counters},
@@ -87,9 +87,9 @@ def test_names_follow_the_conventions() -> None:
 def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     front = GatewayHarness()
     front.send(("put", b"k", b"secret-value"))
-    number = front.posted().batch
+    number = front.take_actor_message().batch
     front.now_us += 5_000
-    front.handle(Applied(number, (DONE,)))
+    front.handle(Applied(number, (OK_RESPONSE,)))
     front.send(("put", b"k", bytes(2 * 1024 * 1024)))  # refused at admission
     front.send(("put", b"k", b"v"))
     front.wait(10_000_000)  # no answer comes before its deadline

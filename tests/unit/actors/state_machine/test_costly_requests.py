@@ -63,7 +63,7 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
     replica = Replica()
     store = CountingStore(replica.disk, 1)
     replica.state = State(store, replica.limits)
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     for number in range(keys):
         replica.put(b"k%d" % number, value)
     return replica, store
@@ -127,9 +127,9 @@ def leased(keys: int) -> Replica:
 def test_a_tick_deletes_a_limited_number_of_keys() -> None:
     replica = leased(MAX_EXPIRED_KEYS_PER_ENTRY)
     replica.request(("grant", 2, 60_000), ("put", b"more", b"", None, 2))
-    replica.tick += 60_000
+    replica.cluster_time_ms += 60_000
     for left in ([2], []):
-        replica.enter(EntryKind.EXPIRE)
+        replica.apply_entry(EntryKind.EXPIRE)
         assert [*replica.state.leases.by_id] == left
 
 
@@ -171,8 +171,8 @@ def test_a_large_result_is_not_cached() -> None:
 
 def test_a_copy_cannot_make_megabytes_of_keys() -> None:
     replica, _store = filled(300, b"")
-    assert replica.do("copy", prefix=b"k", to=bytes(4_000)).code is Code.TXN_TOO_LARGE
-    assert replica.do("copy", prefix=b"k", to=bytes(3_000)).result == 300
+    assert replica.execute("copy", prefix=b"k", to=bytes(4_000)).code is Code.TXN_TOO_LARGE
+    assert replica.execute("copy", prefix=b"k", to=bytes(3_000)).result == 300
 
 
 class Watched:
@@ -336,7 +336,7 @@ def test_a_key_that_is_put_and_deleted_again_and_again_is_in_memory_once() -> No
 
 def test_a_search_through_recent_deletions_counts_as_work() -> None:
     replica, _store = filled(1_000, b"")
-    replica.do("delete_range", limit=1_000)
+    replica.execute("delete_range", limit=1_000)
     began_us = replica.state.budget.spent_us
     assert replica.read("get", key=b"a", revision=1).result is None
     assert replica.state.budget.spent_us - began_us > 50
@@ -345,7 +345,7 @@ def test_a_search_through_recent_deletions_counts_as_work() -> None:
 @pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
 def test_one_request_deletes_a_bounded_number_of_keys(level: int) -> None:
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level))
     ranges = MAX_KEYS_PER_REQUEST // 1_000 + 2
     for batch in range(ranges + 1):
         replica.request(*[("put", b"k%d/%d" % (batch, n), b"") for n in range(1_000)])

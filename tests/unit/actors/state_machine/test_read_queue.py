@@ -81,19 +81,21 @@ class House(GatewayHarness):
         """Give the gateway one turn, and send its replies."""
         super().handle(*letters)
         for client, frame in self.frames:
-            self.pipes.setdefault(client, Pipe(self.gateway.unsent, client)).post(len(frame))
-        self.answered.update(told.client for told in self.told)
-        self.errors += [told.outcome.error for told in self.told if told.outcome.error]
-        self.results |= {(told.client, told.place): told.outcome.result for told in self.told}
+            self.pipes.setdefault(client, Pipe(self.gateway.unsent, client)).send(len(frame))
+        self.answered.update(told.client for told in self.responses)
+        self.errors += [told.outcome.error for told in self.responses if told.outcome.error]
+        self.results |= {
+            (told.client, told.op_index): told.outcome.result for told in self.responses
+        }
         self.frames.clear()
-        self.told.clear()
+        self.responses.clear()
 
     def turn(self) -> None:
         """Give each actor one turn; every letter posted so far arrives."""
         self.turns += 1
         self.now_us += 100
-        inside = self.inside
-        self.inside = []
+        inside = self.actor_messages
+        self.actor_messages = []
         lookups = [x for x in inside if isinstance(x, Read | CancelReads)]
         for position, msg in enumerate(lookups):
             if isinstance(msg, Read):
@@ -267,7 +269,7 @@ def test_a_get_after_a_put_is_not_answered_from_the_cache() -> None:
     replica.put(b"a", b"1")
     for value in (b"1", b"2", None, b"3"):
         if value is None:
-            replica.do("delete", key=b"a")
+            replica.execute("delete", key=b"a")
         else:
             replica.put(b"a", value)
         for _ in range(2):

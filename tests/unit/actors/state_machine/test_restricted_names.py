@@ -28,16 +28,16 @@ from dkv.protocol.ops import Get, Leases, operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.simulation.scenarios.test_transactions import opened
-from tests.support.replica import Answer, Replica, answers_of
+from tests.support.replica import OpResponse, Replica, unpack_op_responses
 from tests.support.stores import MemoryStores
 
 WEB = Caller("web", False, 1, b"w" * 32)
 
 
-def write(replica: Replica, caller: Caller, *ops: RawOp) -> list[Answer]:
+def write(replica: Replica, caller: Caller, *ops: RawOp) -> list[OpResponse]:
     request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
-    return answers_of(
-        replica.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).responses[0]
+    return unpack_op_responses(
+        replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).responses[0]
     )
 
 
@@ -54,7 +54,9 @@ def machine_of(replica: Replica) -> StateMachine:
 def turn(machine: StateMachine, letters: list[Any], now_us: int = 1) -> list[Code]:
     """Return the codes of the reads that one turn answers."""
     out = machine.handle(letters, Instant(now_us, 1))
-    return [answers_of(x)[0].code for _to, msg in out for x in getattr(msg, "responses", ())]
+    return [
+        unpack_op_responses(x)[0].code for _to, msg in out for x in getattr(msg, "responses", ())
+    ]
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "a put", "time"])
@@ -97,7 +99,7 @@ def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
     write(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
     write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
     write(replica, Caller("other"), ("grant", 2, 60_000))
-    (page,) = answers_of(run_to_completion(execute_read(replica.state, Leases(), WEB)))
+    (page,) = unpack_op_responses(run_to_completion(execute_read(replica.state, Leases(), WEB)))
     assert int.from_bytes(page.result[1][:8]) == 3
 
 

@@ -72,11 +72,11 @@ def source() -> Replica:
     replica = Replica()
     for number in range(40):
         replica.put(b"%d" % (number % 25), b"value %d" % number)
-    replica.do("delete", key=b"3")
+    replica.execute("delete", key=b"3")
     for author in AUTHORS:
         session = replica.session(author)
         place = {"author": author, "session": session, "first": 1}
-        replica.do("put", place, key=author.encode(), value=b"1")
+        replica.execute("put", place, key=author.encode(), value=b"1")
     return replica
 
 

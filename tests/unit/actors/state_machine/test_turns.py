@@ -48,7 +48,7 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.process.gc_settings import GcSettings
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage.data_dir import DataDirectory
-from tests.support.replica import answers_of
+from tests.support.replica import unpack_op_responses
 
 
 class Timed:
@@ -82,7 +82,7 @@ class Timed:
             out += self.turn(StateCommitted())
         return out
 
-    def enter(self, kind: EntryKind, payload: bytes, tick: int = 0) -> None:
+    def apply_entry(self, kind: EntryKind, payload: bytes, tick: int = 0) -> None:
         state = self.machine._runner.state
         self.run(
             Apply(
@@ -101,7 +101,9 @@ class Timed:
         )
 
     def write(self, *ops: RawOp) -> None:
-        self.enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),)))
+        self.apply_entry(
+            EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
+        )
 
     def read(self, name: str, **fields: Any) -> Any:
         out = self.run(
@@ -116,7 +118,7 @@ class Timed:
             )
         )
         (found,) = [msg for msg in out if isinstance(msg, ReadResponse)]
-        return answers_of(found.responses[0])[0].result
+        return unpack_op_responses(found.responses[0])[0].result
 
     def receive(self, sender: "Timed") -> None:
         out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied_index))
@@ -160,7 +162,7 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
 
     first, second = (Timed(tmp_path / name, turns_us, files) for name in ("n1", "n2"))
     with doing("puts"):
-        first.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+        first.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
         for _ in range(keys // 1_000):
             first.write(*[("put", b"k" + os.urandom(12), bytes(32)) for _ in range(1_000)])
     with doing("a count", 100 * MS):
@@ -174,7 +176,7 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
     with doing("the end of a lease"):
         first.write(("grant", 1, 2_000))
         first.write(*[("put", b"l%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
-        first.enter(EntryKind.EXPIRE, b"", tick=2_000)
+        first.apply_entry(EntryKind.EXPIRE, b"", tick=2_000)
     with doing("one request that deletes 32,000 keys"):
         first.write(*[operation("delete_range", start=b"k", limit=1_000)] * 32)
     with doing("a snapshot that replaces a large state"):

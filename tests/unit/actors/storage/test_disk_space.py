@@ -27,7 +27,7 @@ def test_the_mark_is_a_share_of_the_disk_up_to_a_limit(share: int) -> None:
 def test_the_levels_match_those_of_the_simulated_disk() -> None:
     disk = SimDisk()
     for level in (DiskPressure.NONE, DiskPressure.LOW, DiskPressure.CRITICAL):
-        disk.space_level = level
+        disk.pressure = level
         assert MemoryDiskSpace(disk).measure() == level
 
 

@@ -19,10 +19,10 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, WatermarkStore
 from dkv_actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from tests.support.stores import (
-    Crash,
     MemoryDiskSpace,
     MemoryLogStore,
     MemoryWatermarkStore,
+    PowerLossError,
     SimDisk,
 )
 
@@ -168,8 +168,8 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
     disk = SimDisk()
     watermark_store = MemoryWatermarkStore(disk)
     watermark_store.write(OLD)
-    disk.fuse.blow_at = len(disk.fuse.steps)
-    with pytest.raises(Crash):
+    disk.injector.crash_at = len(disk.injector.steps)
+    with pytest.raises(PowerLossError):
         watermark_store.write(NEW)
     assert MemoryWatermarkStore(disk).read() == OLD
 

@@ -33,13 +33,13 @@ def build_replica() -> Replica:
     """Build a store with overwritten, deleted, recreated and binary keys, and a range delete."""
     replica = Replica()
     replica.state.incarnation = Incarnation(CLUSTER)
-    replica.tick = 70
+    replica.cluster_time_ms = 70
     replica.session()
     for key in (b"a", b"b", b"c", b"\xff"):
         replica.put(key, b"of " + key)
     replica.put(b"a", b"\xff\0")
-    replica.do("delete_range", start=b"b", end=b"d")
-    replica.tick = 71
+    replica.execute("delete_range", start=b"b", end=b"d")
+    replica.cluster_time_ms = 71
     replica.put(b"b", b"again")
     return replica
 

@@ -20,7 +20,7 @@ from dkv.messages.messages import (
     RequestVote,
 )
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
-from tests.support.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
+from tests.support.raft_harness import BOOTSTRAP_CHECKSUM, CONFIG, N2, RaftHarness
 
 CLUSTER = b"c" * 16
 GENESIS = b"g" * 8
@@ -36,7 +36,7 @@ def peer_filter_of(desk: RaftHarness) -> PeerFilter:
     )
 
 
-def envelope(sender: Peer, formed: bytes = FORMED, to_boot: int = 101) -> Envelope:
+def envelope(sender: Peer, formed: bytes = BOOTSTRAP_CHECKSUM, to_boot: int = 101) -> Envelope:
     return Envelope(
         CLUSTER, GENESIS, sender.name, sender.disk_id, sender.boot_id, 11, to_boot, formed
     )
@@ -60,12 +60,12 @@ def answers(desk: RaftHarness) -> list[Any]:
 
 def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
     """The very same envelope was admitted before."""
-    desk = RaftHarness(1, formed=False)
+    desk = RaftHarness(1, bootstrapped=False)
     peer_filter = peer_filter_of(desk)
     stranger = envelope(Peer("n2", 99, 1), UNFORMED)
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == [LETTER]
-    configure(desk, replace(CONFIGURED, initial_config_index=2, bootstrapped_index=0))
+    configure(desk, replace(CONFIG, initial_config_index=2, bootstrapped_index=0))
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == []
     assert answers(desk) == [DiskReplaced(False)]
@@ -117,8 +117,8 @@ def test_a_removed_member_is_told_once_and_never_if_its_name_is_a_member_again()
     peer_filter = peer_filter_of(desk)
     keys = {name: name.encode() * 16 for name in ("n1", "n2", "n4")}
     gone = tuple(MemberRecord(name, 90, key=key) for name, key in keys.items())
-    without_us = tuple(record for record in CONFIGURED.records if record.name != "n1")
-    configure(desk, replace(CONFIGURED, records=without_us, removed=gone, index=7))
+    without_us = tuple(record for record in CONFIG.records if record.name != "n1")
+    configure(desk, replace(CONFIG, records=without_us, removed=gone, index=7))
     for _ in range(2):
         for key in keys.values():
             peer_filter.receive(key, b"not decoded")

@@ -135,7 +135,7 @@ def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
 def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:
     """That version takes it for a certificate's key: it matters only if it is revoked."""
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"a nonce."))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"a nonce."))
     admin = Caller("root", True)
     user = Caller("pg", False, 5, b"p" * 32, "writer")
     write(replica, admin, ("access_user", "pg", "writer"))

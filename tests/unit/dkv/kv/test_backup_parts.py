@@ -30,10 +30,12 @@ class SqliteReplica(Replica):
 def fill(replica: Replica, first: int, last: int, size: int = 40) -> None:
     replica.state.incarnation = Incarnation(CLUSTER)
     for number in range(first, last):
-        replica.tick += 1
+        replica.cluster_time_ms += 1
         replica.put(b"%d" % (number % 700), bytes(size))
         if number % 50 == 0:
-            replica.do("delete_range", start=b"%d" % (number % 7), end=b"%d" % (number % 7 + 1))
+            replica.execute(
+                "delete_range", start=b"%d" % (number % 7), end=b"%d" % (number % 7 + 1)
+            )
 
 
 def begun(of: dict[str, Any]) -> dict[str, Any]:
@@ -119,10 +121,10 @@ def test_a_backup_ends_with_compacted_if_its_versions_were_compacted_meanwhile()
     replica = Replica()
     fill(replica, 0, 40)
     of = begun(replica.read("snapshot").result[2])
-    assert replica.do("compact", revision=20).code is Code.OK
+    assert replica.execute("compact", revision=20).code is Code.OK
     for revision in (5, 20, 21):  # nothing is gone yet
         assert replica.read("snapshot", **of, after=id_at(revision, 0)).code is Code.OK
-    replica.sweep()
+    replica.run_compaction()
     for revision, code in ((5, Code.COMPACTED), (20, Code.COMPACTED), (21, Code.OK)):
         answer = replica.read("snapshot", **of, after=id_at(revision, 0))
         assert answer.code is code, revision

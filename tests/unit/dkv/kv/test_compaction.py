@@ -33,7 +33,7 @@ def written(*script: str) -> Replica:
     for word in script:
         key = word.strip("-").encode()
         if word[0] == "-":
-            replica.do("delete", key=key)
+            replica.execute("delete", key=key)
         else:
             replica.put(key, b"%d" % (replica.state.revision + 1))
     return replica
@@ -59,8 +59,8 @@ def test_superseded_versions_and_deletions_are_removed(
 ) -> None:
     replica = written(*script.split())
     listed = replica.read("list").result
-    assert replica.do("compact", revision=revision).result == (revision,)
-    replica.sweep()
+    assert replica.execute("compact", revision=revision).result == (revision,)
+    replica.run_compaction()
     assert [*rows(replica)] == kept
     assert known_keys(replica) == sorted({*rows(replica).values()})
     assert replica.read("list").result == listed
@@ -70,12 +70,12 @@ def test_superseded_versions_and_deletions_are_removed(
 
 def test_compaction_never_goes_back_nor_beyond_the_newest_revision() -> None:
     replica = written("a", "a", "a")
-    assert replica.do("compact", revision=4).code is Code.FUTURE_REVISION
-    assert replica.do("compact", revision=3, keep=1).code is Code.INVALID
-    assert replica.do("compact", keep=1).result == (2,)
-    assert replica.do("compact", revision=1).result == (2,)
-    assert replica.do("compact", keep=1_000).result == (2,)
-    assert replica.do("compact").result == (3,)
+    assert replica.execute("compact", revision=4).code is Code.FUTURE_REVISION
+    assert replica.execute("compact", revision=3, keep=1).code is Code.INVALID
+    assert replica.execute("compact", keep=1).result == (2,)
+    assert replica.execute("compact", revision=1).result == (2,)
+    assert replica.execute("compact", keep=1_000).result == (2,)
+    assert replica.execute("compact").result == (3,)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -97,7 +97,7 @@ def test_replicas_at_any_progress_of_compaction_have_the_same_state_hash(seed: i
         assert len({r.state.state_hash for r in replicas}) == 1
         assert len({tuple(_page(r)) for r in replicas}) == 1
     for replica in replicas:
-        replica.sweep()
+        replica.run_compaction()
         assert replica.state.id_sum == sum(replica.disk.versions)
     assert len({(r.state.id_sum, *rows(r), *known_keys(r)) for r in replicas}) == 1
 
@@ -127,7 +127,7 @@ def _page(replica: Replica) -> list[bytes]:
 def test_a_crash_during_compaction_brings_no_deleted_key_back(steps: int) -> None:
     """The rest of the work is done after the restart."""
     replica = written(*["a", "b", "-a", "c", "-b", "a", "-a", "c"] * 10)
-    replica.do("compact")
+    replica.execute("compact")
     compaction = compact(replica.state)
     for _ in range(steps):
         next(compaction)
@@ -135,7 +135,7 @@ def test_a_crash_during_compaction_brings_no_deleted_key_back(steps: int) -> Non
     replica.state.commit()
     again = replica.restart()
     assert _page(again) == [b"c"]
-    again.sweep()
+    again.run_compaction()
     assert [*rows(again).values()] == [b"c"]
     again.state.commit()
     assert _page(again.restart()) == [b"c"]
@@ -147,9 +147,9 @@ def test_a_list_as_of_the_compacted_revision_is_complete() -> None:
     token = msgpack.packb((6, b""))
     for word in ("a", "b", "c", "-d", "d", "-b"):
         key = word.strip("-").encode()
-        replica.do("delete", key=key) if word[0] == "-" else replica.put(key, b"new")
-    replica.do("compact", revision=6)
-    replica.sweep()
+        replica.execute("delete", key=key) if word[0] == "-" else replica.put(key, b"new")
+    replica.execute("compact", revision=6)
+    replica.run_compaction()
     page = replica.read("list", token=token)
     assert (page.code, page.revision) == (Code.OK, 6)
     assert [item[0] for item in page.result[0]] == [b"b", b"d"]
@@ -158,7 +158,7 @@ def test_a_list_as_of_the_compacted_revision_is_complete() -> None:
 
 def test_compaction_is_done_in_small_steps() -> None:
     replica = written(*["a"] * 2_000)
-    replica.do("compact")
+    replica.execute("compact")
     steps = list(compact(replica.state))
     assert sum(steps) == 1_999
     assert max(steps) <= 16
@@ -175,8 +175,8 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
             for number in range(200):
                 replica.put(b"k%03d" % number, bytes([number]) * 1_000)
         state.commit()
-        replica.do("compact")
-        replica.sweep()
+        replica.execute("compact")
+        replica.run_compaction()
         state.commit()
         table.poll_commit(wait=True)
 

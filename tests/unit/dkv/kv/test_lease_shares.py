@@ -15,7 +15,7 @@ HALF = MAX_LEASES // 2
 
 def replica_at(level: int) -> Replica:
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"nonce"))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"nonce"))
     return replica
 
 
@@ -45,9 +45,9 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     assert granted(replica, "greedy", 2) == 1
     assert granted(replica, "second", HALF // 2 + 1) == HALF // 2
     assert granted(replica, "anna") == 1
-    replica.tick = 5_000
+    replica.cluster_time_ms = 5_000
     while replica.state.leases.by_id:
-        replica.enter(EntryKind.EXPIRE)
+        replica.apply_entry(EntryKind.EXPIRE)
     assert replica.state.leases.count_owned_by("greedy") == 0
 
 

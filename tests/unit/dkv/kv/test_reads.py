@@ -10,7 +10,7 @@ from dkv.errors import Code
 from dkv.kv.version import Version
 from dkv.limits import MAX_LIST_BYTES
 from dkv.protocol.ops import operation
-from tests.support.replica import OpenRead, Replica, answers_of
+from tests.support.replica import Replica, SteppedRead, unpack_op_responses
 from tests.support.stores import MemoryStateStore
 
 
@@ -66,14 +66,14 @@ def test_keys_only_leaves_the_values_out() -> None:
 
 def test_count_only_counts_the_whole_range_whatever_the_limit() -> None:
     replica = holding(*[b"%03d" % i for i in range(450)])  # it takes more than two turns
-    replica.do("delete", key=b"007")
+    replica.execute("delete", key=b"007")
     assert replica.read("list", count_only=True, limit=1).result == ((), 449, b"")
 
 
 def test_a_page_token_pins_the_first_pages_revision() -> None:
     replica = holding(b"a", b"b", b"c")
     first = replica.read("list", limit=1)
-    replica.do("delete", key=b"b")
+    replica.execute("delete", key=b"b")
     replica.put(b"c", b"later")
     replica.put(b"d", b"new")
     second = replica.read("list", token=first.result[2])
@@ -84,27 +84,27 @@ def test_a_page_token_pins_the_first_pages_revision() -> None:
 
 def test_a_list_shows_one_revision_although_writes_come_between_its_turns() -> None:
     replica = holding(*[b"%03d" % i for i in range(450)])
-    reading = OpenRead(replica.state, (operation("list", total=True, limit=449),))
+    reading = SteppedRead(replica.state, (operation("list", total=True, limit=449),))
     assert reading.step() is None
-    replica.do("delete", key=b"448")
+    replica.execute("delete", key=b"448")
     while (packed := reading.step()) is None:
         replica.put(b"z%d" % replica.state.revision, b"")
-    _code, revision, (items, count, _token, total, _now), *_ = answers_of(packed)[0]
+    _code, revision, (items, count, _token, total, _now), *_ = unpack_op_responses(packed)[0]
     assert (revision, items[-1][0], count, total) == (450, b"448", 449, 450)
 
 
 def test_a_page_of_an_older_revision_shows_the_keys_of_that_revision() -> None:
     """The keys since then: put again; deleted; deleted and put again; new; deleted before."""
     replica = holding(b"a", b"b", b"c", b"d", b"gone")
-    replica.do("delete", key=b"gone")
+    replica.execute("delete", key=b"gone")
     replica.put(b"d", b"second")
     first = replica.read("list", limit=1)
     for _ in range(3):
         replica.put(b"b", b"later")
-        replica.do("delete", key=b"c")
+        replica.execute("delete", key=b"c")
         replica.put(b"c", b"later")
         replica.put(b"gone", b"back")
-    replica.do("delete", key=b"d")
+    replica.execute("delete", key=b"d")
     replica.put(b"bb", b"new")
     token = first.result[2]
     then = ((b"b", b"of b", 2, 2, 1), (b"c", b"of c", 3, 3, 1), (b"d", b"second", 7, 4, 2))
@@ -116,7 +116,7 @@ def test_a_page_of_an_older_revision_shows_the_keys_of_that_revision() -> None:
 
 def test_a_list_can_show_a_given_revision() -> None:
     replica = holding(b"a", b"b", b"c")
-    replica.do("delete", key=b"a")
+    replica.execute("delete", key=b"a")
     replica.put(b"b", b"later")
     for limit in (1, 9):
         assert keys(replica, revision=3, limit=limit) == [b"a", b"b", b"c"]
@@ -125,7 +125,7 @@ def test_a_list_can_show_a_given_revision() -> None:
     assert (items[0][:3], count) == ((b"b", b"of b", 2), 2)
     assert keys(replica, revision=0) == keys(replica, revision=5) == [b"b", b"c"]
     assert replica.read("list", revision=6).code is Code.FUTURE_REVISION
-    assert replica.do("compact", revision=4).code is Code.OK
+    assert replica.execute("compact", revision=4).code is Code.OK
     assert replica.read("list", revision=3).code is Code.COMPACTED
 
 
@@ -143,7 +143,7 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
     store = _Counting(replica.disk, 1)
     walked = []
     replica.state.store = store
-    reading = OpenRead(replica.state, (operation("list", token=token),))
+    reading = SteppedRead(replica.state, (operation("list", token=token),))
     packed = None
     while packed is None:
         store.read_bytes = store.read = 0
@@ -151,7 +151,7 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
         walked.append((store.read, store.read_bytes))
         assert len(walked) < 100, "it makes no progress"
         replica.put(b"b", b"between")
-    items, _count, _token = answers_of(packed)[0].result
+    items, _count, _token = unpack_op_responses(packed)[0].result
     assert items == ((b"b", b"of b", 2, 2, 1), (b"c", b"of c", 3, 3, 1))
     assert len(walked) >= 5
     assert max(read for read, _bytes in walked) <= 205
@@ -160,13 +160,13 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
 
 def test_a_key_that_comes_up_while_the_list_walks_back_is_not_on_its_page() -> None:
     replica = holding(*[b"k"] * 1_000)
-    reading = OpenRead(replica.state, (operation("list", revision=1),))
+    reading = SteppedRead(replica.state, (operation("list", revision=1),))
     assert reading.step() is None
     replica.put(b"j", b"new")
     packed = None
     while packed is None:
         packed = reading.step()
-    items, count, _token = answers_of(packed)[0].result
+    items, count, _token = unpack_op_responses(packed)[0].result
     assert (items, count) == (((b"k", b"of k", 1, 1, 1),), 1)
 
 
@@ -182,7 +182,7 @@ class _Counting(MemoryStateStore):
 
 def test_a_deleted_key_is_neither_found_nor_listed() -> None:
     replica = holding(b"a", b"b")
-    replica.do("delete", key=b"a")
+    replica.execute("delete", key=b"a")
     assert replica.read("get", key=b"a") == (Code.OK, 3, None, 0, "")
     assert keys(replica) == [b"b"]
 
@@ -190,13 +190,13 @@ def test_a_deleted_key_is_neither_found_nor_listed() -> None:
 def test_a_list_that_compaction_has_overtaken_fails_and_is_not_short() -> None:
     replica = holding(*[b"%03d" % i for i in range(450)])
     token = replica.read("list", limit=1).result[2]
-    reading = OpenRead(replica.state, (("list",),))
+    reading = SteppedRead(replica.state, (("list",),))
     assert reading.step() is None
     replica.put(b"k", b"v")
-    replica.do("compact", revision=451)
+    replica.execute("compact", revision=451)
     packed = reading.step()
     assert packed is not None
-    assert answers_of(packed)[0].code is Code.COMPACTED
+    assert unpack_op_responses(packed)[0].code is Code.COMPACTED
     assert replica.read("list", token=token).code is Code.COMPACTED
 
 
@@ -252,7 +252,7 @@ def test_a_count_of_any_range_at_any_revision_is_the_number_of_its_keys(seed: in
         key = dice.choice(names)
         now = existed[replica.state.revision]
         if dice.random() < 0.4:
-            existed[replica.do("delete", key=key).revision] = now - {key}
+            existed[replica.execute("delete", key=key).revision] = now - {key}
         else:
             existed[replica.put(key, b"").revision] = now | {key}
 
@@ -260,8 +260,8 @@ def test_a_count_of_any_range_at_any_revision_is_the_number_of_its_keys(seed: in
         for _ in range(20):
             write()
         if dice.random() < 0.2:
-            replica.do("compact", keep=dice.randint(0, 100))
-            replica.sweep()
+            replica.execute("compact", keep=dice.randint(0, 100))
+            replica.run_compaction()
         if dice.random() < 0.2:
             replica.state.commit()
             replica = replica.restart()
@@ -269,9 +269,9 @@ def test_a_count_of_any_range_at_any_revision_is_the_number_of_its_keys(seed: in
         start, end = sorted(dice.sample(names, 2))
         end = dice.choice((end, b""))
         count = operation("list", start=start, end=end, revision=revision, count_only=True)
-        reading = OpenRead(replica.state, (count,))
+        reading = SteppedRead(replica.state, (count,))
         while (packed := reading.step()) is None:
             write()
         expected = sorted(key for key in existed[revision] if start <= key < (end or b"z"))
-        assert answers_of(packed)[0].result[1] == len(expected)
+        assert unpack_op_responses(packed)[0].result[1] == len(expected)
         assert keys(replica, start=start, end=end, revision=revision) == expected

@@ -14,15 +14,15 @@ from dkv.limits import (
 )
 from dkv.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
-from tests.support.replica import Answer, Replica
+from tests.support.replica import OpResponse, Replica
 from tests.unit.actors.state_machine.test_restricted_names import write
 
 LIMITS = ClusterLimits()
 
 
-def put(replica: Replica, session: int, sequence: int, value: bytes, lowest: int = 1) -> Answer:
+def put(replica: Replica, session: int, sequence: int, value: bytes, lowest: int = 1) -> OpResponse:
     place = {"session": session, "first": sequence, "lowest": lowest}
-    return replica.do("put", place, key=b"k", value=value)
+    return replica.execute("put", place, key=b"k", value=value)
 
 
 def test_a_retry_gets_the_answer_of_its_first_execution_and_executes_nothing() -> None:
@@ -78,11 +78,11 @@ def test_a_refusal_is_remembered_as_the_answer_of_its_sequence() -> None:
     replica = Replica()
     session = replica.session()
     place = {"session": session, "first": 1}
-    failed = replica.do("put", place, key=b"k", value=b"1", expected=5)
+    failed = replica.execute("put", place, key=b"k", value=b"1", expected=5)
     assert failed.code is Code.CONDITION_FAILED
     for _ in range(5):
         replica.put(b"k", b"x")
-    assert replica.do("put", place, key=b"k", value=b"1", expected=5) == failed
+    assert replica.execute("put", place, key=b"k", value=b"1", expected=5) == failed
     assert replica.value(b"k") == b"x"
 
 
@@ -99,17 +99,17 @@ def test_a_missing_session_is_lost() -> None:
     replica = Replica()
     session = replica.session()
     assert put(replica, session + 1, 1, b"1").code is Code.SESSION_LOST
-    assert replica.do("close_session", session=session).code is Code.OK
+    assert replica.execute("close_session", session=session).code is Code.OK
     assert put(replica, session, 1, b"1").code is Code.SESSION_LOST
-    assert replica.do("keep_alive", session=session).code is Code.SESSION_LOST
-    assert replica.do("close_session", session=session).code is Code.SESSION_LOST
+    assert replica.execute("keep_alive", session=session).code is Code.SESSION_LOST
+    assert replica.execute("close_session", session=session).code is Code.SESSION_LOST
     assert replica.state.revision == 0
 
 
 def test_a_sessions_number_is_never_reused() -> None:
     replica = Replica()
     first = replica.session()
-    replica.do("close_session", session=first)
+    replica.execute("close_session", session=first)
     replica.state.commit()
     assert replica.restart().session() == first + 1
 
@@ -118,9 +118,9 @@ def test_a_session_belongs_to_one_certificate_name() -> None:
     replica = Replica()
     session = replica.session("anna")
     for op in ("keep_alive", "close_session"):
-        assert replica.do(op, {"author": "bert"}, session=session).code is Code.DENIED
+        assert replica.execute(op, {"author": "bert"}, session=session).code is Code.DENIED
     place = {"session": session, "first": 1, "author": "bert"}
-    assert replica.do("put", place, key=b"k", value=b"1").code is Code.DENIED
+    assert replica.execute("put", place, key=b"k", value=b"1").code is Code.DENIED
     assert put(replica, session, 1, b"2").code is Code.OK
 
 
@@ -129,21 +129,21 @@ def test_a_session_belongs_to_one_certificate_name() -> None:
 def test_a_session_expires_after_its_ttl_without_use(late: int, code: Code) -> None:
     replica = Replica()
     session = replica.session()
-    replica.tick = 1_000
+    replica.cluster_time_ms = 1_000
     put(replica, session, 1, b"1")
     assert replica.state.sessions.next_expiry() == 1_000 + LIMITS.session_ttl_ms
-    replica.tick = 1_000 + LIMITS.session_ttl_ms + late
-    replica.enter(EntryKind.EXPIRE)
+    replica.cluster_time_ms = 1_000 + LIMITS.session_ttl_ms + late
+    replica.apply_entry(EntryKind.EXPIRE)
     assert put(replica, session, 2, b"2").code is code
 
 
 def test_a_keep_alive_counts_as_use() -> None:
     replica = Replica()
     session = replica.session()
-    replica.tick = LIMITS.session_ttl_ms - 1
-    replica.do("keep_alive", session=session)
-    replica.tick = LIMITS.session_ttl_ms + 1
-    replica.enter(EntryKind.EXPIRE)
+    replica.cluster_time_ms = LIMITS.session_ttl_ms - 1
+    replica.execute("keep_alive", session=session)
+    replica.cluster_time_ms = LIMITS.session_ttl_ms + 1
+    replica.apply_entry(EntryKind.EXPIRE)
     assert put(replica, session, 1, b"1").code is Code.OK
 
 
@@ -151,7 +151,7 @@ def test_only_an_entry_ends_a_session() -> None:
     """Time does not pass until an entry carries it."""
     replica = Replica()
     session = replica.session()
-    replica.tick = 10 * LIMITS.session_ttl_ms
+    replica.cluster_time_ms = 10 * LIMITS.session_ttl_ms
     assert put(replica, session, 1, b"1").code is Code.OK
     assert replica.state.sessions.next_expiry() == 11 * LIMITS.session_ttl_ms
 
@@ -160,8 +160,8 @@ def test_an_ended_session_stays_ended_after_a_restart() -> None:
     replica = Replica()
     session = replica.session()
     replica.state.commit()
-    replica.tick = LIMITS.session_ttl_ms
-    replica.enter(EntryKind.EXPIRE)
+    replica.cluster_time_ms = LIMITS.session_ttl_ms
+    replica.apply_entry(EntryKind.EXPIRE)
     replica.state.commit()
     again = replica.restart()
     assert len(again.state.sessions) == 0
@@ -187,15 +187,15 @@ def test_a_name_at_its_limit_gives_up_its_longest_idle_session() -> None:
     replica = Replica(ClusterLimits(sessions_per_name_max=3))
     first, second, third = (replica.session("anna") for _ in range(3))
     other = replica.session("bert")
-    replica.tick += SESSION_IDLE_MS - 1
-    assert replica.do("open_session", {"author": "anna"}).code is Code.SESSIONS_FULL
-    replica.tick += 1
-    replica.do("keep_alive", {"author": "anna"}, session=first)
+    replica.cluster_time_ms += SESSION_IDLE_MS - 1
+    assert replica.execute("open_session", {"author": "anna"}).code is Code.SESSIONS_FULL
+    replica.cluster_time_ms += 1
+    replica.execute("keep_alive", {"author": "anna"}, session=first)
     place = {"session": second, "first": 1, "author": "anna"}
     replica.session("anna")
-    assert replica.do("put", place, key=b"k", value=b"1").code is Code.SESSION_LOST
+    assert replica.execute("put", place, key=b"k", value=b"1").code is Code.SESSION_LOST
     for held, author in ((first, "anna"), (third, "anna"), (other, "bert")):
-        assert replica.do("keep_alive", {"author": author}, session=held).code is Code.OK
+        assert replica.execute("keep_alive", {"author": author}, session=held).code is Code.OK
     assert replica.state.revision == 0
 
 
@@ -224,11 +224,11 @@ def test_replicas_give_up_the_same_session_whatever_their_history() -> None:
     for replica in replicas:
         held = [replica.session() for _ in range(4)]
         for session in reversed(held):
-            replica.do("keep_alive", session=session)
+            replica.execute("keep_alive", session=session)
         replica.state.commit()
     replicas = replicas[0], replicas[1].restart()
     for replica in replicas:
-        replica.tick = 2 * SESSION_IDLE_MS
+        replica.cluster_time_ms = 2 * SESSION_IDLE_MS
         replica.session()
         replica.session()
     assert replicas[0].state.records.packed() == replicas[1].state.records.packed()
@@ -289,9 +289,9 @@ def test_recorded_answers_are_part_of_the_state_hash() -> None:
 def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     """A leader also writes a NOOP every second while leases exist."""
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     first = replica.session()
-    replica.enter(EntryKind.NOOP)
+    replica.apply_entry(EntryKind.NOOP)
     assert replica.session() == first + 1
     state = replica.state
     Applier(state).apply(
@@ -313,7 +313,7 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
 )
 def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) -> None:
     replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
     write(replica, Caller("flood"), ("open_session",), ("open_session",))
     assert write(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
     assert write(replica, Caller("root", True), ("open_session",))[0].code is code
@@ -326,7 +326,7 @@ def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
     level: int, restarts: bool
 ) -> None:
     replica = Replica()
-    replica.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
     other = replica.session("bert")
     oldest, newer, current = (replica.session("anna") for _ in range(3))
     for number in (oldest, newer):
@@ -336,12 +336,12 @@ def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
         replica = replica.restart()
 
     place = {"session": current, "first": 1, "author": "anna"}
-    assert replica.do("put", place, key=b"k", value=b"1").code is Code.OK
+    assert replica.execute("put", place, key=b"k", value=b"1").code is Code.OK
 
     expected = Code.SESSION_LOST if level >= FEATURE_LEVEL_4 else Code.OK
-    assert replica.do("keep_alive", {"author": "anna"}, session=oldest).code is expected
+    assert replica.execute("keep_alive", {"author": "anna"}, session=oldest).code is expected
     for number, author in ((newer, "anna"), (current, "anna"), (other, "bert")):
-        assert replica.do("keep_alive", {"author": author}, session=number).code is Code.OK
+        assert replica.execute("keep_alive", {"author": author}, session=number).code is Code.OK
 
 
 def test_acknowledged_answers_do_not_count_against_the_memory_limit() -> None:

@@ -32,7 +32,7 @@ def test_a_put_happens_only_at_the_expected_revision() -> None:
 def test_a_deleted_key_has_revision_0_again() -> None:
     replica = Replica()
     replica.put(b"a", b"1")
-    answer = replica.do("delete", key=b"a")
+    answer = replica.execute("delete", key=b"a")
     assert (answer.revision, answer.result) == (2, 2)
     assert replica.put(b"a", b"2", expected=1).code is Code.CONDITION_FAILED
     assert replica.put(b"a", b"2", expected=0).code is Code.OK
@@ -43,17 +43,17 @@ def test_a_deleted_key_has_revision_0_again() -> None:
 def test_a_delete_happens_only_at_the_expected_revision() -> None:
     replica = Replica()
     replica.put(b"a", b"1")
-    answer = replica.do("delete", key=b"a", expected=7)
+    answer = replica.execute("delete", key=b"a", expected=7)
     assert (answer.code, answer.key_revision) == (Code.CONDITION_FAILED, 1)
     assert replica.value(b"a") == b"1"
-    assert replica.do("delete", key=b"a", expected=1).result == 2
+    assert replica.execute("delete", key=b"a", expected=1).result == 2
 
 
 def test_a_command_that_changes_nothing_takes_no_revision() -> None:
     replica = Replica()
     replica.put(b"a", b"1")
-    assert replica.do("delete", key=b"b").result == 0
-    assert replica.do("delete_range", start=b"b").result == (0, False)
+    assert replica.execute("delete", key=b"b").result == 0
+    assert replica.execute("delete_range", start=b"b").result == (0, False)
     replica.put(b"a", b"2", expected=9)
     assert replica.state.revision == 1
 
@@ -62,10 +62,10 @@ def test_a_range_is_deleted_in_steps_of_one_revision_each() -> None:
     replica = Replica()
     for name in (b"a", b"b1", b"b2", b"b3", b"c"):
         replica.put(name, b"")
-    replica.do("delete", key=b"b1")  # a deleted key does not count
-    first = replica.do("delete_range", start=b"b", end=b"c", limit=1)
+    replica.execute("delete", key=b"b1")  # a deleted key does not count
+    first = replica.execute("delete_range", start=b"b", end=b"c", limit=1)
     assert (first.revision, first.result) == (7, (1, True))
-    second = replica.do("delete_range", start=b"b", end=b"c", limit=1)
+    second = replica.execute("delete_range", start=b"b", end=b"c", limit=1)
     assert (second.revision, second.result) == (8, (1, False))
     assert [replica.value(k) for k in (b"a", b"b2", b"b3", b"c")] == [b"", None, None, b""]
 
@@ -107,14 +107,14 @@ def test_the_clusters_limits_are_checked_again_when_applying() -> None:
 def test_an_unknown_kind_of_entry_stops_the_node() -> None:
     replica = Replica()
     with pytest.raises(FatalError, match="newer version") as caught:
-        replica.enter(max(EntryKind) + 1)
+        replica.apply_entry(max(EntryKind) + 1)
     assert caught.value.exit_code is ExitCode.NEWER_NEEDED
     assert replica.state.applied_index == 0
 
 
 def test_an_entry_out_of_order_is_not_applied() -> None:
     replica = Replica()
-    replica.enter(EntryKind.NOOP)
+    replica.apply_entry(EntryKind.NOOP)
     replica.state.applied_index = 7
     with pytest.raises(AssertionError):
         Applier(replica.state).apply(Entry(1, 1, EntryKind.NOOP, 0, 0, b"", b""))
@@ -172,12 +172,12 @@ def test_a_replica_that_differs_from_the_majority_stops_for_good() -> None:
     replica.put(b"a", b"2")
     note = replica.state.hash_to_compare()
     assert note == (3, replica.state.state_hash)
-    replica.enter(EntryKind.STATE_HASH, pack_state_hash(*note))
-    replica.enter(
+    replica.apply_entry(EntryKind.STATE_HASH, pack_state_hash(*note))
+    replica.apply_entry(
         EntryKind.STATE_HASH, pack_state_hash(99, 1)
     )  # an index that it does not remember
     with pytest.raises(FatalError) as caught:
-        replica.enter(EntryKind.STATE_HASH, pack_state_hash(3, replica.state.state_hash + 1))
+        replica.apply_entry(EntryKind.STATE_HASH, pack_state_hash(3, replica.state.state_hash + 1))
     assert caught.value.exit_code is ExitCode.DIVERGED
     assert replica.restart().state.meta().diverged
 
@@ -188,10 +188,10 @@ def with_sessions() -> tuple[Replica, dict[int, bytes]]:
     replica = Replica()
     replica.session()
     replica.session()
-    replica.do("put", {"session": 1, "first": 1}, key=b"a", value=b"1")
+    replica.execute("put", {"session": 1, "first": 1}, key=b"a", value=b"1")
     replica.state.commit()
     earlier = dict(replica.disk.sessions)
-    replica.do("put", {"session": 1, "first": 2}, key=b"a", value=b"2")
+    replica.execute("put", {"session": 1, "first": 2}, key=b"a", value=b"2")
     replica.state.commit()
     return replica, earlier
 

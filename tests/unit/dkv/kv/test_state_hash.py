@@ -7,10 +7,10 @@ from dkv.kv.state import MAX_RECENT_HASHES
 from dkv.monitoring.state_hashes import NodeHash, compare_with_majority, require_agreement
 from dkv.tool_errors import ToolError
 from dkv_cli.exit_codes import Exit, exit_code_for
-from tests.support.replica import Answer, Replica
+from tests.support.replica import OpResponse, Replica
 
 
-def ask(replica: Replica, index: int = 0) -> Answer:
+def ask(replica: Replica, index: int = 0) -> OpResponse:
     return replica.read("hash", index=index)
 
 
@@ -34,8 +34,8 @@ def test_a_different_value_changes_the_hash_from_its_entry_on() -> None:
     other.put(b"a", b"v")
     one.put(b"k", b"right")
     other.put(b"k", b"wrong")
-    one.do("delete", key=b"k")
-    other.do("delete", key=b"k")
+    one.execute("delete", key=b"k")
+    other.execute("delete", key=b"k")
     same = [ask(one, n).result[1] == ask(other, n).result[1] for n in (1, 2, 3)]
     assert same == [True, False, False]
 
@@ -45,7 +45,7 @@ def test_hashes_of_future_and_forgotten_entries_are_refused() -> None:
     replica.put(b"k", b"v")
     assert ask(replica, 2).code is Code.FUTURE_REVISION
     for _ in range(MAX_RECENT_HASHES):
-        replica.enter(1)
+        replica.apply_entry(1)
     assert ask(replica, 1).code is Code.COMPACTED
     assert ask(replica, 2).code is Code.OK
 

@@ -18,9 +18,9 @@ from dkv.messages.entries import (
 )
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.model.comparison import Comparison
-from tests.support.model.drawing import Drawing
-from tests.support.model.interpreter import CONFLICT, Refused, agrees
-from tests.support.replica import OpenRead, Replica, answers_of
+from tests.support.model.generator import TxnGenerator
+from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
+from tests.support.replica import Replica, SteppedRead, unpack_op_responses
 from tests.support.seeds import seeds
 
 OUTCOMES = {
@@ -45,7 +45,7 @@ class Pair:
         self.replica = Replica()
         self.comparison = Comparison()
         self.model = self.comparison.model
-        self.drawing = Drawing(self.dice, self.model)
+        self.drawing = TxnGenerator(self.dice, self.model)
         self.seen: Counter[str] = Counter()
         self._executed: list[tuple[bytes, bytes, Any]] = []  # body, answer, the model's result
         self._enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
@@ -53,18 +53,18 @@ class Pair:
     def _enter(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica
         state = self.replica.state
-        replica.tick += self.dice.randint(0, 100)
+        replica.cluster_time_ms += self.dice.randint(0, 100)
         entry = create_entry(
             state.checksum,
             index=state.applied_index + 1,
             term=1,
             kind=kind,
-            cluster_time_ms=replica.tick,
+            cluster_time_ms=replica.cluster_time_ms,
             wall_ms=7,
             payload=payload,
         )
         results = Applier(state).apply(entry)
-        self.comparison.follow(entry, replica, results)
+        self.comparison.check_entry(entry, replica, results)
         return results.responses
 
     def _request(self, *ops: Any) -> bytes:
@@ -72,17 +72,17 @@ class Pair:
         return self._enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))[0]
 
     def _read_for(self, body: bytes, answer: bytes, result: Any, *, may_drop: bool) -> None:
-        reading = OpenRead(self.replica.state, ((FILL, body, answer),))
+        reading = SteppedRead(self.replica.state, ((FILL, body, answer),))
         while (packed := reading.step()) is None:
             pass
-        (told,) = answers_of(packed)
-        assert (may_drop and told.code is Code.ANSWER_DROPPED) or agrees(result, told.result)
+        (told,) = unpack_op_responses(packed)
+        assert (may_drop and told.code is Code.ANSWER_DROPPED) or results_match(result, told.result)
 
     def transact(self) -> None:
         body = self.drawing.body()
         answer = self._request(("txn", body))
         ((_op, result),) = self.comparison.executed
-        if isinstance(result, Refused):
+        if isinstance(result, RejectedError):
             self.seen[result.code] += 1
             return
         self.seen["then" if result[0] else "else"] += 1
@@ -101,11 +101,11 @@ class Pair:
         body = self.drawing.body(writes=False)
         result = self.model.read(body, self.model.revision, self.model.compacted)
         told = self.replica.read("read", body=body)
-        if isinstance(result, Refused):
+        if isinstance(result, RejectedError):
             self.seen[result.code] += 1
             assert told.code.name.lower() == result.code
         else:
-            assert agrees(result, told.result)
+            assert results_match(result, told.result)
 
     def expire(self) -> None:
         self._enter(EntryKind.EXPIRE)
@@ -114,8 +114,8 @@ class Pair:
     def compact(self) -> None:
         self._request(("compact", None, self.dice.choice((0, 0, 3))))
 
-    def sweep(self) -> None:
-        self.replica.sweep()
+    def run_compaction(self) -> None:
+        self.replica.run_compaction()
 
     def restart(self) -> None:
         self.replica.state.commit()
@@ -126,7 +126,7 @@ class Pair:
 def test_a_state_does_what_the_model_does(seed: int) -> None:
     pair = Pair(seed)
     steps = {pair.transact: 25, pair.write: 6, pair.read: 4, pair.retry: 4, pair.expire: 3}
-    steps |= dict.fromkeys((pair.compact, pair.sweep, pair.restart), 1)
+    steps |= dict.fromkeys((pair.compact, pair.run_compaction, pair.restart), 1)
     for step in pair.dice.choices([*steps], [*steps.values()], k=1_500):
         step()
     assert set(pair.seen) == OUTCOMES

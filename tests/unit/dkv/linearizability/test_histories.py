@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from dkv.linearizability import KeyVerdict, check, read_history, write_line
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
-from tests.support.registers import KINDS, MUTATIONS, record, spoil
+from tests.support.histories import KINDS, MUTATIONS, mutate_history, simulate_history
 
 DIRECTORY = Path(__file__).resolve().with_name("histories")
 VERDICTS = {path.name: path.stem.endswith("-ok") for path in DIRECTORY.glob("*.jsonl")}
@@ -33,7 +33,7 @@ def test_recorded_histories_get_their_known_verdict(name: str) -> None:
 def test_atomic_store_is_linearizable(kind: str) -> None:
     unknown = 0
     for seed in range(VALID_HISTORIES // len(KINDS) + 1):
-        report = check(record(seed, kind))
+        report = check(simulate_history(seed, kind))
         assert report.verdict is KeyVerdict.LINEARIZABLE, (kind, seed, list(report.lines()))
         unknown += report.unknown
     assert unknown > 300
@@ -48,7 +48,9 @@ def test_single_wrong_response_is_detected(kind: str, number: int) -> None:
     detected = 0
     seed = 0
     while detected <= MUTATED_HISTORIES // total:
-        mutated = spoil(record(seed, kind), MUTATIONS[kind][number], Random(seed))
+        mutated = mutate_history(
+            simulate_history(seed, kind), MUTATIONS[kind][number], Random(seed)
+        )
         if mutated is not None:
             report = check(mutated, explain=detected % 10 == 0)
             assert report.verdict is KeyVerdict.NOT_LINEARIZABLE, (kind, seed)
@@ -60,7 +62,7 @@ def test_single_wrong_response_is_detected(kind: str, number: int) -> None:
 
 def test_a_history_is_unchanged_after_writing_and_reading() -> None:
     for kind in KINDS:
-        history = record(3, kind)
+        history = simulate_history(3, kind)
         assert read_history(write_line(o) for o in history) == history
 
 

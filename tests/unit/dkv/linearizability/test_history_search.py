@@ -12,7 +12,7 @@ from dkv.linearizability import KeyVerdict, Operation, check
 from dkv.linearizability.model import ABSENT
 from dkv.linearizability.search import search
 from dkv.linearizability.window import Window, _drop_prefix, describe
-from tests.support.registers import record
+from tests.support.histories import simulate_history
 
 VALUES = (b"a", b"b")
 State = tuple[bytes | None, int]  # A key's value, and the revision of its last change.
@@ -225,5 +225,7 @@ def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
 def test_dropping_prefix_never_creates_a_violation(kind: str) -> None:
     """Every suffix is linearizable from one of the final states of its prefix."""
     for seed in range(60):
-        history = [operation for operation in record(seed, kind, 200) if operation.key == b"k0"]
+        history = [
+            operation for operation in simulate_history(seed, kind, 200) if operation.key == b"k0"
+        ]
         assert _drop_prefix(history) == (history, (ABSENT,))

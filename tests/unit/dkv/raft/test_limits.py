@@ -10,13 +10,13 @@ from dkv.messages.messages import HeartbeatResponse
 from dkv.raft import membership
 from dkv.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
 from dkv.raft.roles import HEARTBEAT_HISTORY_LENGTH, Leader
-from tests.support.raft_harness import CONFIGURED, N2, RaftHarness
+from tests.support.raft_harness import CONFIG, N2, RaftHarness
 
 
 def leading() -> tuple[RaftHarness, Leader]:
     harness = RaftHarness(1)
-    harness.lead()
-    harness.save()
+    harness.become_leader()
+    harness.persist()
     assert isinstance(harness.raft.role, Leader)
     return harness, harness.raft.role
 
@@ -31,8 +31,8 @@ def test_a_full_cluster_invites_nobody() -> None:
 
 def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
     former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(MAX_REMOVED_MEMBERS))
-    change = membership.remove(replace(CONFIGURED, removed=former), "n3")
-    assert change.removed == (*former[1:], CONFIGURED.record("n3"))
+    change = membership.remove(replace(CONFIG, removed=former), "n3")
+    assert change.removed == (*former[1:], CONFIG.record("n3"))
 
 
 def test_a_member_is_close_up_to_the_gap() -> None:
@@ -47,7 +47,7 @@ def test_a_member_is_close_up_to_the_gap() -> None:
 
 def test_a_leader_cuts_a_long_version() -> None:
     harness, lead = leading()
-    harness.take(N2, HeartbeatResponse(harness.raft.term, 1, 0, 2, "9" * 65))
+    harness.receive(N2, HeartbeatResponse(harness.raft.term, 1, 0, 2, "9" * 65))
     assert lead.progress["n2"].status.release == (2, "9" * 64)
 
 
@@ -56,8 +56,8 @@ def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_rem
     heartbeat_us = harness.raft.timing.heartbeat_us
     for _ in range(HEARTBEAT_HISTORY_LENGTH + 10):
         harness.wait(heartbeat_us)
-        harness.take(N2, HeartbeatResponse(harness.raft.term, lead.round, 0))
-        harness.save()
+        harness.receive(N2, HeartbeatResponse(harness.raft.term, lead.round, 0))
+        harness.persist()
     assert (
         lead.request_age_us(harness.raft.now.us, sender_round=0)
         == (HEARTBEAT_HISTORY_LENGTH - 1) * heartbeat_us

@@ -11,9 +11,9 @@ import msgpack
 from dkv.messages.entries import Entry
 from dkv.protocol.ops import named_arguments
 from dkv.protocol.ranges import end_of_prefix
-from tests.support.model.interpreter import Refused, is_within
+from tests.support.model.interpreter import RejectedError, is_within
 from tests.support.model.store import ModelStore
-from tests.support.operator import key_of
+from tests.support.simulator.admin import fake_key
 
 _ROLES = ("reader", "writer", "admin")
 _OF_READERS = ("get", "list", "read", "watch", "history", "leases", "space", "hash", "access")
@@ -23,7 +23,7 @@ _OF_WRITERS = (
 )
 
 
-class Person(NamedTuple):
+class Identity(NamedTuple):
     """The holder of a certificate. Persons with the same `key_name` have the same key; without one,
     the key is the name's first."""
 
@@ -34,11 +34,11 @@ class Person(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        return key_of(self.key_name or self.name)
+        return fake_key(self.key_name or self.name)
 
     @property
     def certificate(self) -> bytes:
-        """The text that `tests.support.intruder.verify` reads."""
+        """The text that `tests.support.simulator.intruder.verify` reads."""
         return ":".join(map(str, self)).encode()
 
     def has_role_for(self, op: tuple[Any, ...]) -> bool:
@@ -54,58 +54,60 @@ class Rules(NamedTuple):
     revoked: frozenset[tuple[str, int, bytes]]  # name, serial, key or nothing
     owners: dict[int, str]  # by lease
 
-    def is_revoked(self, who: Person) -> bool:
+    def is_revoked(self, who: Identity) -> bool:
         return any(
             (name == who.name and who.serial <= serial) or key == who.key
             for name, serial, key in self.revoked
         )
 
-    def is_restricted(self, who: Person) -> bool:
+    def is_restricted(self, who: Identity) -> bool:
         return who.role != "admin" and (self.required or who.name in self.grants)
 
-    def owns(self, who: Person, lease: int) -> bool:
+    def owns(self, who: Identity, lease: int) -> bool:
         """A lease that does not exist is anybody's."""
         return who.role == "admin" or self.owners.get(lease, who.name) == who.name
 
-    def has_key(self, who: Person, key: bytes, write: bool = False) -> bool:
+    def can_access_key(self, who: Identity, key: bytes, write: bool = False) -> bool:
         grants = self.grants.get(who.name, ())
         fits = any(key.startswith(prefix) and (may or not write) for prefix, may in grants)
         return fits or not self.is_restricted(who)
 
-    def has_range(self, who: Person, start: bytes, end: bytes, write: bool = False) -> bool:
+    def can_access_range(
+        self, who: Identity, start: bytes, end: bytes, write: bool = False
+    ) -> bool:
         """If a range has a key without a grant, the first one is its start or a prefix's end."""
         ends = [end_of_prefix(prefix) for prefix, _write in self.grants.get(who.name, ())]
         keys = [start, *(key for key in ends if key and is_within(key, start, end))]
-        return all(self.has_key(who, key, write) for key in keys)
+        return all(self.can_access_key(who, key, write) for key in keys)
 
-    def has_prefix(self, who: Person, prefix: bytes, write: bool = False) -> bool:
-        return self.has_range(who, prefix, end_of_prefix(prefix), write)
+    def can_access_prefix(self, who: Identity, prefix: bytes, write: bool = False) -> bool:
+        return self.can_access_range(who, prefix, end_of_prefix(prefix), write)
 
-    def allows(self, who: Person, op: tuple[Any, ...]) -> bool:
+    def allows(self, who: Identity, op: tuple[Any, ...]) -> bool:
         return who.has_role_for(op) and not self.is_revoked(who) and all(self._needs(who, op))
 
-    def _needs(self, who: Person, op: tuple[Any, ...]) -> Iterator[bool]:
+    def _needs(self, who: Identity, op: tuple[Any, ...]) -> Iterator[bool]:
         fields = named_arguments(op)
         match op[0]:
             case "get" | "history":
-                yield self.has_key(who, fields["key"])
+                yield self.can_access_key(who, fields["key"])
             case "list" | "watch":
-                yield self.has_range(who, fields["start"], fields["end"])
+                yield self.can_access_range(who, fields["start"], fields["end"])
             case "space":
-                yield self.has_prefix(who, fields["prefix"])
+                yield self.can_access_prefix(who, fields["prefix"])
             case "hash":
-                yield self.has_prefix(who, b"")
+                yield self.can_access_prefix(who, b"")
             case "put":
-                has = self.has_prefix if fields["stamp"] else self.has_key
+                has = self.can_access_prefix if fields["stamp"] else self.can_access_key
                 yield has(who, fields["key"], True)
                 yield self.owns(who, fields["lease"])
             case "add" | "delete":
-                yield self.has_key(who, fields["key"], True)
+                yield self.can_access_key(who, fields["key"], True)
             case "delete_range":
-                yield self.has_range(who, fields["start"], fields["end"], True)
+                yield self.can_access_range(who, fields["start"], fields["end"], True)
             case "copy":
-                yield self.has_prefix(who, fields["prefix"], fields["move"])
-                yield self.has_prefix(who, fields["to"], True)
+                yield self.can_access_prefix(who, fields["prefix"], fields["move"])
+                yield self.can_access_prefix(who, fields["to"], True)
             case "grant" | "renew" | "revoke":
                 writes = any(write for _prefix, write in self.grants.get(who.name, ()))
                 yield writes or not self.is_restricted(who)
@@ -113,7 +115,11 @@ class Rules(NamedTuple):
             case "txn" | "read":
                 compares, then, otherwise = msgpack.unpackb(fields["body"], use_list=False)
                 for _target, _relation, _operand, *keys in compares:
-                    yield self.has_range(who, *keys) if keys[1:] else self.has_key(who, *keys)
+                    yield (
+                        self.can_access_range(who, *keys)
+                        if keys[1:]
+                        else self.can_access_key(who, *keys)
+                    )
                 for inner in then + otherwise:
                     yield from self._needs(who, inner)
 
@@ -136,20 +142,20 @@ class Rules(NamedTuple):
         return self._replace(grants=grants)
 
 
-class RuledStore(ModelStore):
+class AccessControlledStore(ModelStore):
     def __init__(self) -> None:
         super().__init__()
         self.rules = Rules(False, {}, frozenset(), {})
 
-    def write_as(self, who: Person, op: tuple[Any, ...], entry: Entry) -> Any:
-        """Execute a write if the rules allow it. Returns its result, or a `Refused`."""
+    def write_as(self, who: Identity, op: tuple[Any, ...], entry: Entry) -> Any:
+        """Execute a write if the rules allow it. Returns its result, or a `RejectedError`."""
         before = self.rules
         if not before.allows(who, op):
-            return Refused("denied")
+            return RejectedError("denied")
         if op[0].startswith("access_"):
             self.rules = before.after(op)
             return self.rules != before
-        self.foreign = frozenset(lease for lease in self.ttls if not before.owns(who, lease))
+        self.foreign_leases = frozenset(lease for lease in self.ttls if not before.owns(who, lease))
         return self.write(op, who.name, entry)
 
     def _transact(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:

@@ -2,7 +2,7 @@
 
     world.loss, duplication, delay_us     what happens to each frame
     world.blocked                         pairs (sender, receiver) whose frames are stopped
-    world.queues                          frames that are stopped, or sent to a node that is down,
+    world.queues_frames                          frames that are stopped, or sent to a node that is down,
                                           are queued and delivered afterwards, as a ZeroMQ pipe does
 
 Time is virtual and advances from event to event.
@@ -29,7 +29,7 @@ class Network:
         self.loss = 0.0
         self.duplication = 0.0
         self.delay_us = (30, 300)
-        self.queues = False
+        self.queues_frames = False
         self._queued: dict[Link, list[bytes]] = {}
 
     # -- events ----------------------------------------------------------------------------------
@@ -49,7 +49,7 @@ class Network:
             do(*values)
         self.now_us = end
 
-    def between(self, low: int, high: int) -> int:
+    def random_int(self, low: int, high: int) -> int:
         """Return what randint returns, in a third of the time."""
         return low + int(self.rng.random() * (high - low + 1))
 
@@ -57,35 +57,35 @@ class Network:
     def receive(self, sender: str, receiver: str, frame: bytes) -> None:
         raise NotImplementedError  # implemented by the world, which has the nodes
 
-    def hears(self, name: str) -> bool:
+    def is_running(self, name: str) -> bool:
         raise NotImplementedError
 
-    def travel(self, sender: str, receiver: str, frame: bytes, *, once: bool = False) -> None:
+    def transmit(self, sender: str, receiver: str, frame: bytes, *, once: bool = False) -> None:
         """Send a frame over the simulated network. With `once` it is never duplicated."""
         copies = 1 + (self.rng.random() < self.duplication and not once)
         for _ in range(copies):
             if self.rng.random() >= self.loss:
-                arrives = self.now_us + self.between(*self.delay_us)
+                arrives = self.now_us + self.random_int(*self.delay_us)
                 self.at(arrives, self._arrive, sender, receiver, frame)
 
     def _arrive(self, sender: str, receiver: str, frame: bytes) -> None:
         link = sender, receiver
-        if link not in self.blocked and self.hears(receiver):
+        if link not in self.blocked and self.is_running(receiver):
             self.receive(sender, receiver, frame)
-        elif self.queues:
+        elif self.queues_frames:
             waiting = self._queued.setdefault(link, [])
             if len(waiting) < PEER_HWM:
                 waiting.append(frame)
 
     def flush(self) -> None:
         """Deliver, in order, the queued frames of nodes that can receive again."""
-        for link in [x for x in self._queued if x not in self.blocked and self.hears(x[1])]:
+        for link in [x for x in self._queued if x not in self.blocked and self.is_running(x[1])]:
             for place, frame in enumerate(self._queued.pop(link)):
                 arrives = self.now_us + self.delay_us[0] + place * 10
                 self.at(arrives, self._arrive, *link, frame)
 
     # -- cuts ------------------------------------------------------------------------------------
-    def cut(self, *names: str) -> None:
+    def partition(self, *names: str) -> None:
         """Stop all frames between these nodes and the others, in both directions."""
         for a in names:
             for b in self.names:

@@ -11,27 +11,29 @@ from dkv.raft.quorum import majority
 from tests.support.stores import SimDisk
 
 
-def is_remembered(world: Any, name: str, image: SimDisk) -> bool:
+def is_rollback_detectable(world: Any, name: str, image: SimDisk) -> bool:
     """Return whether the rollback must be found when the voter `name` starts with this image."""
-    disks = [node.disk for node in world.nodes.values() if node.disk.hard]
+    disks = [node.disk for node in world.nodes.values() if node.disk.hard_state]
     config = max(map(_configuration, disks), key=lambda c: c.index)
     seat = config.record(name)
     if (
         seat is None
         or not seat.is_voter
-        or image.hard is None
-        or image.hard.disk_id != seat.disk_id
+        or image.hard_state is None
+        or image.hard_state.disk_id != seat.disk_id
     ):
         return False
-    trusted = [n for n in config.voters if n != name and n not in world.invariants.distrusted]
-    remember = [n for n in trusted if _remembered(world.nodes[n].disk, seat.disk_id) > image.last]
+    trusted = [n for n in config.voters if n != name and n not in world.invariants.tampered_nodes]
+    remember = [
+        n for n in trusted if _remembered(world.nodes[n].disk, seat.disk_id) > image.last_index
+    ]
     return len(config.voters) - len(remember) < majority(len(config.voters))
 
 
 def _configuration(disk: SimDisk) -> Configuration:
     """Return the newest configuration of a log."""
-    assert disk.hard is not None
-    found = disk.hard.configuration()
+    assert disk.hard_state is not None
+    found = disk.hard_state.configuration()
     for index in sorted(disk.entries):
         found = apply_entry(disk.entries[index], found)
     return found

@@ -10,7 +10,7 @@ from random import Random
 
 from dkv.limits import MS, SECOND
 from tests.support.outcome import Outcome
-from tests.support.world import World
+from tests.support.simulator.world import World
 
 TRY_MS = 700
 Then = Callable[[Outcome | None], None]
@@ -50,12 +50,12 @@ class LoadClient:
 
     def _send(self, op: str, then: Then, header: dict[str, int], **values: object) -> None:
         node = self.rng.choice(self.world.names)
-        request = self.world.ask(node, op, {"ttl_ms": TRY_MS, **header}, **values)
+        request = self.world.submit(node, op, {"ttl_ms": TRY_MS, **header}, **values)
         deadline = self.world.now_us + (TRY_MS + 300) * MS
         self._poll(request, deadline, then)
 
     def _poll(self, request: int, deadline_us: int, then: Then) -> None:
-        reply = self.world.told_of(request)
+        reply = self.world.get_outcome(request)
         if reply is None and self.world.now_us < deadline_us:
             again_us = self.world.now_us + 2 * MS
             self.world.at(again_us, lambda: self._poll(request, deadline_us, then))
@@ -141,7 +141,7 @@ class LoadClient:
         self.stopping = True
 
 
-def settle(world: World, clients: list[LoadClient]) -> None:
+def stop_and_verify(world: World, clients: list[LoadClient]) -> None:
     """Stop the clients, wait for their last requests, and compare their counts with the store."""
     for client in clients:
         client.finish()
@@ -162,5 +162,5 @@ def settle(world: World, clients: list[LoadClient]) -> None:
 
 
 def _number(world: World, node: str, key: bytes) -> int:
-    found = world.get(node, key).found
+    found = world.get(node, key).item
     return int(found.value) if found else 0

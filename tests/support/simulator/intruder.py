@@ -15,11 +15,11 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, Role
 from dkv_actors.gateway.principal import Principal
-from tests.support.operator import key_of
-from tests.support.thief import AUTHOR
+from tests.support.simulator.admin import fake_key
+from tests.support.simulator.forgery import ATTACKER
 
-GUEST = ""  # it shows no certificate
-INTRUDERS = (f"{AUTHOR}:reader", f"{AUTHOR}:node", GUEST)
+UNAUTHENTICATED = ""  # it shows no certificate
+INTRUDERS = (f"{ATTACKER}:reader", f"{ATTACKER}:node", UNAUTHENTICATED)
 _WRITES = [name for name, row in OPERATIONS.items() if row.route == "write"]
 _OTHERS = [name for name in OPERATIONS if name not in _WRITES and name != "present"]
 _JUNK = (None, True, 0, -1, INT_MAX, "", "x", b"", b"put", bytes(5_000), (), ("put", b"k", b"v"))
@@ -29,19 +29,21 @@ def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
     """A text without a role, such as an intruder's junk, gives no rights."""
     name, role, serial, key_name, *_ = *certificate.decode(errors="replace").split(":"), "", "", ""
     if role == "node":
-        return Principal(name, Role.GUEST, INT_MAX, True, key_of(name))
+        return Principal(name, Role.GUEST, INT_MAX, True, fake_key(name))
     known = Role.__members__.get(role.upper(), Role.GUEST)
     number = int(serial) if serial.isdecimal() else 0
-    return Principal(name, known, INT_MAX, key=key_of(key_name or name), serial=number)
+    return Principal(name, known, INT_MAX, key=fake_key(key_name or name), serial=number)
 
 
-def intrude(world: Any, node: str, certificate: str, dice: Random, count: int) -> list[bytes]:
+def send_unauthorized_requests(
+    world: Any, node: str, certificate: str, dice: Random, count: int
+) -> list[bytes]:
     """Send so many messages to a node. Returns the list that will get the frames of replies."""
     client = f"intruder {certificate}"
     replies = list[bytes]()
     world.connections[client.encode()] = replies.append
     frames = [pack_message(0, (("present", certificate.encode()),))] if certificate else []
-    name = certificate.partition(":")[0] or AUTHOR
+    name = certificate.partition(":")[0] or ATTACKER
     for frame in frames + [_message(dice, number, name) for number in range(1, count + 1)]:
         world.deliver(node, Local.GATEWAY, FromClient(client.encode(), client, frame))
     return replies

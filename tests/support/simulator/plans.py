@@ -5,7 +5,7 @@ from typing import Any
 from dkv_actors.assembly import Plan
 
 
-def changed(plan: Plan, **changes: Any) -> Plan:
+def update_plan(plan: Plan, **changes: Any) -> Plan:
     """Return the plan with other fields: its own, its settings', or those of Raft's settings."""
 
     def of(fields: tuple[str, ...]) -> dict[str, Any]:

@@ -24,18 +24,18 @@ _SINGLE = (*["put"] * 8, "add", "add", "delete", "delete", "copy", "grant", "gra
 _LEASES = (1, 2, 3)
 
 
-class Drawing:
+class TxnGenerator:
     def __init__(self, dice: Random, model: ModelStore) -> None:
-        self._dice = dice
+        self._rng = dice
         self._model = model
 
     def single(self) -> RawOp:
         """Return a write that needs no transaction."""
-        return self._operation(self._dice.choice((*_SINGLE, "renew")))
+        return self._operation(self._rng.choice((*_SINGLE, "renew")))
 
     def body(self, *, writes: bool = True, tag: bytes = b"", depth: int = 1) -> bytes:
         """Return a transaction. `tag` makes it differ from all others, and changes nothing."""
-        dice = self._dice
+        dice = self._rng
         names = (*_SINGLE, "delete_range", *_READS, *_READS) if writes else _READS
 
         def one() -> RawOp:
@@ -49,7 +49,7 @@ class Drawing:
         return bytes(msgpack.packb((compares, *branches)))
 
     def _compare(self) -> RawOp:
-        dice = self._dice
+        dice = self._rng
         item = self._item()
         target = dice.choice(_TARGETS)
         operand = dice.randint(0, 3) if target == "count" else getattr(item, target)
@@ -58,9 +58,9 @@ class Drawing:
         return target, relation, b"1" if operand is None else operand, *keys
 
     def _operation(self, name: str) -> RawOp:
-        dice = self._dice
+        dice = self._rng
         item = self._item()
-        expected = self._rarely(dice.choice((item.revision, item.revision, 0)))
+        expected = self._maybe(dice.choice((item.revision, item.revision, 0)))
         match name:
             case "put":
                 return operation(name, key=item.key, expected=expected, **self._put_options())
@@ -71,8 +71,8 @@ class Drawing:
             case "delete_range":
                 return name, *self._range()
             case "copy":
-                prefix, to = self._copied()
-                return name, prefix, self._rarely(ROOT) or to, dice.random() < 0.5
+                prefix, to = self._copy_prefixes()
+                return name, prefix, self._maybe(ROOT) or to, dice.random() < 0.5
             case "grant":
                 return name, self._lease(exists=False), dice.choice((1, 2_500, 3_000))
             case "revoke" | "renew":
@@ -80,36 +80,36 @@ class Drawing:
             case "get":
                 return operation(name, key=item.key, revision=self._revision())
         start, end = self._range()
-        flags = {flag: self._rarely(True) for flag in ("keys_only", "count_only")}
-        flags |= {"full": dice.random() < 0.5, "limit": self._rarely(2)}
+        flags = {flag: self._maybe(True) for flag in ("keys_only", "count_only")}
+        flags |= {"full": dice.random() < 0.5, "limit": self._maybe(2)}
         return operation("list", start=start, end=end, revision=self._revision(), **flags)
 
     def _put_options(self) -> dict[str, Any]:
-        dice = self._dice
-        options = {flag: self._rarely(True, 0.05) for flag in ("keep_lease", "keep_value", "stamp")}
-        options["lease"] = self._rarely(self._lease(exists=True), 0.3)
+        dice = self._rng
+        options = {flag: self._maybe(True, 0.05) for flag in ("keep_lease", "keep_value", "stamp")}
+        options["lease"] = self._maybe(self._lease(exists=True), 0.3)
         is_empty = options["keep_value"] and dice.random() < 0.9
         return options | {"value": b"" if is_empty else dice.choice(_VALUES)}
 
-    def _rarely(self, value: Any, chance: float = 0.1) -> Any:
-        return value if self._dice.random() < chance else None
+    def _maybe(self, value: Any, chance: float = 0.1) -> Any:
+        return value if self._rng.random() < chance else None
 
     def _item(self) -> Item:
-        key = self._dice.choice(KEYS)
+        key = self._rng.choice(KEYS)
         return self._model.keys.get(key, Item(key))
 
-    def _copied(self) -> list[bytes]:
-        return self._dice.sample(PREFIXES, 2)
+    def _copy_prefixes(self) -> list[bytes]:
+        return self._rng.sample(PREFIXES, 2)
 
     def _range(self) -> tuple[bytes, ...]:
-        if self._dice.random() < 0.3:
-            return tuple(sorted(self._dice.sample(KEYS, 2)))
-        prefix = self._rarely(ROOT) or self._dice.choice(PREFIXES)
+        if self._rng.random() < 0.3:
+            return tuple(sorted(self._rng.sample(KEYS, 2)))
+        prefix = self._maybe(ROOT) or self._rng.choice(PREFIXES)
         return prefix, end_of_prefix(prefix)
 
     def _lease(self, *, exists: bool) -> int:
         fitting = [lease for lease in _LEASES if (lease in self._model.ttls) == exists]
-        return int(self._dice.choice(self._rarely(_LEASES) or fitting or _LEASES))
+        return int(self._rng.choice(self._maybe(_LEASES) or fitting or _LEASES))
 
     def _revision(self) -> int | None:
-        return self._rarely(max(self._model.revision - self._dice.randint(-1, 8), 0), 0.15)
+        return self._maybe(max(self._model.revision - self._rng.randint(-1, 8), 0), 0.15)

@@ -45,19 +45,19 @@ from dkv.messages.messages import (
     VoteResponse,
 )
 from dkv.raft.configuration import MemberRecord
-from tests.support.operator import key_of
+from tests.support.simulator.admin import fake_key
 
-AUTHOR = "thief"
+ATTACKER = "thief"
 _FAR = 2**40
-_SPARE = MemberRecord("n0", 7, key=key_of("n0"))  # it has a certificate, but was never invited
+_SPARE = MemberRecord("n0", 7, key=fake_key("n0"))  # it has a certificate, but was never invited
 
 
-def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
+def forge_messages(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
     """Return the lies for the node that has this `raft`."""
     term = raft.term
     last = raft.tail.last
     batch = dice.randint(1, 50)
-    request = pack_request_of_writes(AUTHOR, 0, 0, 0, (("put", b"forged", b"forged"),))
+    request = pack_request_of_writes(ATTACKER, 0, 0, 0, (("put", b"forged", b"forged"),))
     entry = (
         term + 1,
         int(EntryKind.COMMANDS),
@@ -66,7 +66,7 @@ def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
         pack_batch("", 0, 0, (request,)),
     )
     victim = raft.config.names[0] if raft.config.names else raft.name
-    remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, AUTHOR))
+    remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, ATTACKER))
     held = ((raft.disk_id, _FAR),)
     seat = (7, (stolen.name, "elsewhere:1", stolen.key, ""))
     return [
@@ -101,7 +101,7 @@ def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
     ]
 
 
-def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
+def send_forged_messages(world: Any, dice: Random, *others: MemberRecord) -> bool:
     """Send the lies to all running nodes. Returns whether there were any. The thief also has the
     keys of `others`."""
     told = False
@@ -144,7 +144,7 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
     disks = [stolen.disk_id or generate_id(dice), generate_id(dice)]
     if seat is not None and seat.key != stolen.key and seat.disk_id:
         disks.append(seat.disk_id)  # with the same key it would really be the member
-    for lie in lies(raft, stolen, dice):
+    for lie in forge_messages(raft, stolen, dice):
         boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot_id))
         about = identity.cluster_id, identity.genesis_checksum, stolen.name, dice.choice(disks)
         envelope = Envelope(*about, *boots, raft.config.initial_config_checksum)

@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any
 
 from dkv.limits import SECOND
-from tests.support.network import Network
+from tests.support.simulator.network import Network
 
 _CALLBACKS_MAX = 100_000  # in one moment; more are a task that never waits
 

@@ -1,7 +1,7 @@
 """What an operator does with the members of a simulated cluster: add, join, remove, transfer,
 upgrade.
 
-It sends requests to consensus as a gateway does. `tests.support.world.World` inherits it.
+It sends requests to consensus as a gateway does. `tests.support.simulator.world.World` inherits it.
 """
 
 from hashlib import blake2b
@@ -19,9 +19,9 @@ from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import assemble
 from tests.support import next_release
 from tests.support.next_release import NEXT
-from tests.support.plans import changed
+from tests.support.simulator.plans import update_plan
 
-ADMIN_BATCHES = 1 << 40  # batch numbers that no gateway uses
+FIRST_ADMIN_BATCH = 1 << 40  # batch numbers that no gateway uses
 _DEFAULTS: dict[str, dict[str, Any]] = {
     "member_add": {"peer_address": "", "client_address": "", "learner": False},
     "join": {"level": CURRENT_RELEASE.level},
@@ -32,27 +32,27 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
 }
 
 
-def key_of(name: str, certificate: int = 0) -> bytes:
+def fake_key(name: str, certificate: int = 0) -> bytes:
     """Return the CURVE key of a node's first certificate, or of a later one."""
     return blake2b(f"{name} {certificate}".encode(), digest_size=32).digest()
 
 
-def certificate_of(name: str, certificate: int = 0) -> bytes:
+def fake_certificate(name: str, certificate: int = 0) -> bytes:
     """The text of that certificate."""
     return f"{name} {certificate + 1}".encode()
 
 
-def serial_of(text: bytes) -> int:
+def parse_serial(text: bytes) -> int:
     return int(text.split()[1]) if text else 0
 
 
-class Members:
+class AdminMixin:
     """The part of `World` that manages members."""
 
     names: tuple[str, ...]
     nodes: dict[str, Any]
-    told: dict[int, AdminResponse]
-    _asked: int
+    admin_responses: dict[int, AdminResponse]
+    _last_request_id: int
     deliver: Any
     run: Any
     run_until: Any
@@ -60,55 +60,55 @@ class Members:
     crash: Any
     leader: Any
 
-    def newcomer(self, name: str, certificate: int = 0) -> None:
+    def create_joining_node(self, name: str, certificate: int = 0) -> None:
         """Create a node with an empty disk. It knows the addresses of the others, but is not a
         member. `certificate`: use another key than the node of this name had before."""
-        keys = {n: self.nodes[n].key for n in self.names} | {name: key_of(name, certificate)}
+        keys = {n: self.nodes[n].key for n in self.names} | {name: fake_key(name, certificate)}
         texts = {n: self.nodes[n].certificate for n in self.names}
-        texts[name] = certificate_of(name, certificate)
+        texts[name] = fake_certificate(name, certificate)
         members = tuple(MemberAddress(n, f"{n}:2380", key, f"{n}:3000") for n, key in keys.items())
         peer_list = PeerList(members, certificates=tuple(texts.items()))
         plan = next(iter(self.nodes.values())).plan
-        plan = changed(
+        plan = update_plan(
             plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
         )
         plan = plan._replace(joined=None)
         before = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
         if before is not None:
-            self.nodes[name].life = before.life
+            self.nodes[name].incarnation = before.incarnation
         if name not in self.names:
             self.names = (*self.names, name)
 
-    def ask_leader(self, node: str, op: str, shown: int | None = None, **fields: Any) -> int:
+    def submit_admin(self, node: str, op: str, shown: int | None = None, **fields: Any) -> int:
         """Send an admin request as a gateway does, and return the number of its answer. `shown`:
         the sender has this certificate of the name, and not the node's present one."""
-        self._asked += 1
-        number = ADMIN_BATCHES + self._asked
+        self._last_request_id += 1
+        number = FIRST_ADMIN_BATCH + self._last_request_id
         key = text = b""
         if op == "join":
             key = self.nodes[fields["name"]].key
             text = self.nodes[fields["name"]].certificate
         if fields.get("certificate"):
             shown = 1 if shown is None else shown
-            fields["certificate"] = certificate_of(fields["name"], shown)
+            fields["certificate"] = fake_certificate(fields["name"], shown)
         if shown is not None:
-            key = key_of(fields["name"], shown)
-            text = certificate_of(fields["name"], shown)
+            key = fake_key(fields["name"], shown)
+            text = fake_certificate(fields["name"], shown)
         fields = {**_DEFAULTS.get(op, {}), **fields}
         request = pack_request(AdminRequest(op, fields, "", key, text))
         self.deliver(node, Local.CONSENSUS, AdminCall(number, 5_000, 0, request))
         return number
 
-    def answer(self, number: int, within_us: int = 20 * SECOND) -> AdminResponse:
-        self.run_until(lambda: number in self.told, within_us)
-        return self.told[number]
+    def wait_for_admin_response(self, number: int, within_us: int = 20 * SECOND) -> AdminResponse:
+        self.run_until(lambda: number in self.admin_responses, within_us)
+        return self.admin_responses[number]
 
-    def manage(self, node: str, op: str, **fields: Any) -> Any:
+    def call_admin(self, node: str, op: str, **fields: Any) -> Any:
         """Return the answer of an admin request: a map, or the error code. Retries while that may
         help."""
         while True:
-            told = self.answer(self.ask_leader(node, op, **fields))
+            told = self.wait_for_admin_response(self.submit_admin(node, op, **fields))
             if told.code not in (Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING):
                 break
             self.run(50 * MS)
@@ -116,25 +116,25 @@ class Members:
 
     def join(self, name: str, by: str, *, learner: bool = False) -> Any:
         """Let `by` add the member, start it, and let it join as a learner."""
-        invited = self.manage(by, "member_add", name=name, learner=learner)
+        invited = self.call_admin(by, "member_add", name=name, learner=learner)
         if isinstance(invited, Code):
             return invited
-        self.newcomer(name)
+        self.create_joining_node(name)
         self.start_node(name)
-        return self.come(name, by)
+        return self.request_join(name, by)
 
-    def come(self, name: str, by: str) -> Any:
+    def request_join(self, name: str, by: str) -> Any:
         """Let a running newcomer announce its disk."""
         actors = self.nodes[name].actors
         assert actors is not None
         where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
         level = self.nodes[name].plan.settings.raft.release.level
-        return self.manage(by, "join", name=name, disk=actors.disk_id, level=level, **where)
+        return self.call_admin(by, "join", name=name, disk=actors.disk_id, level=level, **where)
 
     def install(self, name: str, release: Release) -> None:
         """Give a node that is down the code of this release or of the next one."""
         node = self.nodes[name]
-        node.plan = changed(node.plan, release=release)
+        node.plan = update_plan(node.plan, release=release)
         node.assemble = next_release.assemble if release == NEXT else assemble
 
     def reinstall(self, name: str, release: Release = NEXT) -> None:
@@ -143,7 +143,7 @@ class Members:
         self.install(name, release)
         self.start_node(name)
 
-    def levels(self) -> set[int]:
+    def feature_levels(self) -> set[int]:
         """Return the feature levels that the running nodes know the cluster to have."""
         return {node.raft.config.feature_level for node in self.nodes.values() if node.actors}
 

@@ -23,8 +23,8 @@ from dkv.client.retries import RetryEngine
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
-from tests.support.virtual_loop import VirtualLoop
-from tests.support.world import World
+from tests.support.simulator.virtual_loop import VirtualLoop
+from tests.support.simulator.world import World
 
 T = TypeVar("T")
 _LOOK_US = 250 * MS  # how often it notices that connections have ended, and makes new ones
@@ -46,9 +46,9 @@ class SimulatedEngine:
         self._name = name
         rng = Random(f"core {world.seed} {name}")
         self.retries = RetryEngine([*world.names], self, rng, certificate=certificate)
-        self.sends = self.hears = True
+        self.can_send = self.can_receive = True
         self.request_us = self.reply_us = 200
-        self.on_news: Any = None  # tells the driver that the core may have something to send
+        self.on_activity: Any = None  # tells the driver that the core may have something to send
         self._lives: dict[int, int] = {}  # endpoint → life of the node that it is connected to
         self._broken: set[int] = set()
         self._arrivals: dict[tuple[int, bool], int] = {}  # of the last frame in each direction
@@ -95,11 +95,11 @@ class SimulatedEngine:
 
     def release(self) -> None:
         self.connections = False
-        self.sends = self.hears = False
+        self.can_send = self.can_receive = False
 
     # -- connections -----------------------------------------------------------------------------
     def send(self, endpoint: int, frame: bytes) -> bool:
-        if not self.sends:
+        if not self.can_send:
             self._broken.add(endpoint)
         if endpoint not in self._broken:
             arrival_us = self._arrival(endpoint, is_reply=False)
@@ -118,13 +118,13 @@ class SimulatedEngine:
     def _deliver(self, endpoint: int, life: int, frame: bytes) -> None:
         world = self._world
         node = self._world.names[endpoint]
-        if world.nodes[node].life == life:
+        if world.nodes[node].incarnation == life:
             routing_id = f"{self._name} {node}".encode()
             world.connections[routing_id] = partial(self._replied, endpoint)
             world.deliver(node, Local.GATEWAY, FromClient(routing_id, self._name, frame))
 
     def _replied(self, endpoint: int, frame: bytes) -> None:
-        if not self.hears:
+        if not self.can_receive:
             self._broken.add(endpoint)
         else:
             arrival_us = self._arrival(endpoint, is_reply=True)
@@ -135,9 +135,9 @@ class SimulatedEngine:
             if endpoint not in self.retries.nodes.endpoints:
                 self.retries.add_endpoint(name)
             node = self._world.nodes[name]
-            life = node.life if node.actors else 0
+            life = node.incarnation if node.actors else 0
             before = self._lives.get(endpoint, 0)
-            if life != before or (endpoint in self._broken and self.sends and self.hears):
+            if life != before or (endpoint in self._broken and self.can_send and self.can_receive):
                 self._broken.discard(endpoint)
                 self._lives[endpoint] = life
                 if before:
@@ -153,7 +153,7 @@ class SimulatedEngine:
         def tell() -> None:
             self.retries.now_us = self._loop.now_us
             method(*values)
-            self.on_news()
+            self.on_activity()
 
         self._loop.call_soon(tell)
 
@@ -179,7 +179,7 @@ class ClientProcess:
         self.kv.consistency = CONSISTENCY_LEVELS[0]
         self.kv._rng = Random(f"leases {world.seed} {name}")
         self.kv._clock = lambda: world.now_us * clock_rate / SECOND
-        self.engine.on_news = self.kv._flush_soon
+        self.engine.on_activity = self.kv._flush_soon
 
     def __enter__(self) -> Self:
         return self
@@ -196,13 +196,13 @@ class ClientProcess:
         self._world.run_until(task.done, within_us)
         return task.result()
 
-    def cut(self) -> None:
-        self.engine.sends = self.engine.hears = False
+    def partition(self) -> None:
+        self.engine.can_send = self.engine.can_receive = False
 
     def heal(self) -> None:
-        self.engine.sends = self.engine.hears = True
+        self.engine.can_send = self.engine.can_receive = True
 
     def kill(self) -> None:
         """End the process. It sends nothing more."""
-        self.cut()
+        self.partition()
         self.loop.close()

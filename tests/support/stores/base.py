@@ -5,12 +5,12 @@ from typing import Any
 
 from dkv.errors import FatalError
 from dkv_actors.storage.sqlite import storage_error
+from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import SimDisk
-from tests.support.stores.fuse import DiskError
-from tests.support.stores.rot import Place
+from tests.support.stores.fault_injector import DiskError
 
 
-class Port:
+class MemoryStoreBase:
     errors = DiskError
     part = ""
 
@@ -19,7 +19,7 @@ class Port:
 
     def read_pages(self) -> None:
         """Called before each read. SQLite itself notices some damage."""
-        if Place(self.part, "pages") in self.disk.rotten:
+        if CorruptItem(self.part, "pages") in self.disk.corrupt_items:
             raise DiskError("database disk image is malformed")
 
     def to_fatal_error(self, error: Exception) -> FatalError:

@@ -45,7 +45,7 @@ class Store:
         return o._replace(revision=self.revision, store=self.revision)
 
 
-def record(seed: int, kind: str, count: int = 60) -> list[Operation]:
+def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
     """Return a history of several clients on a few keys. Intervals lie around the true moments."""
     rng = Random(seed)
     store = Store()
@@ -116,13 +116,13 @@ def stale_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]
             yield read, read._replace(out=w.value, revision=w.revision, store=None)
 
 
-def unwritten(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def unwritten_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read a value that nobody wrote."""
     for read in _ended(history, "get"):
         yield read, read._replace(out=b"from nowhere")
 
 
-def foreseen(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read a value whose write began after the read had ended."""
     for read in _ended(history, "get"):
         for w in history:
@@ -130,7 +130,7 @@ def foreseen(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
                 yield read, read._replace(out=w.value, revision=None, store=None)
 
 
-def lost(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read nothing after an acknowledged write, although nobody can have deleted it meanwhile."""
     for read in _ended(history, "get"):
         deletes = [d for d in history if d.op == "delete" and d.key == read.key]
@@ -140,7 +140,7 @@ def lost(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
                 yield read, read._replace(out=None, revision=None, store=None)
 
 
-def twice(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def double_swap(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Let two compare-and-puts succeed at the same revision."""
     winners = {(o.key, o.expected) for o in _ended(history, "cap") if o.expected}
     for o in history:
@@ -148,7 +148,7 @@ def twice(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
             yield o, o._replace(ok=True, revision=None, store=None)
 
 
-def backwards(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Give a write the revision of one that had ended before it began, on any key."""
     writes = [w for w in _writes(history) if w.revision]
     for late in writes:
@@ -157,7 +157,7 @@ def backwards(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]
                 yield late, late._replace(revision=early.revision, store=None)
 
 
-def forgotten_append(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def lost_append(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Leave out a piece that was acknowledged before the read began."""
     for read in _ended(history, "get"):
         for piece in _ended(history, "append"):
@@ -167,13 +167,22 @@ def forgotten_append(history: list[Operation]) -> Iterator[tuple[Operation, Oper
 
 Mutation = Callable[[list[Operation]], Iterator[tuple[Operation, Operation]]]
 MUTATIONS: dict[str, tuple[Mutation, ...]] = {
-    "revisions": (stale_read, unwritten, foreseen, lost, twice, backwards),
-    "values": (stale_read, unwritten, foreseen, lost),
-    "appends": (unwritten, lost, forgotten_append),
+    "revisions": (
+        stale_read,
+        unwritten_read,
+        future_read,
+        lost_write,
+        double_swap,
+        reused_revision,
+    ),
+    "values": (stale_read, unwritten_read, future_read, lost_write),
+    "appends": (unwritten_read, lost_write, lost_append),
 }
 
 
-def spoil(history: list[Operation], mutation: Mutation, rng: Random) -> list[Operation] | None:
+def mutate_history(
+    history: list[Operation], mutation: Mutation, rng: Random
+) -> list[Operation] | None:
     """Return the history with one answer changed, or None if it has no place for this mutation."""
     places = list(mutation(history))
     if not places:

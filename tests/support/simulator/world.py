@@ -6,7 +6,7 @@ disks. It runs in one thread, and everything follows from one seed.
     world.run_until(world.is_serving)
     reply = world.put("n2", b"k", b"v")   # through any node
     world.crash("n1"); world.restart("n1")
-    world.cut("n1", "n2"); world.heal()
+    world.partition("n1", "n2"); world.heal()
 
 An actor's turn begins when letters have arrived and the actor is free. Its writes are done at once,
 but its letters leave only after the time that the turn took, so a crash in between loses what was
@@ -58,16 +58,22 @@ from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 from dkv_actors.assembly import Actors, Plan, assemble
 from dkv_actors.settings import Settings
-from tests.support.invariants import Invariants
-from tests.support.network import Network
-from tests.support.operator import ADMIN_BATCHES, Members, certificate_of, key_of, serial_of
-from tests.support.outcome import Outcome, outcomes
+from tests.support.outcome import Outcome, parse_outcomes
+from tests.support.simulator.admin import (
+    FIRST_ADMIN_BATCH,
+    AdminMixin,
+    fake_certificate,
+    fake_key,
+    parse_serial,
+)
+from tests.support.simulator.invariants import Invariants
+from tests.support.simulator.network import Network
 from tests.support.stores import (
-    Crash,
     MemoryDiskSpace,
     MemoryLogStore,
     MemoryStores,
     MemoryWatermarkStore,
+    PowerLossError,
     SimDisk,
 )
 
@@ -78,7 +84,7 @@ _PROPOSE = TAGS[Propose]
 Then = Callable[[list[Outcome]], None]
 
 
-def everything(*_: Any) -> bool:
+def accept_all(*_: Any) -> bool:
     return True
 
 
@@ -104,16 +110,16 @@ class Node:
         self.name = plan.settings.name
         self.assemble = assemble  # by the code of its release
         self.disk = SimDisk()
-        self.life = (
+        self.incarnation = (
             0  # grows at each start and crash, so that events of an earlier life are ignored
         )
         self.actors: Actors | None = None
-        self.hosted: dict[Local, SimulatedActor] = {}
-        self.ended: DkvError | None = None
+        self.runners: dict[Local, SimulatedActor] = {}
+        self.exit_error: DkvError | None = None
         self.stopped: set[str] = set()
         self.paused = False
-        self.said: list[LogLine] = []
-        self.knows: dict[str, str] = {}  # member → address that its links use
+        self.log_lines: list[LogLine] = []
+        self.peer_addresses: dict[str, str] = {}  # member → address that its links use
         self.clock_rate = 1.0  # see World.set_clock_rate
         self.clock_offset_us = 0
         self.wall_offset_ms = 0
@@ -146,14 +152,14 @@ class Node:
         return self.actors.machine._runner.state  # type: ignore[union-attr]
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         role = (
             getattr(self.raft, "role", None) if self.actors else None
         )  # None before its first turn
         return isinstance(role, Leader)
 
 
-class World(Members, Network):
+class World(AdminMixin, Network):
     def __init__(
         self,
         seed: int,
@@ -171,8 +177,8 @@ class World(Members, Network):
         self.limits = limits or ClusterLimits()
         self.timing = timing or Timing()
         peer_list = PeerList(
-            tuple(MemberAddress(n, f"{n}:2380", key_of(n), f"{n}:3000") for n in self.names),
-            certificates=tuple(MemberCertificate(n, certificate_of(n)) for n in self.names),
+            tuple(MemberAddress(n, f"{n}:2380", fake_key(n), f"{n}:3000") for n in self.names),
+            certificates=tuple(MemberCertificate(n, fake_certificate(n)) for n in self.names),
         )
         cluster_seed = ClusterSeed(b"", token, self.names)
         raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
@@ -182,26 +188,26 @@ class World(Members, Network):
                     Settings(name, Path("/data", name), limits=self.limits, raft=raft),
                     cluster_seed,
                     peer_list,
-                    read_serial=serial_of,
+                    read_serial=parse_serial,
                     sizes=sizes,
                 )
             )
             for name in self.names
         }
-        self.moved: dict[str, str] = {}  # nodes that have another address now
-        self.told: dict[int, AdminResponse] = {}  # answers to admin requests
+        self.new_addresses: dict[str, str] = {}  # nodes that have another address now
+        self.admin_responses: dict[int, AdminResponse] = {}  # answers to admin requests
         self.replies: dict[tuple[int, int | None], Outcome] = {}  # by message and place
         self._waiters: dict[int, tuple[int, Then]] = {}  # see `then`
         self.connections: dict[bytes, Callable[[bytes], None]] = {}  # routing id → its receiver
-        self._asked = 0
+        self._last_request_id = 0
         self.counters: Counter[str] = Counter()  # consensus counters of earlier lives
-        self.endings: list[tuple[str, str]] = []  # (node, reason) of those that ended themselves
-        self.ever: dict[int, Any] = {}  # every version that any state has had
+        self.exits: list[tuple[str, str]] = []  # (node, reason) of those that ended themselves
+        self.all_versions: dict[int, Any] = {}  # every version that any state has had
         self.invariants = Invariants(seed, self.nodes)
         self._trace = blake2b(digest_size=16) if traced else None
-        self.message_filter: Callable[[str, Local, Any], bool] = everything  # node, actor, letter
-        self.peer_filter: Callable[[str, str, Any], bool] = everything  # sender, receiver, letter
-        self.held: list[tuple[str, str, bytes]] = []  # frames that `peer_filter` stopped
+        self.message_filter: Callable[[str, Local, Any], bool] = accept_all  # node, actor, letter
+        self.peer_filter: Callable[[str, str, Any], bool] = accept_all  # sender, receiver, letter
+        self.held_frames: list[tuple[str, str, bytes]] = []  # frames that `peer_filter` stopped
 
     # -- time ------------------------------------------------------------------------------------
     def run_until(self, holds: Callable[[], bool], within_us: int = 20 * SECOND) -> None:
@@ -219,8 +225,8 @@ class World(Members, Network):
     def describe(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for name, node in self.nodes.items():
-            if node.ended or node.actors is None:
-                found[name] = str(node.ended)
+            if node.exit_error or node.actors is None:
+                found[name] = str(node.exit_error)
             else:
                 raft = node.raft
                 role = type(raft.role).__name__
@@ -241,28 +247,28 @@ class World(Members, Network):
     def start_node(self, name: str, plan: Plan | None = None) -> None:
         node = self.nodes[name]
         node.plan = plan or node.plan
-        node.life += 1
-        node.ended = None
+        node.incarnation += 1
+        node.exit_error = None
         node.stopped = set()
-        node.said = []
+        node.log_lines = []
         disk = node.disk
-        disk.ever = self.ever
+        disk.all_versions = self.all_versions
         try:
             node.actors = node.assemble(
                 node.plan,
                 MemoryLogStore(disk),
                 MemoryWatermarkStore(disk),
                 MemoryDiskSpace(disk),
-                MemoryStores(disk, partial(self._end_later, node, node.life)),
+                MemoryStores(disk, partial(self._end_later, node, node.incarnation)),
                 Random(self.rng.getrandbits(64)),
             )
         except (FatalError, Misconfigured) as fault:
             self._end(name, fault)
             return
-        except Crash:
+        except PowerLossError:
             self.crash(name)
             return
-        node.hosted = {
+        node.runners = {
             which: SimulatedActor(which, getattr(node.actors, which.value)) for which in ACTORS
         }
         self._wake_all(node)
@@ -272,35 +278,35 @@ class World(Members, Network):
         """End a commit of state.db after a while, and tell the state machine."""
 
         def ended() -> None:
-            if node.life != life:
+            if node.incarnation != life:
                 return
             try:
                 end()
-            except Crash:
+            except PowerLossError:
                 self.crash(node.name)
                 return
-            self.invariants.synced(node, "state")
+            self.invariants.after_sync(node, "state")
             self.deliver(node.name, Local.MACHINE, StateCommitted())
 
         slow = self.rng.random() < _SLOW_SYNC
-        self.after(self.between(200, 2 * SECOND if slow else 3_000), ended)
+        self.after(self.random_int(200, 2 * SECOND if slow else 3_000), ended)
 
     def crash(self, name: str) -> None:
         """Kill the node and cut its power: unsynced writes and all letters inside it are lost."""
         node = self.nodes[name]
         if node.actors is not None:
             self.counters.update(node.actors.consensus.counters.as_dict())
-        node.life += 1
+        node.incarnation += 1
         node.actors = None
-        node.hosted = {}
+        node.runners = {}
         node.paused = False
         node.disk.lose_unsynced(self.rng)
 
     def _end(self, name: str, fault: FatalError | Misconfigured) -> None:
         """End the node for an error that it has found itself."""
         self.crash(name)
-        self.nodes[name].ended = fault
-        self.endings.append((name, fault.exit_code.name.lower()))
+        self.nodes[name].exit_error = fault
+        self.exits.append((name, fault.exit_code.name.lower()))
 
     def restart(self, name: str) -> None:
         self.crash(name)
@@ -311,7 +317,7 @@ class World(Members, Network):
         the others those in `knows`. Addresses that it had stored before are void."""
         self.crash(name)
         node = self.nodes[name]
-        self.moved[name] = knows[name] = f"{name}-moved:2380"
+        self.new_addresses[name] = knows[name] = f"{name}-moved:2380"
         members = tuple(
             MemberAddress(n, knows.get(n, peer), key, client)
             for n, peer, key, client in node.plan.peer_list.members
@@ -322,9 +328,9 @@ class World(Members, Network):
         self.crash(name)
         self.nodes[name].disk = SimDisk()
 
-    def new_era(self) -> None:
+    def reset_history(self) -> None:
         """Start another history, after the test has emptied all disks."""
-        self.ever = {}
+        self.all_versions = {}
         self.invariants = Invariants(self.seed, self.nodes)
 
     def pause(self, name: str) -> None:
@@ -347,21 +353,21 @@ class World(Members, Network):
     def deliver(self, name: str, which: Local, msg: Any) -> None:
         node = self.nodes[name]
         kind = type(msg)
-        if kind is AdminResponse and which is Local.GATEWAY and msg.batch >= ADMIN_BATCHES:
-            self.told[msg.batch] = msg
+        if kind is AdminResponse and which is Local.GATEWAY and msg.batch >= FIRST_ADMIN_BATCH:
+            self.admin_responses[msg.batch] = msg
             return
         if kind is FromPeer and node.plan.settings.joining and not self._has_joined(node):
             return
         passes = self.message_filter
-        if node.actors is not None and (passes is everything or passes(name, which, msg)):
+        if node.actors is not None and (passes is accept_all or passes(name, which, msg)):
             if kind is Apply:
-                self.invariants.applies(node, msg.entries)
+                self.invariants.on_apply(node, msg.entries)
             elif kind is Persist:
-                self.invariants.writes(node, msg)
-            hosted = node.hosted[which]
+                self.invariants.on_persist(node, msg)
+            hosted = node.runners[which]
             hosted.mailbox.append(msg)
             if hosted.woken is None or hosted.woken > self.now_us + 60:
-                self._wake(node, hosted, self.now_us + self.between(5, 60))
+                self._wake(node, hosted, self.now_us + self.random_int(5, 60))
 
     def _has_joined(self, node: Node) -> bool:
         """Return whether a new node's peer port is open.
@@ -383,12 +389,12 @@ class World(Members, Network):
                 consensus = type(old)(node.raft, identity, plan.peer_list, plan.read_serial, joined)
                 node.plan = plan
                 node.actors = node.actors._replace(consensus=consensus)
-                node.hosted[_CONSENSUS].actor = consensus
+                node.runners[_CONSENSUS].actor = consensus
                 return True
         return False
 
     def _wake_all(self, node: Node) -> None:
-        for hosted in node.hosted.values():
+        for hosted in node.runners.values():
             self._wake(node, hosted, self.now_us)
 
     def _wake(self, node: Node, hosted: SimulatedActor, when_us: int) -> None:
@@ -399,7 +405,7 @@ class World(Members, Network):
             self.at(when_us, self._woken, node, hosted, when_us)
 
     def _woken(self, node: Node, hosted: SimulatedActor, when_us: int) -> None:
-        if hosted.woken == when_us and node.hosted.get(hosted.which) is hosted:
+        if hosted.woken == when_us and node.runners.get(hosted.which) is hosted:
             hosted.woken = None
             if when_us < hosted.busy_until:  # the node has begun to wait for a sync
                 self._wake(node, hosted, when_us)
@@ -411,14 +417,14 @@ class World(Members, Network):
             return
         batch = hosted.mailbox
         hosted.mailbox = []
-        syncs = len(node.disk.fuse.steps)
+        syncs = len(node.disk.injector.steps)
         now = self.instant(node)
         is_inline = False
         hosted.now.us = now.us
         hosted.now.wall_ms = now.wall_ms
         if hosted.part:
             node.disk.begin_turn(hosted.part)
-            node.disk.sync_us = self.between(*node.sync_us) + node.stall_us
+            node.disk.sync_us = self.random_int(*node.sync_us) + node.stall_us
             is_inline = node.syncs_inline and not hosted.actor.may_be_slow(batch, now.us)
         try:
             outbox = hosted.actor.handle(batch, hosted.now)
@@ -427,28 +433,28 @@ class World(Members, Network):
                 node.disk.end_turn(hosted.part)  # an actor reports a fault only after its syncs
             self._end(node.name, fault)
             return
-        except Crash:
+        except PowerLossError:
             self.crash(node.name)
             return
-        took = self.between(10, 80)
-        if hosted.part and len(node.disk.fuse.steps) > syncs:
+        took = self.random_int(10, 80)
+        if hosted.part and len(node.disk.injector.steps) > syncs:
             took = node.disk.sync_us
             node.stall_us = 0
-            for other in node.hosted.values() if is_inline else ():
+            for other in node.runners.values() if is_inline else ():
                 other.busy_until = max(other.busy_until, self.now_us + took)
         hosted.busy_until = self.now_us + took + hosted.slow_us
-        self.invariants.turned(node, hosted.which)
+        self.invariants.after_turn(node, hosted.which)
         if outbox or hosted.part:
-            self.at(hosted.busy_until, self._end_turn, node, node.life, hosted.part, outbox)
+            self.at(hosted.busy_until, self._end_turn, node, node.incarnation, hosted.part, outbox)
         deadline = hosted.actor.deadline
         if deadline < NEVER_US:
             self._wake(node, hosted, self._virtual(node, deadline))
 
     def _end_turn(self, node: Node, life: int, part: str, outbox: Any) -> None:
-        if node.life == life:
+        if node.incarnation == life:
             if part:
                 node.disk.end_turn(part)
-                self.invariants.synced(node, part)
+                self.invariants.after_sync(node, part)
             self._post(node, outbox)
 
     def instant(self, node: Node) -> Instant:
@@ -486,15 +492,15 @@ class World(Members, Network):
                 assert isinstance(msg, Stopped)
                 node.stopped.add(msg.actor)
             elif isinstance(msg, LogLine):
-                node.said.append(msg)
+                node.log_lines.append(msg)
             elif isinstance(msg, PeerList):
-                node.knows = {name: peer for name, peer, *_ in msg.members}
+                node.peer_addresses = {name: peer for name, peer, *_ in msg.members}
 
     def _reply(self, frame: bytes) -> None:
-        for number, place, outcome in outcomes(frame):
+        for number, place, outcome in parse_outcomes(frame):
             self.replies[number, place] = outcome
             count, then = self._waiters.get(number, (0, None))
-            told = [x for at in range(count) if (x := self.told_of(number, at))]
+            told = [x for at in range(count) if (x := self.get_outcome(number, at))]
             if then is not None and len(told) == count:
                 del self._waiters[number]
                 then(told)
@@ -510,7 +516,7 @@ class World(Members, Network):
         return self._trace.hexdigest() if self._trace else ""
 
     # -- the network -----------------------------------------------------------------------------
-    def hears(self, name: str) -> bool:
+    def is_running(self, name: str) -> bool:
         """Return whether the node runs. A member that was only added may not exist yet."""
         return name in self.nodes and self.nodes[name].actors is not None
 
@@ -522,17 +528,20 @@ class World(Members, Network):
         """Send a frame. Frames of the simulation need no checks when they are read."""
         sender = node.name
         outer = msgpack.unpackb(frame, use_list=False)
-        self.invariants.says(node, outer)
+        self.invariants.on_send(node, outer)
         if sender == receiver:
             self.receive(sender, receiver, frame)
             return
-        if receiver in self.moved and node.knows.get(receiver) != self.moved[receiver]:
+        if (
+            receiver in self.new_addresses
+            and node.peer_addresses.get(receiver) != self.new_addresses[receiver]
+        ):
             return  # the address that it knows is no longer used
-        if self.peer_filter is not everything:
+        if self.peer_filter is not accept_all:
             envelope, letters = decode_frame(frame)
             stopped = [x for x in letters if not self.peer_filter(sender, receiver, x)]
             if stopped:
-                self.held.append((sender, receiver, encode_frame(envelope, stopped)))
+                self.held_frames.append((sender, receiver, encode_frame(envelope, stopped)))
                 letters = [x for x in letters if x not in stopped]
                 frame = encode_frame(envelope, letters)
             if not letters:
@@ -541,53 +550,55 @@ class World(Members, Network):
         # Raft tolerates twice are duplicated nevertheless. A relayed command would be executed
         # twice.
         once = self.duplication > 0 and any(x[0] == _PROPOSE for x in outer[2])
-        self.travel(sender, receiver, frame, once=once)
+        self.transmit(sender, receiver, frame, once=once)
 
-    def release(self) -> None:
+    def release_held_frames(self) -> None:
         """Deliver what `peer_filter` has stopped, even across a cut made meanwhile."""
-        self.peer_filter = everything
-        for sender, receiver, frame in self.held:
+        self.peer_filter = accept_all
+        for sender, receiver, frame in self.held_frames:
             self.receive(sender, receiver, frame)
-        self.held.clear()
+        self.held_frames.clear()
 
     # -- clients ---------------------------------------------------------------------------------
-    def ask(self, node: str, op: str, header: dict[str, int] | None = None, **values: Any) -> int:
+    def submit(
+        self, node: str, op: str, header: dict[str, int] | None = None, **values: Any
+    ) -> int:
         """Send an operation, and return the id of its message. `header`: as for `send`."""
         return self.send(node, operation(op, **values), **(header or {}))
 
     def send(self, node: str, *ops: RawOp, **header: int) -> int:
         """Send operations in one message, and return its id. `header` has session, first, lowest
         and ttl_ms."""
-        self._asked += 1
-        frame = pack_message(self._asked, ops, **header)
+        self._last_request_id += 1
+        frame = pack_message(self._last_request_id, ops, **header)
         self.deliver(node, Local.GATEWAY, FromClient(b"client", "insecure", frame))
-        return self._asked
+        return self._last_request_id
 
-    def then(self, number: int, count: int, do: Then) -> None:
+    def on_outcomes(self, number: int, count: int, do: Then) -> None:
         """Call `do` with the outcomes of a message's `count` operations when all have arrived."""
         self._waiters[number] = count, do
 
-    def outcomes(self, node: str, *ops: RawOp, **header: int) -> list[Outcome]:
+    def call_many(self, node: str, *ops: RawOp, **header: int) -> list[Outcome]:
         """Send operations in one message, and return what came of each."""
         number = self.send(node, *ops, **header)
-        told = self.told_of
+        told = self.get_outcome
         self.run_until(lambda: all(told(number, place) for place in range(len(ops))))
         return [outcome for place in range(len(ops)) if (outcome := told(number, place))]
 
-    def told_of(self, number: int, place: int = 0) -> Outcome | None:
+    def get_outcome(self, number: int, place: int = 0) -> Outcome | None:
         """Return what came of an operation, if its answer has arrived."""
         return self.replies.get((number, place)) or self.replies.get((number, None))
 
-    def reply(self, number: int, within_us: int = 20 * SECOND) -> Outcome:
-        self.run_until(lambda: self.told_of(number) is not None, within_us)
-        outcome = self.told_of(number)
+    def wait_for_outcome(self, number: int, within_us: int = 20 * SECOND) -> Outcome:
+        self.run_until(lambda: self.get_outcome(number) is not None, within_us)
+        outcome = self.get_outcome(number)
         assert outcome is not None
         return outcome
 
     def call(
         self, node: str, op: str, header: dict[str, int] | None = None, **values: Any
     ) -> Outcome:
-        return self.reply(self.ask(node, op, header, **values))
+        return self.wait_for_outcome(self.submit(node, op, header, **values))
 
     def put(self, node: str, key: bytes, value: bytes, **header: int) -> Outcome:
         return self.call(node, "put", header, key=key, value=value)
@@ -606,7 +617,7 @@ class World(Members, Network):
 
     def leader(self) -> str | None:
         """Return the leader of the highest term."""
-        leading = [(self.nodes[n].raft.term, n) for n in self.running() if self.nodes[n].leads]
+        leading = [(self.nodes[n].raft.term, n) for n in self.running() if self.nodes[n].is_leader]
         return max(leading)[1] if leading else None
 
     def is_serving(self, *names: str) -> bool:

@@ -37,7 +37,7 @@ from dkv.messages.messages import (
     VoteResponse,
 )
 from dkv.raft.configuration import Configuration, apply_entry, initial_configuration
-from tests.support.thief import AUTHOR
+from tests.support.simulator.forgery import ATTACKER
 
 _SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (AppendEntries, Heartbeat, Commit)}
 _REMEMBERING = {TAGS[x] for x in (Heartbeat, PreVote, PreVoteResponse, RequestVote)}
@@ -55,11 +55,11 @@ class Invariants:
     def __init__(self, seed: int, nodes: Mapping[str, Any]) -> None:
         self._seed = seed
         self._nodes = nodes
-        self.distrusted: set[str] = set()  # nodes whose disks were tampered with
+        self.tampered_nodes: set[str] = set()  # nodes whose disks were tampered with
         self.leaders: dict[int, str] = {}  # term → its leader
         self._config = initial_configuration(nodes)  # the newest that any node has applied
         self.applied: dict[int, bytes] = {}  # index → checksum, as passed to any state machine
-        self.retried = 0  # requests of a session that came in more than one entry
+        self.retry_count = 0  # requests of a session that came in more than one entry
         self.on_commit: Callable[[Entry], None] = lambda _entry: None  # once for each, in order
         self.on_election: Callable[[int], None] = lambda _term: None
         self._turned: dict[str, tuple[Any, ...]] = {}  # node → what was checked after its last turn
@@ -95,33 +95,33 @@ class Invariants:
         self._forward = {what: v for what, v in self._forward.items() if what[0] != name}
 
     # -- after a turn ----------------------------------------------------------------------------
-    def turned(self, node: Any, which: Local) -> None:
+    def after_turn(self, node: Any, which: Local) -> None:
         name = node.name
         if which is _CONSENSUS:
             raft = node.raft
-            now = node.life, raft.term, raft.commit_index, getattr(raft, "role", None)
+            now = node.incarnation, raft.term, raft.commit_index, getattr(raft, "role", None)
             if now != self._turned.get(name):
                 self._turned[name] = now
-                self._never_back((name, node.life, "term"), raft.term)
-                self._never_back((name, node.life, "commit"), raft.commit_index)
-                if node.leads:
-                    self.leads(node)
-        elif which is _MACHINE and name not in self.distrusted:
+                self._never_back((name, node.incarnation, "term"), raft.term)
+                self._never_back((name, node.incarnation, "commit"), raft.commit_index)
+                if node.is_leader:
+                    self._check_new_leader(node)
+        elif which is _MACHINE and name not in self.tampered_nodes:
             self._is_like_others(node)
 
-    def synced(self, node: Any, part: str) -> None:
+    def after_sync(self, node: Any, part: str) -> None:
         """The log or the state machine has ended a turn, so its commits are on disk."""
         name = node.name
-        if name in self.distrusted:
+        if name in self.tampered_nodes:
             return
         if part == "log":
             self._never_back((name, node.actors.disk_id, "durable term"), node.disk.term)
-        elif not node.disk.state.going:  # else the next commit has begun, and may still fail
+        elif not node.disk.state.committing:  # else the next commit has begun, and may still fail
             self._never_back(
                 (name, node.actors.disk_id, "durable applied"), node.disk.meta.applied_index
             )
 
-    def leads(self, node: Any) -> None:
+    def _check_new_leader(self, node: Any) -> None:
         name = node.name
         term = node.raft.term
         other = self.leaders.get(term)
@@ -145,26 +145,26 @@ class Invariants:
         self._hold(check in (None, self.applied[index]), name, "leads with another entry", index)
 
     def _is_like_others(self, node: Any) -> None:
-        if node.hosted[_MACHINE].actor._entries.applying is not None:  # in the midst of an entry
+        if node.runners[_MACHINE].actor._entries.applying is not None:  # in the midst of an entry
             return
         state = node.state
         now = state.checksum, state.revision, state.state_hash, state.sessions.last_id
         known = self._states.setdefault(state.applied_index, now)
         self._hold(known == now, node.name, "differs at", state.applied_index, known, now)
-        self._never_back((node.name, node.life, "applied"), state.applied_index)
+        self._never_back((node.name, node.incarnation, "applied"), state.applied_index)
 
     # -- letters inside a node -------------------------------------------------------------------
-    def applies(self, node: Any, entries: Iterable[Entry]) -> None:
+    def on_apply(self, node: Any, entries: Iterable[Entry]) -> None:
         name = node.name
         for entry in entries:
             if entry.index not in self.applied:
                 self._first_applied(node, entry)
             check = self.applied[entry.index]
             self._hold(check == entry.checksum, name, "applies another entry", entry.index)
-            if name not in self.distrusted:
+            if name not in self.tampered_nodes:
                 if entry.kind in CONFIGURATION_KINDS and entry.index > self._config.index:
                     self._config = apply_entry(entry, self._config)
-                held = node.disk.holds(entry.index, entry.checksum)
+                held = node.disk.has_durable_entry(entry.index, entry.checksum)
                 self._hold(held, name, "has not saved", entry.index)
 
     def _first_applied(self, node: Any, entry: Entry) -> None:
@@ -172,14 +172,14 @@ class Invariants:
         term = node.raft.term
         self.applied[index] = entry.checksum
         self._reached[term] = max(self._reached.get(term, 0), index)
-        is_of_this_history = node.name not in self.distrusted
+        is_of_this_history = node.name not in self.tampered_nodes
         enough = self._is_on_majority(self._config, entry) or any(
             self._is_on_majority(c, entry) for c in self._coming()
         )
         words = "is committed and not on a majority's disks"
         self._hold(enough or not is_of_this_history, "entry", index, words)
         for other in self._nodes.values():
-            if other.leads and other.raft.term > term:
+            if other.is_leader and other.raft.term > term:
                 self._has(other, index)
         if entry.kind == EntryKind.COMMANDS:
             self._count_retries(entry)
@@ -188,13 +188,15 @@ class Invariants:
     def _is_on_majority(self, config: Configuration, entry: Entry) -> bool:
         """Count the disks of a configuration's voters. dkv's own count is not used: it may be
         wrong."""
-        disks = {x.disk.hard.disk_id: x.disk for x in self._nodes.values() if x.disk.hard}
+        disks = {
+            x.disk.hard_state.disk_id: x.disk for x in self._nodes.values() if x.disk.hard_state
+        }
         names = {name: x.disk for name, x in self._nodes.items()}  # before FORMED
         voting = [seat for seat in config.records if seat.is_voter]
         holding = [
             seat
             for seat in voting
-            if seat.name in self.distrusted
+            if seat.name in self.tampered_nodes
             or _holds(disks.get(seat.disk_id) if seat.disk_id else names.get(seat.name), entry)
         ]
         return 2 * len(holding) > len(voting)
@@ -212,13 +214,13 @@ class Invariants:
 
     def _count_retries(self, entry: Entry) -> None:
         for request in starmap(Request, read_batch(entry.payload).requests):
-            self._hold(request.author != AUTHOR, "a thief's request was committed")
+            self._hold(request.author != ATTACKER, "a thief's request was committed")
             place = request.session, request.first
             if request.session:
-                self.retried += place in self._places
+                self.retry_count += place in self._places
                 self._places.add(place)
 
-    def writes(self, node: Any, msg: Persist) -> None:
+    def on_persist(self, node: Any, msg: Persist) -> None:
         for entry in msg.entries:
             check = self._known.setdefault((entry.index, entry.term), entry.checksum)
             self._hold(check == entry.checksum, "two entries", entry.index, "of term", entry.term)
@@ -228,7 +230,7 @@ class Invariants:
                 self._hold(kept, node.name, "drops entry", index, "that was applied")
 
     # -- letters to other nodes ------------------------------------------------------------------
-    def says(self, node: Any, frame: tuple[Any, ...]) -> None:
+    def on_send(self, node: Any, frame: tuple[Any, ...]) -> None:
         """Check that what a frame promises is on disk. `frame` is as msgpack returns it."""
         for fields in frame[2]:
             check = self._checks.get(fields[0])
@@ -238,16 +240,18 @@ class Invariants:
                 self._remembers(node, fields[-1])
 
     def _remembers(self, node: Any, acknowledged: tuple[tuple[int, int], ...]) -> None:
-        trusted = [x.disk for x in self._nodes.values() if x.name not in self.distrusted]
-        disks = {disk.hard.disk_id: disk for disk in trusted if disk.hard}
+        trusted = [x.disk for x in self._nodes.values() if x.name not in self.tampered_nodes]
+        disks = {disk.hard_state.disk_id: disk for disk in trusted if disk.hard_state}
         for disk, index in acknowledged:
-            held = disk not in disks or index in disks[disk].entries or index <= disks[disk].last
+            held = (
+                disk not in disks or index in disks[disk].entries or index <= disks[disk].last_index
+            )
             self._hold(held, node.name, "remembers more than disk", disk, "holds", index)
 
     def _acknowledges(self, node: Any, _envelope: Any, fields: tuple[Any, ...]) -> None:
         term, index, check = fields
-        if node.name not in self.distrusted:
-            held = node.disk.holds(index, check) or node.disk.term > term
+        if node.name not in self.tampered_nodes:
+            held = node.disk.has_durable_entry(index, check) or node.disk.term > term
             self._hold(held, node.name, "acknowledges", index, "of term", term)
 
     def _asks_for_votes(self, node: Any, envelope: Any, fields: tuple[Any, ...]) -> None:
@@ -262,9 +266,9 @@ class Invariants:
         before = self._votes.setdefault((disk, term), chosen)
         name = node.name
         self._hold(before == chosen, name, "votes twice in term", term, before, chosen)
-        if name in self.distrusted:
+        if name in self.tampered_nodes:
             return
-        for place, (held, vote) in node.disk.promises().items():
+        for place, (held, vote) in node.disk.durable_votes().items():
             kept = held > term or (held, vote) == (term, chosen)
             self._hold(kept, name, "votes in term", term, "but its", place, "has", (held, vote))
 
@@ -275,4 +279,4 @@ class Invariants:
 
 
 def _holds(disk: Any, entry: Entry) -> bool:
-    return disk is not None and disk.holds(entry.index, entry.checksum)
+    return disk is not None and disk.has_durable_entry(entry.index, entry.checksum)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.support.stores.disk import SimDisk
 
 
-class Place(NamedTuple):
+class CorruptItem(NamedTuple):
     """A damaged item for which the store in memory keeps no checksum."""
 
     part: str  # log, state
@@ -61,12 +61,12 @@ def _entry_hidden(disk: SimDisk, dice: Random) -> str:
 
 
 def _hard(disk: SimDisk, _dice: Random) -> str:
-    disk.rotten.add(Place("log", "hard"))
-    return "term and vote" if disk.hard else ""
+    disk.corrupt_items.add(CorruptItem("log", "hard"))
+    return "term and vote" if disk.hard_state else ""
 
 
 def _log_pages(disk: SimDisk, _dice: Random) -> str:
-    disk.rotten.add(Place("log", "pages"))
+    disk.corrupt_items.add(CorruptItem("log", "pages"))
     return "a page of log.db"
 
 
@@ -96,17 +96,17 @@ def _session(disk: SimDisk, dice: Random) -> str:
     if not disk.sessions:
         return ""
     number = dice.choice(sorted(disk.sessions))
-    disk.rotten.add(Place("state", "session", number))
+    disk.corrupt_items.add(CorruptItem("state", "session", number))
     return f"session {number}"
 
 
 def _meta(disk: SimDisk, _dice: Random) -> str:
-    disk.rotten.add(Place("state", "meta"))
+    disk.corrupt_items.add(CorruptItem("state", "meta"))
     return "meta" if disk.meta else ""
 
 
 def _state_pages(disk: SimDisk, _dice: Random) -> str:
-    disk.rotten.add(Place("state", "pages"))
+    disk.corrupt_items.add(CorruptItem("state", "pages"))
     return "a page of state.db"
 
 
@@ -126,7 +126,7 @@ def _slots(disk: SimDisk, _dice: Random) -> str:
     return "both slots of the watermark"
 
 
-DAMAGES: dict[str, Callable[[SimDisk, Random], str]] = {
+CORRUPTIONS: dict[str, Callable[[SimDisk, Random], str]] = {
     "entry": _entry,
     "entry_hidden": _entry_hidden,
     "hard": _hard,
