@@ -16,7 +16,7 @@ GROUPS := test docs dev plots release build
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
 .PHONY: bindings docs docs-tables etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
-.PHONY: check-workflows packages pins
+.PHONY: check-workflows packages pins proto
 
 FROM ?= 1
 SEEDS ?= 300
@@ -159,11 +159,18 @@ pins: $(INSTALLED)-release  ## Pin all dependencies in requirements/ to their ne
 	$(RESOLVE) pyproject.toml --all-extras -c build/pins.txt -o requirements/runtime.txt
 	for group in $(GROUPS); do \
 		$(RESOLVE) --group $$group -c build/pins.txt -o requirements/$$group.txt || exit; done
+	$(RESOLVE) --group proto -o requirements/proto.txt
 
 format: $(INSTALLED)-dev  ## Format the code, and generate the methods of Client.
 	$(BIN)/python -m tools.sync_methods
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
+
+# The generator needs an older protobuf than the one in .venv, so it gets its own environment.
+proto: $(INSTALLED)-release  ## Regenerate the etcd port's classes from etcd.proto (Python 3.11 or 3.12).
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/proto
+	$(BIN)/uv pip install --quiet --python build/proto --requirement requirements/proto.txt
+	build/proto/bin/python tools/generate_proto.py
 
 clean:  ## Remove what was built; data of `make run` (.local) and certs/ stay.
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

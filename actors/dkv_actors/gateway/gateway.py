@@ -60,7 +60,7 @@ from dkv_actors.gateway.pending import (
     RequestTracker,
     parse_leader_code,
 )
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, KeyHolder
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
@@ -68,7 +68,6 @@ from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
-from dkv_actors.net.connections import KeyHolder
 from dkv_actors.unsent import UnsentResponses
 
 # Clients need these operations to find another node, and operators to diagnose this node.

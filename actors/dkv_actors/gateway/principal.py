@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.messages.entries import NO_CERTIFICATE, Caller
@@ -45,6 +46,18 @@ class Principal:
         """The encoded `Request.caller` for log entries, which store the name separately."""
         caller = self.caller
         return pack((caller.is_admin, caller.serial, caller.key, caller.user_role))
+
+
+class KeyHolder(NamedTuple):
+    """The principal that has presented a certificate for a key.
+
+    Attributes:
+        name: The principal, or "" if it is exempt from the limits on reserved slots.
+        is_node: Whether the certificate is a node's.
+    """
+
+    name: str
+    is_node: bool = False
 
 
 # The principal of every client when security is disabled.

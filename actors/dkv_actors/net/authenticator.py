@@ -38,7 +38,8 @@ from dkv.host.heap import trim_heap
 from dkv.limits import MIB
 from dkv.messages.messages import LogLine
 from dkv.security.certificate import PUBLIC_KEY_BYTES
-from dkv_actors.net.connections import Connection, Connections, KeyHolder, trust_all
+from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.net.connections import Connection, Connections, trust_all
 from dkv_actors.net.descriptors import (
     SocketHandle,
     capacity_advice,

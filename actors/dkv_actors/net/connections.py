@@ -33,6 +33,7 @@ from typing import NamedTuple
 
 from dkv.limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
 from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.net.descriptors import ConnectionLimits, Traffic, read_traffic
 
 _NUMBER_BYTES = 6
@@ -52,18 +53,6 @@ _EVICTION_INTERVAL_US = 20 * MS
 _HANDSHAKE_BYTES = 1 * KIB  # An upper bound.
 _ORPHANED_FRAME_BYTES = 8 * KIB  # A larger orphaned frame counts as several.
 _UNLIMITED = ConnectionLimits(2**30, 2**30)
-
-
-class KeyHolder(NamedTuple):
-    """The principal that has presented a certificate for a key.
-
-    Attributes:
-        name: The principal, or "" if it is exempt from the limits on reserved slots.
-        is_node: Whether the certificate is a node's.
-    """
-
-    name: str
-    is_node: bool = False
 
 
 def trust_all(user_id: str) -> KeyHolder | None:

@@ -19,7 +19,8 @@ from dkv.limits import (
     MAX_UNREAD_BYTES_PER_CONNECTION,
     SECOND,
 )
-from dkv_actors.net.connections import BacklogSample, Connection, Connections, KeyHolder
+from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.net.connections import BacklogSample, Connection, Connections
 from dkv_actors.net.descriptors import Traffic
 
 _FRAME_OVERHEAD_BYTES = 128  # libzmq's queue slot and allocation header for each frame.

@@ -3,7 +3,8 @@
 import pytest
 
 from dkv.limits import MS, SECOND
-from dkv_actors.net.connections import Connection, Connections, KeyHolder
+from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.net.connections import Connection, Connections
 from dkv_actors.net.descriptors import ConnectionLimits, Traffic
 
 

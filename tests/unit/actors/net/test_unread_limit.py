@@ -16,7 +16,8 @@ from dkv.limits import (
 )
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import WINDOW_BYTES
-from dkv_actors.net.connections import Connections, KeyHolder
+from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.net.connections import Connections
 from dkv_actors.net.descriptors import Traffic
 from dkv_actors.net.unread_limit import select_connections_to_close
 
