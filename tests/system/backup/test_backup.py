@@ -1,16 +1,15 @@
-"""Backups of real nodes: saved under load, restored into a new cluster, refused when damaged."""
+"""Backups of real nodes: saving under load, restoring, and rejecting corrupt files."""
 
 import json
 import os
 import threading
-import time
+from collections.abc import Iterable
 from io import TextIOWrapper
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from dkv.client import Client
+from dkv.client import Client, Item
 from dkv.errors import ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
 from dkv.kv.state import MAX_RECENT_HASHES
@@ -18,175 +17,179 @@ from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore, restore_all
+from tests.support.waiting import wait_until
 
 
-class Load:
-    """A client that puts until it is stopped. It counts the acknowledged puts, and rests at `most`:
-    a node must still remember the state hash at the backup's entry."""
+class BackgroundWriter:
+    """A background thread that keeps writing, but pauses after `max_puts` acknowledged puts.
+
+    Nodes remember only their most recent state hashes. The limit ensures that the hash at the
+    backup's log index is still available afterwards.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._enough = threading.Event()
+        self._stop = threading.Event()
         self.acknowledged = 0
-        self.most = MAX_RECENT_HASHES * 3 // 4
+        self.max_puts = MAX_RECENT_HASHES * 3 // 4
         self._thread = threading.Thread(target=self._run)
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> "BackgroundWriter":
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._enough.set()
+        self._stop.set()
         self._thread.join()
 
     def _run(self) -> None:
         with self._cluster.client() as kv:
-            while not self._enough.wait(0.002):
-                if self.acknowledged < self.most:
+            while not self._stop.wait(0.002):
+                if self.acknowledged < self.max_puts:
                     kv.put(b"load/%d" % (self.acknowledged % 50), b"%d" % self.acknowledged)
                     self.acknowledged += 1
 
 
+def summarize(items: Iterable[Item]) -> list[tuple[object, ...]]:
+    """Return the fields of each item that a restore must preserve."""
+    return [(item.key, item.value, item.key_revision, item.created, item.version) for item in items]
+
+
 def fill(kv: Client, count: int, size: int) -> None:
-    with kv.pipeline() as many:
+    with kv.pipeline() as pipeline:
         for number in range(count):
-            many.put(b"key/%05d" % number, os.urandom(size))
+            pipeline.put(b"key/%05d" % number, os.urandom(size))
 
 
 @pytest.mark.smoke
-def test_a_backup_made_under_load_is_restored_with_the_same_hash(
+def test_backup_taken_under_load_restores_to_the_same_hash(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """A node that serves the backup is killed meanwhile. The full pipe holds the save up."""
+    """A node is killed during the save, which is blocked on a full pipe at that point."""
     ctl = Ctl(cluster, tmp_path)
     file = tmp_path / "a.dkv"
     with cluster.client() as kv:
         fill(kv, 3_000, 4_000)
-    with Load(cluster) as load:
-        with ctl.start("snapshot", "save", "-", "--timeout=30") as saving:
-            assert isinstance(saving.stdout, TextIOWrapper)
-            first = saving.stdout.buffer.read(1_000_000)
+    with BackgroundWriter(cluster) as load:
+        with ctl.start("snapshot", "save", "-", "--timeout=30") as process:
+            assert isinstance(process.stdout, TextIOWrapper)
+            first_chunk = process.stdout.buffer.read(1_000_000)
             cluster.kill("n3")
-            assert saving.poll() is None
-            file.write_bytes(first + saving.stdout.buffer.read())
-            _out, err = saving.communicate(timeout=60)
-        assert saving.returncode == Exit.DONE, err
-        load.most = load.acknowledged + 20
-        _wait(lambda: load.acknowledged >= load.most)
+            assert process.poll() is None
+            file.write_bytes(first_chunk + process.stdout.buffer.read())
+            _out, err = process.communicate(timeout=60)
+        assert process.returncode == Exit.DONE, err
+        load.max_puts = load.acknowledged + 20
+        wait_until(lambda: load.acknowledged >= load.max_puts, "20 more puts")
     assert "hash " in err
-    code, said = ctl.run("snapshot", "inspect", "a.dkv", "-o", "json")
-    assert code == Exit.DONE, said
-    found = json.loads(said)
-    assert 3_000 <= found["keys"] <= 3_050
+    code, output = ctl.run("snapshot", "inspect", "a.dkv", "-o", "json")
+    assert code == Exit.DONE, output
+    metadata = json.loads(output)
+    assert 3_000 <= metadata["keys"] <= 3_050
     cluster.start("n3")
     cluster.wait_serving("n3")
-    with cluster.client("n1") as kv:  # unlike the restarted n3, it remembers that entry's hash
-        assert kv.state_hash(found["index"])["hash"] == found["state_hash"]
-        expected = [i[:5] for i in kv.list(b"key/")]
-        assert kv.page(b"load/", limit=1).revision > found["revision"]
-        then = [i[:5] for i in kv.list(b"", revision=found["revision"])]
-    with Cluster(tmp_path / "new") as new:
-        restore_all(new, file)
-        new.start()
-        new.wait_serving()
-        for name in new.names:
-            with new.client(name) as kv:
-                assert kv.state_hash(found["index"])["hash"] == found["state_hash"]
-                assert [i[:5] for i in kv.list(b"key/")] == expected
-                assert [i[:5] for i in kv.list(b"")] == then
-        with new.client() as kv:
-            assert kv.put(b"new", b"v").revision > found["revision"] + FIXED_JUMP
-        assert Ctl(new, tmp_path).run("check", "hash")[0] == Exit.DONE
-        new.stop("n2")
-        new.start("n2")
-        new.wait_serving("n2")
+    with cluster.client("n1") as kv:  # Unlike the restarted n3, n1 still remembers the hash.
+        assert kv.state_hash(metadata["index"])["hash"] == metadata["state_hash"]
+        expected = summarize(kv.list(b"key/"))
+        assert kv.page(b"load/", limit=1).revision > metadata["revision"]
+        items_at_backup = summarize(kv.list(b"", revision=metadata["revision"]))
+    with Cluster(tmp_path / "new") as new_cluster:
+        restore_all(new_cluster, file)
+        new_cluster.start()
+        new_cluster.wait_serving()
+        for name in new_cluster.names:
+            with new_cluster.client(name) as kv:
+                assert kv.state_hash(metadata["index"])["hash"] == metadata["state_hash"]
+                assert summarize(kv.list(b"key/")) == expected
+                assert summarize(kv.list(b"")) == items_at_backup
+        with new_cluster.client() as kv:
+            assert kv.put(b"new", b"v").revision > metadata["revision"] + FIXED_JUMP
+        assert Ctl(new_cluster, tmp_path).run("check", "hash").code == Exit.DONE
+        new_cluster.stop("n2")
+        new_cluster.start("n2")
+        new_cluster.wait_serving("n2")
 
 
-def _wait(holds: Any) -> None:
-    give_up = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < give_up
-        time.sleep(0.002)
-
-
-def test_a_backup_with_a_flipped_bit_is_refused_by_name(node: Cluster, tmp_path: Path) -> None:
+def test_backup_with_a_flipped_bit_is_rejected(node: Cluster, tmp_path: Path) -> None:
     ctl = Ctl(node, tmp_path)
     file = tmp_path / "a.dkv"
     with node.client() as kv:
         fill(kv, 200, 2_000)
-    assert ctl.run("snapshot", "save", "a.dkv")[0] == Exit.DONE
+    assert ctl.run("snapshot", "save", "a.dkv").code == Exit.DONE
     assert [p.name for p in tmp_path.glob("a.dkv*")] == ["a.dkv"]
     assert file.stat().st_mode & 0o777 == 0o600
-    sound = file.read_bytes()
-    for place in (3, 40, len(sound) // 2, len(sound) - 5):
-        damaged = bytearray(sound)
-        damaged[place] ^= 8
-        (tmp_path / "b.dkv").write_bytes(damaged)
-        code, said = ctl.run("snapshot", "inspect", "b.dkv")
-        assert (code, "b.dkv" in said) == (Exit.USAGE, True), said
-        made = restore(node, tmp_path / "b.dkv", "n1", directory=tmp_path / "new")
-        assert made.returncode == ExitCode.MISCONFIGURED
-        assert "b.dkv" in made.stderr
+    original = file.read_bytes()
+    for offset in (3, 40, len(original) // 2, len(original) - 5):
+        corrupt = bytearray(original)
+        corrupt[offset] ^= 8
+        (tmp_path / "b.dkv").write_bytes(corrupt)
+        code, output = ctl.run("snapshot", "inspect", "b.dkv")
+        assert (code, "b.dkv" in output) == (Exit.USAGE, True), output
+        result = restore(node, tmp_path / "b.dkv", "n1", directory=tmp_path / "new")
+        assert result.returncode == ExitCode.MISCONFIGURED
+        assert "b.dkv" in result.stderr
         assert not (tmp_path / "new").exists()
-    assert "Traceback" not in said + made.stderr
+    assert "Traceback" not in output + result.stderr
     assert restore(node, file, "n1", directory=tmp_path / "new").returncode == 0
     assert (
         restore(node, file, "n1", directory=tmp_path / "new").returncode == ExitCode.MISCONFIGURED
     )
 
 
-def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
+def test_save_requires_an_admin_and_overwrites_only_with_force(
     node: Cluster, tmp_path: Path
 ) -> None:
     ctl = Ctl(node, tmp_path)
     file = tmp_path / "a.dkv"
     file.write_text("precious")
-    code, said = ctl.run("snapshot", "save", "a.dkv")
-    assert (code, "--force" in said) == (Exit.USAGE, True)
+    code, output = ctl.run("snapshot", "save", "a.dkv")
+    assert (code, "--force" in output) == (Exit.USAGE, True)
     assert file.read_text() == "precious"
-    assert ctl.run("snapshot", "save", "a.dkv", "--force")[0] == Exit.DONE
-    assert ctl.run("snapshot", "inspect", "a.dkv")[0] == Exit.DONE
+    assert ctl.run("snapshot", "save", "a.dkv", "--force").code == Exit.DONE
+    assert ctl.run("snapshot", "inspect", "a.dkv").code == Exit.DONE
     certs = node.directory / "certs"
     writer = [f"--cert={certs / 'writer.cert'}", f"--key={certs / 'writer.key'}"]
-    assert ctl.run("snapshot", "save", "b.dkv", *writer)[0] == Exit.DENIED
-    assert ctl.run("snapshot", "save", "none/b.dkv")[0] == Exit.USAGE
+    assert ctl.run("snapshot", "save", "b.dkv", *writer).code == Exit.DENIED
+    assert ctl.run("snapshot", "save", "none/b.dkv").code == Exit.USAGE
     node.stop()
-    assert ctl.run("snapshot", "save", "b.dkv", "--timeout=1")[0] == Exit.UNAVAILABLE
+    assert ctl.run("snapshot", "save", "b.dkv", "--timeout=1").code == Exit.UNAVAILABLE
     assert [p.name for p in tmp_path.glob("b.dkv*")] == []
 
 
-def test_a_folder_keeps_the_newest_backups_and_loses_none_to_a_failed_save(
+def test_rotation_keeps_the_newest_backups_even_if_a_save_fails(
     node: Cluster, tmp_path: Path
 ) -> None:
     ctl = Ctl(node, tmp_path)
     directory = tmp_path / "backups"
     directory.mkdir()
-    saved: set[Path] = set()
+    backups: set[Path] = set()
     for _ in range(3):
-        assert ctl.run("snapshot", "save", "backups", "--keep=2")[0] == Exit.DONE
-        saved |= {*directory.iterdir()}
-    assert (len(saved), sorted(directory.iterdir())) == (3, sorted(saved)[1:])
-    assert ctl.run("snapshot", "inspect", str(max(saved)))[0] == Exit.DONE
+        assert ctl.run("snapshot", "save", "backups", "--keep=2").code == Exit.DONE
+        backups |= {*directory.iterdir()}
+    assert (len(backups), sorted(directory.iterdir())) == (3, sorted(backups)[1:])
+    assert ctl.run("snapshot", "inspect", str(max(backups))).code == Exit.DONE
     node.stop()
-    assert ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=1")[0] == Exit.UNAVAILABLE
-    assert sorted(directory.iterdir()) == sorted(saved)[1:]
+    assert (
+        ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=1").code == Exit.UNAVAILABLE
+    )
+    assert sorted(directory.iterdir()) == sorted(backups)[1:]
 
 
-def test_an_export_can_be_imported_again(node: Cluster, tmp_path: Path) -> None:
+def test_export_and_import_round_trip(node: Cluster, tmp_path: Path) -> None:
     ctl = Ctl(node, tmp_path)
     pairs = {b"a/text": "жа".encode(), b"a/\xff": b"\0\xff", b"a/empty": b"", b"b": b'"\n\x1b'}
     with node.client() as kv:
         for key, value in pairs.items():
             revision = kv.put(key, value).revision
         kv.put(b"a/text", b"later")
-    assert ctl.run("export", "all.jsonl", f"--revision={revision}")[0] == Exit.DONE
-    assert ctl.run("export", "all.jsonl")[0] == Exit.USAGE
-    code, said = ctl.run("export", "-", "--prefix=a/", "-o", "table")
-    assert (code, said.count('"key"'), "later" in said) == (Exit.DONE, 3, True)
-    code, said = ctl.run("export", "-", "--revision=99999")
-    assert (code, "does not exist yet" in said) == (Exit.UNMET, True), said
+    assert ctl.run("export", "all.jsonl", f"--revision={revision}").code == Exit.DONE
+    assert ctl.run("export", "all.jsonl").code == Exit.USAGE
+    code, output = ctl.run("export", "-", "--prefix=a/", "-o", "table")
+    assert (code, output.count('"key"'), "later" in output) == (Exit.DONE, 3, True)
+    code, output = ctl.run("export", "-", "--revision=99999")
+    assert (code, "does not exist yet" in output) == (Exit.UNMET, True), output
     with node.client() as kv:
         kv.delete_prefix(b"")
-    assert ctl.run("import", "all.jsonl")[0] == Exit.DONE
+    assert ctl.run("import", "all.jsonl").code == Exit.DONE
     with node.client() as kv:
         assert {i.key: i.value for i in kv.list(b"")} == pairs

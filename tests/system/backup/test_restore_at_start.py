@@ -1,4 +1,4 @@
-"""`dkv restore --if-empty` stays in front of every start, as in a pod, while disks are lost."""
+"""`dkv restore --if-empty` runs before every node start, as in a Kubernetes init container."""
 
 import subprocess
 import sys
@@ -11,11 +11,12 @@ from dkv_actors.storage.start_checks import read_seed
 from tests.support.sample_backup import until_option
 from tests.system.membership.test_shared_configuration import INITIAL_MEMBERS, Alike
 
-_ALSO_OF_A_RESTORE = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
+# The node options that `dkv restore` also accepts.
+_RESTORE_FLAGS = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
 
 
 class Pods(Alike):
-    """Nodes that never found a cluster on an empty directory, once there is a backup."""
+    """Nodes that stop bootstrapping from an empty data directory once a backup exists."""
 
     backup = b""
 
@@ -29,8 +30,14 @@ class Pods(Alike):
         self.backup = subprocess.check_output([*command, f"--timeout={self.wait_timeout_s}"])
 
     def boot(self, until: str, *names: str) -> None:
+        """Restore the nodes if they are empty, then start them.
+
+        Args:
+            until: The command-line option with the deadline after which nothing is restored.
+            *names: The nodes to start.
+        """
         for name in names:
-            flags = [flag for flag in self.flags(name) if flag.startswith(_ALSO_OF_A_RESTORE)]
+            flags = [flag for flag in self.flags(name) if flag.startswith(_RESTORE_FLAGS)]
             command = [*self.launcher(name), "restore", "-", "--if-empty", until, *flags]
             subprocess.run(command, input=self.backup, check=True)
             self.start(name)
@@ -40,8 +47,8 @@ class Pods(Alike):
             return [item.key for item in kv.list()]
 
 
-def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> None:
-    soon = until_option(1)
+def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) -> None:
+    future = until_option(1)
     past = until_option(-1)
     with Pods(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
@@ -55,11 +62,12 @@ def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> Non
         for name in INITIAL_MEMBERS:
             pods.wait_unready(name, "waits to join")
         pods.stop(*INITIAL_MEMBERS)
-        pods.boot(soon, *INITIAL_MEMBERS)
+        pods.boot(future, *INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("later", "v")
 
-        for name, until in (("3", past), ("2", soon)):  # 2 is restored again, but not believed
+        # Node 2 restores the backup again, but the cluster does not trust its new disk.
+        for name, until in (("3", past), ("2", future)):
             pods.wipe(name)
             pods.boot(until, name)
             pods.wait_unready(name, f"dkvctl member replace {name}")
@@ -68,8 +76,8 @@ def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> Non
             assert pods.keys(name) == [b"k", b"later"]
 
 
-def test_a_node_that_began_to_join_as_dkv_0_3_did_begins_again(tmp_path: Path) -> None:
-    """Its first entry lacks the backup's hash, so the members would refuse it for ever."""
+def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) -> None:
+    """Members would reject the node forever, because its first log entry lacks the backup hash."""
     with Pods(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
@@ -83,14 +91,16 @@ def test_a_node_that_began_to_join_as_dkv_0_3_did_begins_again(tmp_path: Path) -
         pods.wait_unready("4", "dkvctl member add 4")
         pods.stop("4")
         with closing(SqliteLogStore(pods.data_dir("4") / "log.db")) as log:
-            hard = log.hard_state()
-            assert hard is not None
-            seed, limits = read_seed(hard)
-            first = genesis(seed._replace(backup=b""), limits)
+            hard_state = log.hard_state()
+            assert hard_state is not None
+            seed, limits = read_seed(hard_state)
+            first_entry = genesis(seed._replace(backup=b""), limits)
             log.set_hard_state(
-                hard._replace(genesis=first.payload, genesis_checksum=first.checksum)
+                hard_state._replace(
+                    genesis=first_entry.payload, genesis_checksum=first_entry.checksum
+                )
             )
-            log.replace(1, (first,))
+            log.replace(1, (first_entry,))
             log.commit()
         pods.change("member_add", "4")
         pods.start("4")

@@ -2,7 +2,6 @@
 
 import json
 import signal
-import time
 from pathlib import Path
 
 from dkv.linearizability import KeyVerdict, check, read_history, write_line
@@ -10,19 +9,21 @@ from dkv.linearizability.recorder import Recorder
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
-def test_a_check_leaves_the_cluster_as_it_was(cluster: Cluster, tmp_path: Path) -> None:
+def test_linearizability_check_passes_and_removes_its_keys(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     ctl = Ctl(cluster, tmp_path)
-    code, said = ctl.run("check", "linearizable", "--seconds=2", "--history=h.jsonl")
-    assert code == Exit.DONE, said
-    assert "h.jsonl: linearizable" in said
-    assert all(f"{name} " in said for name in cluster.names)
+    code, output = ctl.run("check", "linearizable", "--seconds=2", "--history=h.jsonl")
+    assert code == Exit.DONE, output
+    assert "h.jsonl: linearizable" in output
+    assert all(f"{name} " in output for name in cluster.names)
     history = read_history((tmp_path / "h.jsonl").read_text().splitlines())
     assert len(history) > 50
-    assert {o.node for o in history} >= set(cluster.names)
-    assert {o.op for o in history} == {"get", "put", "cap", "delete"}
+    assert {operation.node for operation in history} >= set(cluster.names)
+    assert {operation.op for operation in history} == {"get", "put", "cap", "delete"}
     assert check(history).verdict is KeyVerdict.LINEARIZABLE
     with cluster.client() as kv:
         assert kv.count(b"dkvctl-check/") == 0
@@ -31,58 +32,58 @@ def test_a_check_leaves_the_cluster_as_it_was(cluster: Cluster, tmp_path: Path) 
 def test_an_interrupted_check_cleans_up(node: Cluster, tmp_path: Path) -> None:
     process = Ctl(node, tmp_path).start("check", "linearizable", "--seconds=600")
     with process, node.client() as kv:
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        while not kv.count(b"dkvctl-check/"):
-            assert time.monotonic() < give_up
+        wait_until(lambda: kv.count(b"dkvctl-check/"), "the check writes its first key")
         process.send_signal(signal.SIGINT)
         assert process.wait(WAIT_TIMEOUT_S) == Exit.INTERRUPTED
         assert kv.count(b"dkvctl-check/") == 0
-    (written,) = tmp_path.glob("dkvctl-check-*.jsonl")
-    assert read_history(written.read_text().splitlines())
+    (history_file,) = tmp_path.glob("dkvctl-check-*.jsonl")
+    assert read_history(history_file.read_text().splitlines())
 
 
-def test_hashes_are_compared_and_silent_nodes_are_named(cluster: Cluster, tmp_path: Path) -> None:
+def test_hash_check_compares_nodes_and_reports_unreachable_ones(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     ctl = Ctl(cluster, tmp_path)
     with cluster.client() as kv:
         for n in range(10):
             kv.put(b"k%d" % n, b"v")
-    code, said = ctl.run("check", "hash", "-o", "json")
+    code, output = ctl.run("check", "hash", "-o", "json")
     assert code == Exit.DONE
-    rows = json.loads(said)
-    assert [r["node"] for r in rows] == cluster.names
-    assert {r["verdict"] for r in rows} == {"equal"}
-    assert len({(r["index"], r["state_hash"]) for r in rows}) == 1
-    silent = next(name for name in cluster.names if name != cluster.leader())
-    cluster.kill(silent)
-    code, said = ctl.run("check", "hash", "--timeout=3")
+    rows = json.loads(output)
+    assert [row["node"] for row in rows] == cluster.names
+    assert {row["verdict"] for row in rows} == {"equal"}
+    assert len({(row["index"], row["state_hash"]) for row in rows}) == 1
+    follower = next(name for name in cluster.names if name != cluster.leader())
+    cluster.kill(follower)
+    code, output = ctl.run("check", "hash", "--timeout=3")
     assert code == Exit.UNAVAILABLE
-    assert said.count("equal") == 2
-    assert f"{silent}: " in said
+    assert output.count("equal") == 2
+    assert f"{follower}: " in output
 
 
 def test_without_a_cluster_a_check_fails_and_leaves_no_file(tmp_path: Path) -> None:
     ctl = Ctl(Cluster(tmp_path / "cluster"), tmp_path)
-    assert ctl.run("check", "hash", "--timeout=0.5")[0] == Exit.UNAVAILABLE
-    assert ctl.run("check", "linearizable", "--timeout=0.5")[0] == Exit.UNAVAILABLE
+    assert ctl.run("check", "hash", "--timeout=0.5").code == Exit.UNAVAILABLE
+    assert ctl.run("check", "linearizable", "--timeout=0.5").code == Exit.UNAVAILABLE
     assert not list(tmp_path.glob("*.jsonl"))
 
 
-def test_a_recorder_writes_a_clients_answers_into_a_history(node: Cluster) -> None:
+def test_recorder_builds_a_history_from_responses(node: Cluster) -> None:
     with node.client() as kv:
         recorder = Recorder(kv, "one")
         assert recorder.get(b"k") is not None
         put = recorder.put(b"k", b"\xff")
         assert put is not None
-        refused = recorder.put(b"k", b"w", put.revision + 1 if put.revision else 0)
-        deleted = recorder.delete(b"k", put.revision)
-        again = recorder.delete(b"k")
-    assert refused is not None
-    assert deleted is not None
-    assert again is not None
-    assert (refused.ok, refused.revision) == (False, put.revision)
-    assert (deleted.found, deleted.revision) == (True, (put.revision or 0) + 1)
-    assert (again.found, again.revision) == (False, None)
+        failed_put = recorder.put(b"k", b"w", put.revision + 1 if put.revision else 0)
+        delete = recorder.delete(b"k", put.revision)
+        second_delete = recorder.delete(b"k")
+    assert failed_put is not None
+    assert delete is not None
+    assert second_delete is not None
+    assert (failed_put.ok, failed_put.revision) == (False, put.revision)
+    assert (delete.found, delete.revision) == (True, (put.revision or 0) + 1)
+    assert (second_delete.found, second_delete.revision) == (False, None)
     assert len(recorder.history) == 5
-    lines = [write_line(o) for o in recorder.history]
+    lines = [write_line(operation) for operation in recorder.history]
     assert read_history(lines) == recorder.history
     assert check(recorder.history).verdict is KeyVerdict.LINEARIZABLE

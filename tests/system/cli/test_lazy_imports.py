@@ -1,7 +1,7 @@
-"""Short commands load only the libraries that they need.
+"""Short-lived commands import only the modules that they need, so that they start quickly.
 
-People type them, and scripts run them in loops. Measured times would mostly show how busy this
-machine is, so the tests look at the loaded modules instead.
+Timing the startup would mostly measure the load on the machine, so the tests inspect the imported
+modules instead.
 """
 
 import re
@@ -13,7 +13,7 @@ from dkv_cli.exit_codes import Exit
 from tests.support.processes.shell import Shell
 
 # Each of these takes milliseconds to load, or loads many others.
-HEAVY = {
+SLOW_MODULES = {
     "asyncio",
     "concurrent",
     "dataclasses",
@@ -36,17 +36,17 @@ HEAVY = {
     "dkv.bench",
     "dkv.raft",
 }
-CLIENT = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
+CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
 
 
-def _loaded(shell: Shell, program: str, *words: str, **env: str) -> set[str]:
-    """The loaded modules, and the packages that contain them."""
-    done = shell.run(program, *words, env={"PYTHONPROFILEIMPORTTIME": "1", **env})
-    assert done.returncode == Exit.DONE, done.stderr.decode()
-    return set(_names(done.stderr.decode()))
+def _trace_imports(shell: Shell, program: str, *args: str, **env: str) -> set[str]:
+    """Run a command, and return the modules that it imports, including their parent packages."""
+    result = shell.run(program, *args, env={"PYTHONPROFILEIMPORTTIME": "1", **env})
+    assert result.returncode == Exit.DONE, result.stderr.decode()
+    return set(_parse_import_log(result.stderr.decode()))
 
 
-def _names(lines: str) -> Iterator[str]:
+def _parse_import_log(lines: str) -> Iterator[str]:
     for module in re.findall(r"^import time: .*\| +(\S+)$", lines, re.MULTILINE):
         while module:
             yield module
@@ -56,13 +56,13 @@ def _names(lines: str) -> Iterator[str]:
 def test_a_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> None:
     assert shell.ctl("context", "save", "here").returncode == Exit.DONE
     assert shell.ctl("put", "k", "v").returncode == Exit.DONE
-    found = _loaded(shell, "dkvctl", "get", "k")
-    assert found >= {"dkv.client", "dkv.client.contexts"}
-    assert found & HEAVY == set()
+    modules = _trace_imports(shell, "dkvctl", "get", "k")
+    assert modules >= {"dkv.client", "dkv.client.contexts"}
+    assert modules & SLOW_MODULES == set()
 
 
 @pytest.mark.parametrize(
-    ("words", "env"),
+    ("args", "env"),
     [
         (("--help",), {}),
         (("--version",), {}),
@@ -71,15 +71,17 @@ def test_a_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> No
     ids=["help", "version", "completion"],
 )
 def test_help_and_completion_load_no_client(
-    shell: Shell, words: tuple[str, ...], env: dict[str, str]
+    shell: Shell, args: tuple[str, ...], env: dict[str, str]
 ) -> None:
-    found = _loaded(shell, "dkvctl", *words, **env)
-    assert "click" in found
-    assert (
-        found & ((HEAVY | CLIENT) - {"shutil", "textwrap"}) == set()
-    )  # click wraps help with them
+    modules = _trace_imports(shell, "dkvctl", *args, **env)
+    assert "click" in modules
+    # click needs shutil to find the terminal width.
+    assert modules & ((SLOW_MODULES | CLIENT_MODULES) - {"shutil"}) == set()
 
 
-def test_the_modules_of_a_node_are_loaded_only_to_run_one(shell: Shell) -> None:
-    for words in ((), ("--help",), ("restore", "--help")):
-        assert _loaded(shell, "dkv", *words) & {"dkv_actors.process.node", "rich", "zmq"} == set()
+def test_node_modules_are_not_loaded_for_help(shell: Shell) -> None:
+    for args in ((), ("--help",), ("restore", "--help")):
+        assert (
+            _trace_imports(shell, "dkv", *args) & {"dkv_actors.process.node", "rich", "zmq"}
+            == set()
+        )

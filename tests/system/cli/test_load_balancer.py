@@ -1,4 +1,4 @@
-"""`dkvctl status` and `health` through one address, behind which any member may answer."""
+"""`dkvctl status` and `dkvctl health` behind a load balancer."""
 
 import json
 import select
@@ -22,18 +22,23 @@ from tests.support.waiting import wait_until
 
 
 @pytest.fixture
-def service(cluster: Cluster) -> Iterator[str]:
-    """The address of a load balancer. Each connection goes to the next node that runs."""
-    turns = count()
+def load_balancer(cluster: Cluster) -> Iterator[str]:
+    """The address of a TCP proxy that distributes connections round-robin over running nodes."""
+    counter = count()
 
     class Relay(BaseRequestHandler):
         def handle(self) -> None:
             running = list(cluster.processes)
-            port = cluster.client_ports[running[next(turns) % len(running)]]
+            port = cluster.client_ports[running[next(counter) % len(running)]]
             with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as node:
-                other = {node: self.request, self.request: node}
-                while data := (ready := select.select(other, (), ())[0][0]).recv(65_536):
-                    other[ready].sendall(data)
+                destinations = {node: self.request, self.request: node}
+                while True:
+                    readable, _, _ = select.select(destinations, (), ())
+                    source = readable[0]
+                    data = source.recv(65_536)
+                    if not data:
+                        return
+                    destinations[source].sendall(data)
 
     with ThreadingTCPServer(("127.0.0.1", 0), Relay) as server:
         threading.Thread(target=server.serve_forever).start()
@@ -42,56 +47,63 @@ def service(cluster: Cluster) -> Iterator[str]:
 
 
 @pytest.fixture
-def inner(cluster: Cluster) -> Iterator[dict[str, str]]:
-    """The addresses that the members advertise: one is unknown, one refuses, one never answers."""
+def unreachable_addresses(cluster: Cluster) -> Iterator[dict[str, str]]:
+    """Advertised client addresses that fail to resolve, refuse connections, and time out."""
     with ExitStack() as stack:
-        full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
-        stack.enter_context(socket.create_connection(full.getsockname()))
-        silent = f"127.0.0.1:{full.getsockname()[1]}"
-        addresses = {"n1": "n1.dkv-peers.invalid:3000", "n2": "127.0.0.1:1", "n3": silent}
+        # One connection fills the accept queue, so that further connection attempts hang.
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        stack.enter_context(socket.create_connection(listener.getsockname()))
+        hanging_address = f"127.0.0.1:{listener.getsockname()[1]}"
+        addresses = {"n1": "n1.dkv-peers.invalid:3000", "n2": "127.0.0.1:1", "n3": hanging_address}
         cluster.stop()
         cluster.start(advertise_nodes=",".join(f"{n}={a}" for n, a in addresses.items()))
         cluster.wait_serving()
         for name in cluster.names:
             with cluster.client(name) as kv:
-                wait_until(partial(knows, kv, addresses), f"{name} knows the addresses")
+                wait_until(partial(reports_addresses, kv, addresses), f"{name} knows the addresses")
         yield addresses
 
 
-def knows(kv: Client, addresses: dict[str, str]) -> bool:
-    """Whether both this node and the leader name these addresses."""
+def reports_addresses(kv: Client, addresses: dict[str, str]) -> bool:
+    """Return whether both the client's node and the leader report these client addresses."""
     views = kv.members(), kv.execute("member_list")
     return all({m["name"]: m["client_address"] for m in v["members"]} == addresses for v in views)
 
 
-def dkvctl(cluster: Cluster, service: str, *words: str) -> tuple[int, Any, str]:
-    shared = [f"--endpoint={service}", f"--certs={cluster.directory / 'certs'}", "-o", "json"]
-    done = CliRunner().invoke(cli, [*shared, *words], catch_exceptions=False)
-    return done.exit_code, json.loads(done.stdout), done.stderr
+def dkvctl(cluster: Cluster, load_balancer: str, *args: str) -> tuple[int, Any, str]:
+    """Run a command, and return its exit code, parsed JSON output and standard error."""
+    options = [
+        f"--endpoint={load_balancer}",
+        f"--certs={cluster.directory / 'certs'}",
+        "-o",
+        "json",
+    ]
+    result = CliRunner().invoke(cli, [*options, *args], catch_exceptions=False)
+    return result.exit_code, json.loads(result.stdout), result.stderr
 
 
-def test_members_out_of_reach_are_healthy_until_one_dies(
-    cluster: Cluster, service: str, inner: dict[str, str]
+def test_health_of_unreachable_members_comes_from_the_leader(
+    cluster: Cluster, load_balancer: str, unreachable_addresses: dict[str, str]
 ) -> None:
     leader = cluster.leader()
-    code, rows, said = dkvctl(cluster, service, "status")
-    assert code == Exit.DONE, said
-    assert {row["node"]: row["address"] for row in rows} == inner
+    code, rows, stderr = dkvctl(cluster, load_balancer, "status")
+    assert code == Exit.DONE, stderr
+    assert {row["node"]: row["address"] for row in rows} == unreachable_addresses
     assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
     assert sum(bool(row["out_of_reach"]) for row in rows) == 2
-    assert "this is what the leader reports" in said
-    assert dkvctl(cluster, service, "health")[0] == Exit.DONE
+    assert "this is what the leader reports" in stderr
+    assert dkvctl(cluster, load_balancer, "health")[0] == Exit.DONE
 
-    dead = next(name for name in cluster.names if name != leader)
-    cluster.kill(dead)
-    code, rows, said = dkvctl(cluster, service, "status")
-    assert (code, [r["node"] for r in rows if r["health"] != "ok"]) == (Exit.UNHEALTHY, [dead])
-    assert f"{dead} is silent" in said
-    code, found, said = dkvctl(cluster, service, "health")
-    assert (code, found["alive"]) == (Exit.UNHEALTHY, 2), said
+    follower = next(name for name in cluster.names if name != leader)
+    cluster.kill(follower)
+    code, rows, stderr = dkvctl(cluster, load_balancer, "status")
+    assert (code, [r["node"] for r in rows if r["health"] != "ok"]) == (Exit.UNHEALTHY, [follower])
+    assert f"{follower} is silent" in stderr
+    code, health, stderr = dkvctl(cluster, load_balancer, "health")
+    assert (code, health["alive"]) == (Exit.UNHEALTHY, 2), stderr
 
 
-def test_members_within_reach_all_answer_themselves(cluster: Cluster, service: str) -> None:
-    code, rows, said = dkvctl(cluster, service, "status")
-    assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), said
+def test_reachable_members_report_their_own_status(cluster: Cluster, load_balancer: str) -> None:
+    code, rows, stderr = dkvctl(cluster, load_balancer, "status")
+    assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), stderr
     assert None not in [row["applied"] for row in rows]

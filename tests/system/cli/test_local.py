@@ -18,15 +18,15 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 
 @pytest.fixture
 def local(tmp_path: Path) -> Iterator[Local]:
-    made = Local(tmp_path)
-    yield made
-    if made.process is not None:
-        made.process.send_signal(signal.SIGINT)
-        made.process.wait(2 * WAIT_TIMEOUT_S)
+    cluster = Local(tmp_path)
+    yield cluster
+    if cluster.process is not None:
+        cluster.process.send_signal(signal.SIGINT)
+        cluster.process.wait(2 * WAIT_TIMEOUT_S)
 
 
 @pytest.mark.smoke
-def test_the_tutorial(local: Local) -> None:
+def test_tutorial(local: Local) -> None:
     local.start()
     with local.terminal("tutorial.md") as terminal:
         terminal.run_until("dkvctl watch")
@@ -38,19 +38,19 @@ def test_the_tutorial(local: Local) -> None:
         terminal.run_until()
     local.wait_for(f"{leader} runs again, pid ")
     assert local.stop() == 0
-    other = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
-    assert local.ctl(*other).returncode == 0
+    save_context = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
+    assert local.ctl(*save_context).returncode == 0
     local.start()
     assert "dkvctl uses production, which is still the current context" in local.output
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
-    with (local.directory / "second").open("w+b") as said, local.launch(said) as second:
+    with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:
         assert second.wait(WAIT_TIMEOUT_S) == ExitCode.LOCKED
     assert "another `dkv local` runs in" in (local.directory / "second").read_text()
     assert local.stop() == 0
 
 
-def test_a_service_follows_its_configuration_with_restricted_rights(local: Local) -> None:
+def test_configuration_guide(local: Local) -> None:
     local.start()
     with local.terminal("configuration.md") as terminal:
         terminal.run_until("python service.py")
@@ -61,12 +61,15 @@ def test_a_service_follows_its_configuration_with_restricted_rights(local: Local
         assert "dkv.errors.Denied" in service.communicate()[0]
 
 
-def test_the_cluster_is_restored_from_a_backup(local: Local) -> None:
+def test_backup_guide(local: Local) -> None:
     local.start()
     with local.terminal("operations/backup.md") as terminal:
         terminal.steps = [
-            (re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command), shown)
-            for command, shown in terminal.steps
+            (
+                re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command),
+                expected_lines,
+            )
+            for command, expected_lines in terminal.steps
         ]
         terminal.run_until("mv ")
         assert local.stop() == 0
@@ -75,15 +78,16 @@ def test_the_cluster_is_restored_from_a_backup(local: Local) -> None:
         terminal.run_until()
 
 
-@pytest.mark.parametrize("started", [1, 2, 3])
-def test_no_node_outlives_a_kill_while_nodes_are_started(local: Local, started: int) -> None:
-    """The output ends when all processes that have inherited it have ended."""
+@pytest.mark.parametrize("node_count", [1, 2, 3])
+def test_no_node_survives_a_kill_during_startup(local: Local, node_count: int) -> None:
+    """Nodes inherit the output pipe, so EOF proves that all of them have exited."""
     reader, writer = os.pipe()
-    with open(writer, "wb") as said:
-        process = local.launch(said)
+    with open(writer, "wb") as sink:
+        process = local.launch(sink)
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     with process, open(reader, "rb", buffering=0) as output:
-        while len(nodes := children.read_text().split()) < started:
+        # Spin without sleeping, so that the kill lands between two node starts.
+        while len(nodes := children.read_text().split()) < node_count:
             assert process.poll() is None
         process.kill()
         try:
@@ -98,14 +102,14 @@ def test_no_node_outlives_a_kill_while_nodes_are_started(local: Local, started: 
             raise
 
 
-def test_a_removed_node_is_not_started_again_and_the_others_go_on(local: Local) -> None:
+def test_removed_node_is_not_restarted_and_the_cluster_keeps_serving(local: Local) -> None:
     local.start()
-    gone = next(n for n in local.pids() if n != local.ctl("leader", "show").stdout.strip())
-    assert local.ctl("member", "remove", gone).returncode == 0
-    local.wait_for(f"{gone} was removed from the cluster; the others go on")
+    follower = next(n for n in local.pids() if n != local.ctl("leader", "show").stdout.strip())
+    assert local.ctl("member", "remove", follower).returncode == 0
+    local.wait_for(f"{follower} was removed from the cluster; the others go on")
     assert local.ctl("put", "greeting", "hello").returncode == 0
     assert local.stop() == 0
     local.start()
-    local.wait_for(f"dkvctl member add {gone}")
+    local.wait_for(f"dkvctl member add {follower}")
     assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
     assert local.stop() == 0

@@ -1,4 +1,8 @@
-"""`dkvctl lock` and `elect`: a command runs only while the lock is held."""
+"""`dkvctl lock` and `dkvctl elect` run a command only while the lock is held.
+
+`dkvctl` starts the command through a guard process, which kills the command and its descendants if
+the lock is lost or `dkvctl` dies.
+"""
 
 import fcntl
 import json
@@ -25,16 +29,18 @@ import pytest
 from dkv.client import Client
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.shell import Shell
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer
 
-LOCK = "lock job --ttl 10m --grace 10ms"  # a slow machine does not lose it
-# Ignores SIGTERM, has an orphan in another session, and prints the process id of the guard.
-STUBBORN = "trap '' TERM; (setsid sh -c \"echo $PPID; exec sleep 200\" &); sleep 200"
+LOCK = "lock job --ttl 10m --grace 10ms"  # The long TTL keeps the lock alive on a slow machine.
+# This script ignores SIGTERM, leaves an orphan in another session, and prints the guard's pid.
+HARD_TO_KILL_SCRIPT = "trap '' TERM; (setsid sh -c \"echo $PPID; exec sleep 200\" &); sleep 200"
 
 
 @pytest.mark.smoke
-def test_a_command_waits_its_turn_and_gets_token_input_and_files(start: Start, kv: Client) -> None:
+def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
+    start: Start, kv: Client
+) -> None:
     reader, writer = os.pipe()
     os.write(writer, b"one\ntwo\n")
     os.close(writer)
@@ -42,14 +48,16 @@ def test_a_command_waits_its_turn_and_gets_token_input_and_files(start: Start, k
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
         assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.UNMET)
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
-        queued = queue.next(WAIT_TIMEOUT_S)
+        event = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)
-    assert queued
-    assert waiter.finish(42) == f"{queued.revision} one two\n"
+    assert event
+    assert waiter.finish(42) == f"{event.revision} one two\n"
     assert [*kv.leases()] == []
 
 
-def test_a_signal_ends_a_waiter_and_a_holder_without_a_command(start: Start, kv: Client) -> None:
+def test_signal_interrupts_a_waiter_and_a_holder_without_a_command(
+    start: Start, kv: Client
+) -> None:
     holder = start(f"{LOCK} -o jsonl")
     assert json.loads(holder.read_line()) == {"name": "job", "token": 1}
     with kv.watch(prefix="job/") as queue:
@@ -65,8 +73,8 @@ def test_signals_reach_the_command_unless_they_are_ignored(start: Start, kv: Cli
     holder = start(LOCK, script, preexec=lambda: signal(SIGHUP, SIG_IGN))
     assert holder.read_line() == "ready"
     holder.process.send_signal(SIGHUP)
-    for number in (SIGINT, SIGUSR1):
-        holder.process.send_signal(number)
+    for signum in (SIGINT, SIGUSR1):
+        holder.process.send_signal(signum)
         assert holder.read_line() == "got"
     assert kv.count("job/") == 1
     assert "left processes behind" in holder.finish(128 + SIGTERM, SIGTERM)
@@ -83,31 +91,35 @@ def test_a_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
     os.write(keyboard, b"\x03")
     assert holder.read_line() == "SIGINT"
     assert holder.finish(Exit.DONE, SIGUSR2) == ""
-    for each in (keyboard, terminal):
-        os.close(each)
+    for fd in (keyboard, terminal):
+        os.close(fd)
 
 
-@pytest.mark.parametrize("number", [SIGTERM, SIGHUP, SIGUSR1], ids=lambda number: number.name)
-@pytest.mark.parametrize("first", ["print()", "os.setpgid(0, 0); print()"], ids=["job", "apart"])
-def test_a_command_gets_a_signal_once_whoever_was_sent_it(
-    start: Start, first: str, number: Signals
+@pytest.mark.parametrize("signum", [SIGTERM, SIGHUP, SIGUSR1], ids=lambda signum: signum.name)
+@pytest.mark.parametrize(
+    "setup", ["print()", "os.setpgid(0, 0); print()"], ids=["same_group", "own_group"]
+)
+def test_command_receives_a_signal_once_via_dkvctl_or_the_process_group(
+    start: Start, setup: str, signum: Signals
 ) -> None:
-    holder = start(f"{LOCK} -- {signal_printer(first)}")
+    holder = start(f"{LOCK} -- {signal_printer(setup)}")
     holder.read_line()
     dkvctl = holder.process.pid
-    job = -holder.process.pid
-    for targets in ([job], [dkvctl], [dkvctl, job]):  # the last as `timeout` does
-        holder.process.send_signal(SIGSTOP)  # so that a pause of this test does not part them
+    process_group = -holder.process.pid
+    # timeout(1) signals both its child and the process group.
+    for targets in ([process_group], [dkvctl], [dkvctl, process_group]):
+        # Pause dkvctl, so that it sees the signals together even if this test is descheduled.
+        holder.process.send_signal(SIGSTOP)
         for target in targets:
-            os.kill(target, number)
+            os.kill(target, signum)
         holder.process.send_signal(SIGCONT)
-        assert holder.read_line() == number.name
-        holder.process.send_signal(SIGINT)  # it is passed on after all earlier ones
+        assert holder.read_line() == signum.name
+        holder.process.send_signal(SIGINT)  # A duplicate signal would be printed before this one.
         assert holder.read_line() == "SIGINT"
     assert holder.finish(Exit.DONE, SIGUSR2) == ""
 
 
-def test_a_command_gets_no_locale_that_python_has_chosen(
+def test_command_does_not_inherit_the_locale_coerced_by_python(
     start: Start, standalone_shell: Shell
 ) -> None:
     for name in ("LANG", "LC_ALL", "LC_CTYPE"):
@@ -115,7 +127,7 @@ def test_a_command_gets_no_locale_that_python_has_chosen(
     assert start(LOCK, "echo ${LC_CTYPE-none}").finish(Exit.DONE) == "none\n"
 
 
-def test_a_command_can_clean_up_after_a_loss(start: Start, kv: Client) -> None:
+def test_command_can_clean_up_after_the_lock_is_lost(start: Start, kv: Client) -> None:
     script = "trap 'echo cleaned; exit' TERM; sh -c 'echo; exec sleep 200' & wait"
     holder = start(f"{LOCK} --grace 3m", script)
     holder.read_line()
@@ -126,14 +138,13 @@ def test_a_command_can_clean_up_after_a_loss(start: Start, kv: Client) -> None:
 
 @pytest.mark.parametrize("victim", ["lease", "dkvctl", "group", "guard"])
 def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
-    holder = start(LOCK, STUBBORN)
+    holder = start(LOCK, HARD_TO_KILL_SCRIPT)
     pids = {
         "guard": int(holder.read_line()),
         "dkvctl": holder.process.pid,
         "group": -holder.process.pid,
     }
-    while os.getsid(pids["guard"]) != pids["guard"]:
-        os.sched_yield()
+    wait_until(lambda: os.getsid(pids["guard"]) == pids["guard"], "the guard has its own session")
     if victim == "lease":
         kv.revoke(next(kv.leases()))
     else:
@@ -149,9 +160,10 @@ def test_the_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Sta
     holder.finish(-SIGKILL, SIGKILL)
 
 
-def test_the_command_ends_while_dkvctl_is_stopped(start: Start, tmp_path: Path) -> None:
+def test_command_is_killed_if_dkvctl_is_paused_past_the_ttl(start: Start, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
-    command = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)  # readable when its writer has ended
+    # The FIFO becomes readable (EOF) when the command, its only writer, exits.
+    command = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
     holder = start("lock job --ttl 4", f"exec 3>{pipe}; echo; exec sleep 200")
     holder.read_line()
     assert not select.select([command], [], [], 0)[0]
@@ -161,7 +173,7 @@ def test_the_command_ends_while_dkvctl_is_stopped(start: Start, tmp_path: Path) 
     assert "not renewed in time" in holder.finish(Exit.UNKNOWN, SIGCONT)
 
 
-@pytest.mark.long  # it waits for longer than a TTL
+@pytest.mark.long  # The command runs for longer than the default TTL.
 def test_a_command_outlasts_the_ttl(start: Start) -> None:
     assert start("lock job", "sleep 12; echo done").finish(Exit.DONE) == "done\n"
 
@@ -188,21 +200,21 @@ def test_an_observer_sees_each_leader(start: Start, kv: Client) -> None:
     kv.revoke(leader.lease)
     assert "was lost" in first.finish(Exit.UNKNOWN)
     second.finish(Exit.DONE)
-    seen = [json.loads(line)["value"] for line in observer.finish(Exit.DONE).splitlines()]
-    assert seen == ["n1", os.uname().nodename, None]
+    leaders = [json.loads(line)["value"] for line in observer.finish(Exit.DONE).splitlines()]
+    assert leaders == ["n1", os.uname().nodename, None]
 
 
-def test_keep_alive_leaves_its_lease_when_it_is_interrupted(start: Start, kv: Client) -> None:
+def test_interrupted_keep_alive_does_not_revoke_the_lease(start: Start, kv: Client) -> None:
     lease = kv.grant(600)
-    keeper = start(f"lease keep-alive {lease:x}")
-    assert keeper.read_line() == f"{lease:x}  ttl 600 s"
-    keeper.finish(Exit.INTERRUPTED, SIGINT)
+    keep_alive = start(f"lease keep-alive {lease:x}")
+    assert keep_alive.read_line() == f"{lease:x}  ttl 600 s"
+    keep_alive.finish(Exit.INTERRUPTED, SIGINT)
     assert kv.lease_info(lease)
 
 
-def test_keep_alive_goes_on_until_its_lease_is_lost(start: Start, kv: Client) -> None:
+def test_keep_alive_runs_until_the_lease_is_lost(start: Start, kv: Client) -> None:
     lease = kv.grant(2)
-    keeper = start(f"lease keep-alive {lease:x}")
-    assert keeper.read_line()
+    keep_alive = start(f"lease keep-alive {lease:x}")
+    assert keep_alive.read_line()
     kv.revoke(lease)
-    assert "is not held" in keeper.finish(Exit.UNKNOWN)
+    assert "is not held" in keep_alive.finish(Exit.UNKNOWN)

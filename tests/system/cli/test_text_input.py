@@ -1,9 +1,4 @@
-"""Text that people type or that a file of variables contains.
-
-Invisible characters never select another place, and options win.
-"""
-
-from pathlib import Path
+"""Input from options, environment variables and .env files: control characters and precedence."""
 
 import pytest
 
@@ -12,82 +7,94 @@ from tests.support.processes.ports import free_ports
 from tests.support.processes.shell import CommandResult, Shell
 
 
-@pytest.fixture
-def alone(tmp_path: Path) -> Shell:
-    return Shell(tmp_path)
+def _last_error_line(result: CommandResult) -> str:
+    return result.stderr.decode().strip().splitlines()[-1]
 
 
-def _last(done: CommandResult) -> str:
-    return done.stderr.decode().strip().splitlines()[-1]
+def test_windows_line_endings_never_create_a_second_data_directory(standalone_shell: Shell) -> None:
+    """A shell that sources such a file keeps the carriage returns, so dkv rejects the values.
 
-
-def test_windows_line_ends_never_create_a_second_data_directory(alone: Shell) -> None:
-    """A shell that reads an env file with such line ends passes on the carriage return.
-
-    A file `.env` is read by dkv itself, which accepts them.
+    When dkv reads a .env file itself, it accepts Windows line endings.
     """
     peer, client = free_ports(2)
-    place = str(alone.directory / "n1")
+    data_dir = str(standalone_shell.directory / "n1")
     addresses = (f"--listen-peer-address=127.0.0.1:{peer}", f"--metrics-address=127.0.0.1:{peer}")
-    done = alone.run("dkv", "--insecure", *addresses, env={"DKV_DATA_DIR": f"{place}\r"})
-    assert done.returncode == 2
-    assert "is a carriage return" in _last(done)
-    assert _last(done).endswith("; it comes from the variable DKV_DATA_DIR")
-    assert list(alone.directory.iterdir()) == []
+    result = standalone_shell.run(
+        "dkv", "--insecure", *addresses, env={"DKV_DATA_DIR": f"{data_dir}\r"}
+    )
+    assert result.returncode == 2
+    assert "is a carriage return" in _last_error_line(result)
+    assert _last_error_line(result).endswith("; it comes from the variable DKV_DATA_DIR")
+    assert list(standalone_shell.directory.iterdir()) == []
     variables = f"\ufeffDKV_INSECURE=1\r\nDKV_LISTEN_CLIENT_ADDRESS=127.0.0.1:{client}\r\n"
-    (alone.directory / ".env").write_text(
+    (standalone_shell.directory / ".env").write_text(
         f"{variables}DKV_NAME=n9\r\n", encoding="utf-8", newline=""
     )
-    done = alone.run("dkv", *addresses)
-    assert done.returncode == ExitCode.MISCONFIGURED
-    assert "is also a listening address" in _last(
-        done
-    )  # everything up to this check was understood
+    result = standalone_shell.run("dkv", *addresses)
+    assert result.returncode == ExitCode.MISCONFIGURED
+    # The port conflict is checked last, so this error shows that the file was parsed.
+    assert "is also a listening address" in _last_error_line(result)
 
 
-def test_foreign_text_cannot_control_a_terminal(alone: Shell) -> None:
-    hostile = "\x1b[2J\x1b]0;x\x07"
-    for program, words in (
-        ("dkvctl", (hostile,)),
-        ("dkvctl", ("context", "use", hostile)),
-        ("dkvctl", ("conformance", "client", "--", hostile)),
-        ("dkv", ("--initial-cluster", hostile)),
-        ("dkv", ("inspect", hostile)),
-        ("dkv", ("--insecure", "--env-file", "/dev/null", f"--join={hostile}")),
+def test_error_messages_escape_terminal_control_sequences(standalone_shell: Shell) -> None:
+    escape_sequence = "\x1b[2J\x1b]0;x\x07"
+    for program, args in (
+        ("dkvctl", (escape_sequence,)),
+        ("dkvctl", ("context", "use", escape_sequence)),
+        ("dkvctl", ("conformance", "client", "--", escape_sequence)),
+        ("dkv", ("--initial-cluster", escape_sequence)),
+        ("dkv", ("inspect", escape_sequence)),
+        ("dkv", ("--insecure", "--env-file", "/dev/null", f"--join={escape_sequence}")),
     ):
-        done = alone.run(program, *words)
-        assert done.returncode in (2, ExitCode.MISCONFIGURED)
-        assert done.stderr.decode().replace("\n", "").isprintable()
+        result = standalone_shell.run(program, *args)
+        assert result.returncode in (2, ExitCode.MISCONFIGURED)
+        assert result.stderr.decode().replace("\n", "").isprintable()
 
 
-def test_options_win_over_variables(alone: Shell) -> None:
+def test_options_override_variables(standalone_shell: Shell) -> None:
     certificates = {f"DKV_{kind}_FILE": "none" for kind in ("PEER_CERT", "PEER_KEY", "CERT", "KEY")}
     port = free_ports(1)[0]
-    clash = (f"--listen-peer-address=127.0.0.1:{port}", f"--metrics-address=127.0.0.1:{port}")
-    done = alone.run("dkv", "--insecure", *clash, env=certificates)
-    assert "is also a listening address" in _last(done)  # not an error about certificates
-    done = alone.run("dkv", "--peer-cert-file=none", *clash, env={"DKV_INSECURE": "1"})
-    assert done.returncode == ExitCode.CERTIFICATE
-    assert "--peer-key-file" in _last(done)
-    done = alone.run("dkv", "--insecure", "--peer-cert-file=none", *clash)
-    assert _last(done) == "dkv: --insecure excludes --peer-cert-file: give one or the other"
+    conflicting_ports = (
+        f"--listen-peer-address=127.0.0.1:{port}",
+        f"--metrics-address=127.0.0.1:{port}",
+    )
+    result = standalone_shell.run("dkv", "--insecure", *conflicting_ports, env=certificates)
+    # Reaching the port conflict shows that the certificate variables were ignored.
+    assert "is also a listening address" in _last_error_line(result)
+    result = standalone_shell.run(
+        "dkv", "--peer-cert-file=none", *conflicting_ports, env={"DKV_INSECURE": "1"}
+    )
+    assert result.returncode == ExitCode.CERTIFICATE
+    assert "--peer-key-file" in _last_error_line(result)
+    result = standalone_shell.run("dkv", "--insecure", "--peer-cert-file=none", *conflicting_ports)
+    assert (
+        _last_error_line(result)
+        == "dkv: --insecure excludes --peer-cert-file: give one or the other"
+    )
     restore = ("restore", "none", "--name=n1", "--initial-cluster=n1=a:1", "--insecure")
-    done = alone.run("dkv", *restore, env={"DKV_PEER_TRUSTED_CA_FILE": "other"})
-    assert _last(done) == "dkv: none does not exist"
+    result = standalone_shell.run("dkv", *restore, env={"DKV_PEER_TRUSTED_CA_FILE": "other"})
+    assert _last_error_line(result) == "dkv: none does not exist"
 
 
 @pytest.mark.parametrize(
-    ("content", "words"),
+    ("content", "message"),
     [(b"\xff\xfeD\0K\0", "is not UTF-8 text"), (b"DKV_QUOTA=10GB", "; it comes from the file of")],
 )
-def test_an_unusable_file_of_variables_is_named(alone: Shell, content: bytes, words: str) -> None:
-    (alone.directory / ".env").write_bytes(content)
-    assert words in _last(alone.run("dkv", "--insecure"))
-    (alone.directory / ".env").unlink()
-    (alone.directory / ".env").mkdir()  # some people keep a Python environment there
-    assert b"Three ways to begin" in alone.run("dkv").stdout
+def test_invalid_env_file_is_reported(
+    standalone_shell: Shell, content: bytes, message: str
+) -> None:
+    (standalone_shell.directory / ".env").write_bytes(content)
+    assert message in _last_error_line(standalone_shell.run("dkv", "--insecure"))
+    (standalone_shell.directory / ".env").unlink()
+    (
+        standalone_shell.directory / ".env"
+    ).mkdir()  # This is a common name for a virtual environment.
+    assert b"Three ways to begin" in standalone_shell.run("dkv").stdout
 
 
-def test_an_option_before_a_subcommand_is_refused(alone: Shell) -> None:
-    done = alone.run("dkv", "--data-dir=elsewhere", "restore", "backup")
-    assert (done.returncode, "--data-dir stands before `restore`" in _last(done)) == (2, True)
+def test_option_before_a_subcommand_is_rejected(standalone_shell: Shell) -> None:
+    result = standalone_shell.run("dkv", "--data-dir=elsewhere", "restore", "backup")
+    assert (
+        result.returncode,
+        "--data-dir stands before `restore`" in _last_error_line(result),
+    ) == (2, True)

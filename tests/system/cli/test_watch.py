@@ -1,4 +1,4 @@
-"""`dkvctl watch` in pipes, and with a command."""
+"""`dkvctl watch` writing to a pipe, and running a command for each event."""
 
 import json
 import os
@@ -10,16 +10,16 @@ import pytest
 
 from dkv.client import Client, Do
 from dkv_cli.exit_codes import Exit
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer
 
 
-@pytest.mark.parametrize("form", ["jsonl", "raw"])
-def test_a_pipe_gets_each_event_at_once_and_its_end_ends_the_watch(
-    start: Start, kv: Client, form: str
+@pytest.mark.parametrize("output_format", ["jsonl", "raw"])
+def test_watch_flushes_each_event_and_exits_when_the_pipe_closes(
+    start: Start, kv: Client, output_format: str
 ) -> None:
     kv.put("k", "first")
-    watch = start(f"watch k --initial -o {form}")
+    watch = start(f"watch k --initial -o {output_format}")
     assert "first" in watch.read_line()
     kv.put("k", "second")
     assert "second" in watch.read_line()
@@ -28,15 +28,16 @@ def test_a_pipe_gets_each_event_at_once_and_its_end_ends_the_watch(
     assert watch.finish(Exit.DONE) == ""
 
 
-@pytest.mark.parametrize("number", [SIGINT, SIGTERM], ids=lambda number: number.name)
-def test_a_signal_ends_a_watch_whose_pipe_is_full(start: Start, kv: Client, number: int) -> None:
+@pytest.mark.parametrize("signum", [SIGINT, SIGTERM], ids=lambda signum: signum.name)
+def test_signal_interrupts_a_watch_blocked_on_a_full_pipe(
+    start: Start, kv: Client, signum: int
+) -> None:
     kv.txn(then=[Do.put(f"k/{index}", "v" * 2_000) for index in range(100)])
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb"):
         watch = start("watch --prefix k/ --initial -o raw", preexec=lambda: os.dup2(writer, 1))
-        while select([], [writer], [], 0)[1]:
-            assert watch.process.poll() is None
-        watch.finish(Exit.INTERRUPTED, number)
+        wait_until(lambda: not select([], [writer], [], 0)[1], "the pipe is full")
+        watch.finish(Exit.INTERRUPTED, signum)
 
 
 def test_a_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) -> None:
@@ -53,68 +54,68 @@ def test_a_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client
     ]
 
 
-def test_a_command_learns_all_that_an_event_tells(start: Start, kv: Client) -> None:
+def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Client) -> None:
     lease = kv.grant(600)
     kv.put("a", "1")
     kv.txn(then=[Do.put("a", "2"), Do.put("b", "1", lease=lease)])
     script = "echo $DKV_KEY $DKV_LAST $DKV_CREATED $DKV_KEY_VERSION $DKV_LEASE"
-    told = start("watch --prefix '' --revision 2 --limit 2", script).finish(Exit.DONE)
-    assert told.splitlines() == ["a 0 1 2", f"b 1 2 1 {lease:x}"]
+    output = start("watch --prefix '' --revision 2 --limit 2", script).finish(Exit.DONE)
+    assert output.splitlines() == ["a 0 1 2", f"b 1 2 1 {lease:x}"]
 
 
 @pytest.mark.parametrize("keys", [0, 40])
-def test_one_run_has_the_initial_keys_and_one_all_that_changed_during_a_run(
+def test_batch_groups_initial_keys_and_coalesces_later_changes(
     start: Start, kv: Client, tmp_path: Path, keys: int
 ) -> None:
-    for number in range(keys):
-        kv.put(f"k/{number:02}", "first")
+    for index in range(keys):
+        kv.put(f"k/{index:02}", "first")
+    # Each run of the command blocks until the test writes to this FIFO.
     os.mkfifo(tmp_path / "go")
     watch = start("watch --prefix k/ --initial --previous --batch", "cat; echo end; cat go")
 
     def next_run() -> list[tuple[str, str | None, str | None]]:
+        """Return the key, previous value and value of each event passed to the next run."""
         events = map(json.loads, iter(watch.read_line, "end"))
         return [(e["key"], e["previous"] and e["previous"]["value"], e["value"]) for e in events]
 
-    assert next_run() == [(f"k/{number:02}", None, "first") for number in range(keys)]
-    for number in range(1, 41):
-        kv.txn(then=[Do.put("k/a", str(number)), Do.put("k/b", str(number))])
-    seen = None
+    assert next_run() == [(f"k/{index:02}", None, "first") for index in range(keys)]
+    for index in range(1, 41):
+        kv.txn(then=[Do.put("k/a", str(index)), Do.put("k/b", str(index))])
+    last_value = None
     runs = 0
-    while seen != "40":  # the watch may hear of the last revisions only after the run
+    while last_value != "40":  # The last revisions may arrive only after a run has started.
         (tmp_path / "go").write_text("")
         changes = next_run()
-        runs = runs + 1
-        assert changes == [(key, seen, changes[0][2]) for key in ("k/a", "k/b")]
-        seen = changes[0][2]
+        runs += 1
+        _key, _previous, value = changes[0]
+        assert changes == [(key, last_value, value) for key in ("k/a", "k/b")]
+        last_value = value
     assert runs <= 3
     watch.finish(Exit.INTERRUPTED, SIGTERM)
 
 
-@pytest.mark.parametrize("number", [SIGTERM, SIGKILL], ids=lambda number: number.name)
-def test_the_command_and_its_children_end_with_the_watch(
-    start: Start, kv: Client, number: int
+@pytest.mark.parametrize("signum", [SIGTERM, SIGKILL], ids=lambda signum: signum.name)
+def test_command_and_its_children_exit_with_the_watch(
+    start: Start, kv: Client, signum: int
 ) -> None:
     kv.put("k", "v\n")
     watch = start("watch k --initial", "sleep 200 & cat; wait")
     assert watch.read_line() == "v"
-    watch.finish(Exit.INTERRUPTED if number == SIGTERM else -SIGKILL, number)
+    watch.finish(Exit.INTERRUPTED if signum == SIGTERM else -SIGKILL, signum)
 
 
-def test_children_end_also_if_the_command_is_quicker_than_the_watch(
-    start: Start, kv: Client
-) -> None:
-    """Children in the background ignore Ctrl-C. The watch is stopped until the command is gone."""
+def test_children_are_killed_if_the_command_exits_first(start: Start, kv: Client) -> None:
+    """Background children ignore Ctrl-C, so `dkvctl` must kill them after their parent is gone."""
     kv.put("k", "v")
     watch = start("watch k --initial", "(trap '' INT; echo $$; exec sleep 30) & wait")
     command = Path("/proc", watch.read_line())
     watch.process.send_signal(SIGSTOP)
     os.killpg(watch.process.pid, SIGINT)
-    while command.exists():
-        os.sched_yield()
+    wait_until(lambda: not command.exists(), "the command exits")
     watch.finish(Exit.INTERRUPTED, SIGCONT)
 
 
-def test_a_command_gets_the_signal_of_its_job_once(start: Start, kv: Client) -> None:
+def test_command_receives_a_process_group_signal_once(start: Start, kv: Client) -> None:
     kv.put("k", "v")
     watch = start(f"watch k --initial -- {signal_printer()}")
     watch.read_line()
@@ -123,16 +124,14 @@ def test_a_command_gets_the_signal_of_its_job_once(start: Start, kv: Client) -> 
     assert "SIG" not in watch.finish(Exit.INTERRUPTED, SIGUSR2)
 
 
-def test_a_command_that_ignores_the_signal_does_not_keep_the_watch(
-    start: Start, kv: Client
-) -> None:
+def test_watch_exits_even_if_the_command_ignores_the_signal(start: Start, kv: Client) -> None:
     kv.put("k", "v")
     watch = start("watch k --initial", "trap '' TERM; echo; sleep 200")
     watch.read_line()
     watch.finish(Exit.INTERRUPTED, SIGTERM)
 
 
-def test_a_service_that_the_command_has_started_runs_on(
+def test_daemon_started_by_the_command_keeps_running(
     start: Start, kv: Client, tmp_path: Path
 ) -> None:
     kv.put("k", "v")

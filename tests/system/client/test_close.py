@@ -5,17 +5,19 @@ from tests.support.processes.programs import Programs
 CLOSED = "the client is closed: make a new one"
 
 
-def test_a_second_close_does_nothing(programs: Programs) -> None:
-    said = programs.run("""
+def test_close_is_idempotent(programs: Programs) -> None:
+    output = programs.run("""
 with client() as kv:
     kv.put("k", "v")
     kv.close()
 kv = client()
 kv.get("k")
 closers = [threading.Thread(target=kv.close) for _ in range(4)]
-for each in closers: each.start()
-for each in closers: each.join()
-client().close()  # never used
+for thread in closers:
+    thread.start()
+for thread in closers:
+    thread.join()
+client().close()  # This client was never used.
 
 async def main():
     async with async_client() as kv:
@@ -25,25 +27,28 @@ async def main():
     await kv.get("k")
     await asyncio.gather(*[kv.close() for _ in range(4)])
     await async_client().close()
+
 asyncio.run(main())
-print(resource_counts()[1])
+_, thread_count = resource_counts()
+print(thread_count)
 """)
-    assert said == ["1"]
+    assert output == ["1"]
 
 
-def test_a_call_of_a_closed_client_fails_at_once(programs: Programs) -> None:
-    said = programs.run("""
+def test_calls_on_a_closed_client_fail_immediately(programs: Programs) -> None:
+    output = programs.run("""
 kv = client()
 kv.put("k", "v")
-many = kv.pipeline()
-begun = many.get("k")
+pipeline = kv.pipeline()
+pending = pipeline.get("k")
 kv.close()
-for call in (kv.get, kv.delete, kv.delete_prefix): print(outcome(call, "k"))
+for call in (kv.get, kv.delete, kv.delete_prefix):
+    print(outcome(call, "k"))
 print(outcome(kv.put, "k", "v"))
 print(outcome(kv.members))
 print(outcome(lambda: list(kv.list())))
 print(outcome(lambda: next(kv.tails())))
-print(outcome(begun.result))
+print(outcome(pending.result))
 print(outcome(kv.pipeline().get("k").result))
 
 async def main():
@@ -51,75 +56,91 @@ async def main():
     await kv.get("k")
     await kv.close()
     for call in (kv.get("k"), kv.put("k", "v"), kv.status()):
-        try: print(await call)
-        except Rejected as error: print(f"Rejected: {error}")
+        try:
+            print(await call)
+        except Rejected as error:
+            print(f"Rejected: {error}")
+
 asyncio.run(main())
 """)
-    assert said == [f"Rejected: {CLOSED}"] * 12
+    assert output == [f"Rejected: {CLOSED}"] * 12
 
 
-def test_calls_under_way_end_when_the_client_is_closed(programs: Programs) -> None:
-    """The node is silent: without the close the calls would wait for their timeout, which is
-    longer than the program may take."""
-    said = programs.run("""
+def test_close_fails_calls_in_flight(programs: Programs) -> None:
+    """The node is paused and the timeout is very long, so only `close` can finish the calls."""
+    output = programs.run("""
 from dkv.client.grouping import CallGroup
-kv, outcomes = client(timeout=600), []
+
+kv = client(timeout=600)
+outcomes = []
 kv.put("k", "v")
 
-def are_sent():
-    groups = [each for each in gc.get_objects() if type(each) is CallGroup and each.location >= 0]
-    return {call.name for each in groups for call in each.pending_calls()} >= {"get", "put"}
+def calls_in_flight():
+    groups = [obj for obj in gc.get_objects() if type(obj) is CallGroup and obj.location >= 0]
+    return {call.name for group in groups for call in group.pending_calls()} >= {"get", "put"}
 
 async def main():
     kv = async_client(timeout=600)
     await kv.put("k", "v")
     pause_node()
     calls = [asyncio.create_task(call) for call in (kv.get("k"), kv.put("k", "v"))]
-    while not are_sent(): await asyncio.sleep(0.01)
+    while not calls_in_flight():
+        await asyncio.sleep(0.01)
     await kv.close()
     return await asyncio.gather(*calls, return_exceptions=True)
 
 try:
-    for error in asyncio.run(main()): print(f"{type(error).__name__}: {error}")
+    for error in asyncio.run(main()):
+        print(f"{type(error).__name__}: {error}")
     threads = [
         threading.Thread(target=lambda call=call: outcomes.append(outcome(*call)))
         for call in ((kv.get, "k"), (kv.put, "k", "v"))
     ]
-    for each in threads: each.start()
-    while not are_sent(): time.sleep(0.01)
+    for thread in threads:
+        thread.start()
+    while not calls_in_flight():
+        time.sleep(0.01)
     kv.close()
-    for each in threads: each.join()
+    for thread in threads:
+        thread.join()
 finally:
     os.kill(NODE, signal.SIGCONT)
-for each in sorted(outcomes): print(each)
+for line in sorted(outcomes):
+    print(line)
 """)
-    unknown = f"Uncertain: {CLOSED}; it may or may not have been applied"
-    assert said == [f"Rejected: {CLOSED}", unknown] * 2
+    uncertain = f"Uncertain: {CLOSED}; it may or may not have been applied"
+    assert output == [f"Rejected: {CLOSED}", uncertain] * 2
 
 
-def test_a_client_can_be_closed_by_a_finaliser_or_at_the_end_of_the_program(
+def test_client_can_be_closed_in_a_finalizer_or_at_exit(
     programs: Programs,
 ) -> None:
-    said = programs.run("""
+    output = programs.run("""
 class Owner:
     def __init__(self, name):
-        self.name, self.kv = name, client()
+        self.name = name
+        self.kv = client()
         self.kv.put(name, "v")
+
     def __del__(self):
         self.kv.close()
         print(self.name)
 
 class Writer(Owner):
-    def __del__(self):  # the collector has closed the sockets before
+    def __del__(self):  # The garbage collector has already closed the client's sockets.
         self.kv.put(self.name, "w")
         Owner.__del__(self)
 
-kept, cyclic, writer = Owner("kept"), Owner("cyclic"), Writer("writer")
+survivor = Owner("kept")
+cyclic = Owner("cyclic")
+writer = Writer("writer")
 cyclic.itself = cyclic
 writer.itself = writer
-del cyclic; gc.collect()
-del writer; gc.collect()
+del cyclic
+gc.collect()
+del writer
+gc.collect()
 late = client()
 atexit.register(lambda: (late.put("late", "v"), late.close(), print("late")))
 """)
-    assert said == ["cyclic", "writer", "late", "kept"]
+    assert output == ["cyclic", "writer", "late", "kept"]

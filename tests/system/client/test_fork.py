@@ -1,20 +1,7 @@
-"""Clients in forked processes: pre-forking servers, pools of workers, tests."""
+"""Clients inherited across `fork`, as in pre-forking servers and worker pools."""
 
 from tests.support.processes.programs import Programs
-
-FORK = """
-def in_child(call):
-    sys.stdout.flush()
-    if child := os.fork():
-        return os.waitpid(child, 0)[1]
-    try:
-        call()
-    except BaseException as error:
-        print(f"{type(error).__name__}: {error}")
-    gc.collect()
-    sys.stdout.flush()
-    os._exit(0)
-"""
+from tests.system.client.forking import FORK_HELPER
 
 
 def test_a_child_can_use_the_client_that_it_inherits(programs: Programs) -> None:
@@ -22,16 +9,18 @@ def test_a_child_can_use_the_client_that_it_inherits(programs: Programs) -> None
 
     This holds even if the child only closes the client.
     """
-    said = programs.run(
-        FORK
+    output = programs.run(
+        FORK_HELPER
         + """
 kv = client()
 kv.put("k", "parent")
+
 def use():
     kv.put("k", "child")
     print(kv.get("k").value.decode())
     kv.close()
     print(outcome(kv.get, "k"))
+
 in_child(use)
 in_child(kv.close)
 in_child(lambda: None)
@@ -39,64 +28,74 @@ print(kv.put("k", "parent").node, kv.get("k").value.decode())
 kv.close()
 """
     )
-    assert said == ["child", "Rejected: the client is closed: make a new one", "n1 parent"]
+    assert output == ["child", "Rejected: the client is closed: make a new one", "n1 parent"]
 
 
 def test_a_fork_is_safe_while_other_threads_use_the_client(programs: Programs) -> None:
-    said = programs.run(
-        FORK
+    output = programs.run(
+        FORK_HELPER
         + """
-kv, stop = client(), False
+kv = client()
+stop = False
+
 def work():
     while not stop:
         kv.put("k", "v")
-        with kv.pipeline() as many:
-            for _ in range(20): many.get("k")
+        with kv.pipeline() as pipeline:
+            for _ in range(20):
+                pipeline.get("k")
+
 threads = [threading.Thread(target=work) for _ in range(4)]
-for each in threads: each.start()
+for thread in threads:
+    thread.start()
 for number in range(10):
     in_child(lambda: kv.put(f"child{number}", "v"))
 stop = True
-for each in threads: each.join()
+for thread in threads:
+    thread.join()
 print(kv.count("child"))
 kv.close()
 """
     )
-    assert said == ["10"]
+    assert output == ["10"]
 
 
-def test_a_call_from_before_the_fork_gets_its_outcome_in_the_parent(programs: Programs) -> None:
-    said = programs.run(
-        FORK
+def test_only_the_parent_gets_the_result_of_a_pending_call(programs: Programs) -> None:
+    output = programs.run(
+        FORK_HELPER
         + """
 kv = client()
-with kv.pipeline() as many:
-    known = many.put("k", "v")
-    known.result()
-    sent = many.put("k", "w")
-    many.wait()
-    held = many.put("once", "v", expected=0)
-    in_child(lambda: (print(known.result().node), held.result()))
-print(held.result().node)
+with kv.pipeline() as pipeline:
+    finished_put = pipeline.put("k", "v")
+    finished_put.result()
+    sent_put = pipeline.put("k", "w")
+    pipeline.wait()
+    unsent_put = pipeline.put("once", "v", expected=0)
+    in_child(lambda: (print(finished_put.result().node), unsent_put.result()))
+print(unsent_put.result().node)
 kv.close()
 """
     )
-    told = "Uncertain: the parent process began this call, and only it gets the result"
-    assert said == ["n1", told, "n1"]
+    child_error = "Uncertain: the parent process began this call, and only it gets the result"
+    assert output == ["n1", child_error, "n1"]
 
 
-def test_a_pool_of_workers_can_share_a_client_of_the_module(programs: Programs) -> None:
-    said = programs.run("""
+def test_worker_pool_can_share_a_global_client(programs: Programs) -> None:
+    output = programs.run("""
 from multiprocessing import get_context
+
 kv = client()
 kv.put("k", "v")
-def work(number): return kv.put(f"pool{number}", "v").node
+
+def work(number):
+    return kv.put(f"pool{number}", "v").node
+
 with get_context("fork").Pool(3) as pool:
     print(*pool.map(work, range(6)))
 print(kv.count("pool"))
 kv.close()
 """)
-    assert said == ["n1 n1 n1 n1 n1 n1", "6"]
+    assert output == ["n1 n1 n1 n1 n1 n1", "6"]
 
 
 def test_a_child_can_use_an_async_client_in_its_own_event_loop(programs: Programs) -> None:
@@ -104,22 +103,26 @@ def test_a_child_can_use_an_async_client_in_its_own_event_loop(programs: Program
 
     The child must not touch them.
     """
-    said = programs.run(
-        FORK
+    output = programs.run(
+        FORK_HELPER
         + """
 kv = async_client()
+
 async def main():
     await kv.put("k", "parent")
+
     def use():
         asyncio.run(kv.put("k", "child"))
         asyncio.run(kv.close())
-    waiting = asyncio.create_task(kv.tail(wait_ms=1000))
+
+    pending_task = asyncio.create_task(kv.tail(wait_ms=1000))
     await asyncio.sleep(0)
     in_child(use)
-    await waiting
+    await pending_task
     print((await kv.get("k")).value.decode())
     await kv.close()
+
 asyncio.run(main())
 """
     )
-    assert said == ["child"]
+    assert output == ["child"]

@@ -1,35 +1,42 @@
-"""Clients that are never closed: dropped in a function, left by an error, alive at the end."""
+"""Clients that are never closed still release their threads and file descriptors."""
 
 from tests.support.processes.programs import Programs
 
 
-def test_dropped_clients_leave_nothing_behind(programs: Programs) -> None:
-    """Without the garbage collector, which may run much later, or in another thread."""
-    said = programs.run("""
+def test_dropped_clients_release_their_resources(programs: Programs) -> None:
+    """Reference counting must suffice: the collector may run much later, or in another thread."""
+    output = programs.run("""
 gc.disable()
-def use(): client().put("k", "v")
-async def use_async(): await async_client().put("k", "v")
+
+def use():
+    client().put("k", "v")
+
+async def use_async():
+    await async_client().put("k", "v")
+
 async def use_many():
     before = resource_counts()
-    for _ in range(15): await use_async()
-    give_up = time.monotonic() + 10
-    while resource_counts() != before and time.monotonic() < give_up:
-        await asyncio.sleep(0.01)  # the loop may still have something to call
+    for _ in range(15):
+        await use_async()
+    deadline = time.monotonic() + 10
+    while resource_counts() != before and time.monotonic() < deadline:
+        await asyncio.sleep(0.01)  # Pending callbacks may still refer to a client.
     print(resource_counts() == before)
 
 before = resource_counts()
-for _ in range(15): use()
+for _ in range(15):
+    use()
 print(resource_counts() == before)
 asyncio.run(use_async())
 print(resource_counts() == before)
 asyncio.run(use_many())
 """)
-    assert said == ["True"] * 3
+    assert output == ["True"] * 3
 
 
 def test_the_garbage_collector_frees_dropped_clients(programs: Programs) -> None:
-    """Even if a client is part of a cycle or has calls under way."""
-    said = programs.run("""
+    """This works even if a client is part of a reference cycle or has calls in flight."""
+    output = programs.run("""
 def cycle():
     kv = client()
     kv.put("k", "v")
@@ -38,10 +45,10 @@ def cycle():
 
 def abandon():
     kv = client()
-    with kv.pipeline() as many:
-        many.put("k", "v")
-        many.results()
-        many.put("k", "v")
+    with kv.pipeline() as pipeline:
+        pipeline.put("k", "v")
+        pipeline.results()
+        pipeline.put("k", "v")
         raise KeyError
 
 async def cancel():
@@ -53,42 +60,51 @@ async def cancel():
 before = resource_counts()
 for _ in range(5):
     cycle()
-    try: abandon()
-    except KeyError: pass
+    try:
+        abandon()
+    except KeyError:
+        pass
     asyncio.run(cancel())
 gc.collect()
 print(resource_counts() == before)
 """)
-    assert said == ["True"]
+    assert output == ["True"]
 
 
 def test_a_dropped_client_causes_a_resource_warning(programs: Programs) -> None:
-    said = programs.run(
+    output = programs.run(
         """
 import warnings
+
 with warnings.catch_warnings(record=True) as caught:
     client().put("k", "v")
-    client()  # it has opened nothing
-print([str(each.message) for each in caught])
+    client()  # An unused client has no sockets, so it does not warn.
+print([str(warning.message) for warning in caught])
 """,
         "-W",
         "always::ResourceWarning",
     )
-    assert said == ["['a client of dkv was not closed: use `with`, or close()']"]
+    assert output == ["['a client of dkv was not closed: use `with`, or close()']"]
 
 
-def test_a_program_can_end_while_its_clients_are_in_use(programs: Programs) -> None:
-    """Its own clients, and those of daemon threads in the middle of a call."""
-    said = programs.run("""
+def test_program_can_exit_while_its_clients_are_in_use(programs: Programs) -> None:
+    """This includes daemon threads that are in the middle of a call."""
+    output = programs.run("""
 kv = client()
+
 def watch():
-    for page in kv.tails(): pass
-def ask():
-    while True: kv.get("k")
-for each in (watch, ask, ask): threading.Thread(target=each, daemon=True).start()
-kept = async_client()
-asyncio.run(kept.put("k", "v"))
+    for page in kv.tails():
+        pass
+
+def read():
+    while True:
+        kv.get("k")
+
+for target in (watch, read, read):
+    threading.Thread(target=target, daemon=True).start()
+async_kv = async_client()
+asyncio.run(async_kv.put("k", "v"))
 time.sleep(0.1)
 print("end")
 """)
-    assert said == ["end"]
+    assert output == ["end"]

@@ -1,187 +1,264 @@
-"""Calls that end before their outcome: by Ctrl-C, a signal handler, or a cancelled task."""
+"""Calls that are interrupted by Ctrl-C, a signal handler or task cancellation."""
 
 import pytest
 
 from tests.support.processes.programs import Programs
 from tests.support.sizes import IS_LONG
 
-SECONDS, STEP = (30, 1) if IS_LONG else (2, 3)
+SECONDS = 30 if IS_LONG else 2
+STEP = 1 if IS_LONG else 3  # The short run tries only every third interruption point.
 
 
 def test_a_call_after_ctrl_c_works(programs: Programs) -> None:
-    said = programs.run("""
-kv, akv = client(), async_client()
-def interrupt(): os.kill(os.getpid(), signal.SIGINT)
+    output = programs.run("""
+kv = client()
+async_kv = async_client()
+
+def interrupt():
+    os.kill(os.getpid(), signal.SIGINT)
+
 async def watch():
-    async for page in akv.tails(): pass
+    async for page in async_kv.tails():
+        pass
+
 threading.Timer(0.1, interrupt).start()
 try:
-    for page in kv.tails(): pass
-except KeyboardInterrupt: print(kv.put("k", "v").node)
+    for page in kv.tails():
+        pass
+except KeyboardInterrupt:
+    print(kv.put("k", "v").node)
 threading.Timer(0.1, interrupt).start()
-try: asyncio.run(watch())
-except KeyboardInterrupt: print(asyncio.run(akv.put("k", "v")).node)
+try:
+    asyncio.run(watch())
+except KeyboardInterrupt:
+    print(asyncio.run(async_kv.put("k", "v")).node)
 kv.close()
-asyncio.run(akv.close())
+asyncio.run(async_kv.close())
 """)
-    assert said == ["n1", "n1"]
+    assert output == ["n1", "n1"]
 
 
 @pytest.mark.scalable
-def test_interruptions_at_any_place_break_no_promise(programs: Programs) -> None:
-    """A timer interrupts one thread at any place of the client's code, while others write.
+def test_random_interruptions_keep_write_results_correct(programs: Programs) -> None:
+    """A timer interrupts one thread at random points in the client while other threads write.
 
-    All of them go on, and no write that was definitely refused has happened. Python drops an
-    exception that is raised in a finaliser, so the loop does not rely on getting each one.
+    All threads keep working, and no rejected write is applied. Python discards exceptions raised
+    in finalizers, so the loop does not rely on catching every interruption.
     """
-    said = programs.run(
+    output = programs.run(
         f"""
 SECONDS = {SECONDS}
 """
         """
 import random
-class Interrupted(Exception): pass
+
+class Interrupted(Exception):
+    pass
+
 def interrupt(*_):
-    global is_set
-    is_set = False
+    global is_timer_armed
+    is_timer_armed = False
     raise Interrupted
-sys.unraisablehook = lambda lost: lost.exc_type is Interrupted or sys.__unraisablehook__(lost)
+
+def ignore_interruptions(unraisable):
+    if unraisable.exc_type is not Interrupted:
+        sys.__unraisablehook__(unraisable)
+
+sys.unraisablehook = ignore_interruptions
 signal.signal(signal.SIGALRM, interrupt)
-kv, dice, stop = client(), random.Random(1), False
-done, refused = [], []
+kv = client()
+rng = random.Random(1)
+stop = False
+acknowledged = []
+rejected = []
+
 def write(number):
     count = 0
     while not stop:
         names = [f"write{number}/{count + i}" for i in range(5)]
         count += 5
-        with kv.pipeline() as many:
-            for name in names: many.put(name, "v")
-        for name, found in zip(names, many.results()):
-            if isinstance(found, Written): done.append(name)
-            elif isinstance(found, Rejected): refused.append(name)
+        with kv.pipeline() as pipeline:
+            for name in names:
+                pipeline.put(name, "v")
+        for name, result in zip(names, pipeline.results()):
+            if isinstance(result, Written):
+                acknowledged.append(name)
+            elif isinstance(result, Rejected):
+                rejected.append(name)
+
 threads = [threading.Thread(target=write, args=(number,)) for number in range(3)]
-for each in threads: each.start()
-end, interrupted = time.monotonic() + SECONDS, 0
+for thread in threads:
+    thread.start()
+end = time.monotonic() + SECONDS
+interrupted = 0
 while time.monotonic() < end:
     try:
-        is_set = True
-        signal.setitimer(signal.ITIMER_REAL, 1e-6 + 0.004 * dice.random())
-        while is_set:
-            try: kv.get("k")
-            except RequestError: pass
-    except Interrupted: interrupted += 1
+        is_timer_armed = True
+        signal.setitimer(signal.ITIMER_REAL, 1e-6 + 0.004 * rng.random())
+        while is_timer_armed:
+            try:
+                kv.get("k")
+            except RequestError:
+                pass
+    except Interrupted:
+        interrupted += 1
 stop = True
-for each in threads: each.join()
-there = {item.key.decode() for item in kv.list("write", keys_only=True)}
-print(interrupted > 20, len(done) > 20, set(done) <= there, there.isdisjoint(refused))
+for thread in threads:
+    thread.join()
+stored_keys = {item.key.decode() for item in kv.list("write", keys_only=True)}
+print(
+    interrupted > 20,
+    len(acknowledged) > 20,
+    set(acknowledged) <= stored_keys,
+    stored_keys.isdisjoint(rejected),
+)
 kv.close()
 """,
         timeout_s=SECONDS + 60,
     )
-    assert said == ["True True True True"]
+    assert output == ["True True True True"]
 
 
-def test_the_exception_of_a_signal_handler_reaches_the_program(programs: Programs) -> None:
-    """It is raised after each call that the client's code makes. `TimeoutError` is what alarms
-    usually raise; the client once took it for a malformed reply, or for a lack of sockets."""
-    said = programs.run("""
-def swallowed(at):
-    '''The function in which the exception was raised and lost; None after the last place.'''
-    places = []
+def test_exception_from_a_signal_handler_propagates(programs: Programs) -> None:
+    """An exception is injected after each function call that the client makes.
+
+    Alarm handlers usually raise `TimeoutError`. The client must not mistake that for a malformed
+    response or a socket error.
+    """
+    output = programs.run("""
+def inject_at(position):
+    '''Return the function that swallowed the exception, "" if none did, or None past the end.'''
+    functions = []
+
     def profile(frame, event, arg):
         if frame.f_globals["__name__"].startswith("dkv.") and event in ("return", "c_return"):
-            places.append(frame.f_code.co_name)
-            if len(places) == at: raise TimeoutError
+            functions.append(frame.f_code.co_name)
+            if len(functions) == position:
+                raise TimeoutError
+
     kv.get("k")
     try:
         sys.setprofile(profile)
         outcome(kv.get, "k")
-    except TimeoutError: return ""
-    finally: sys.setprofile(None)
-    return places[at - 1] if len(places) >= at else None
-kv, lost = client(), []
-while (place := swallowed(len(lost) + 1)) is not None: lost.append(place)
-print(len(lost) > 50, {*lost})
+    except TimeoutError:
+        return ""
+    finally:
+        sys.setprofile(None)
+    return functions[position - 1] if len(functions) >= position else None
+
+kv = client()
+results = []
+while (function := inject_at(len(results) + 1)) is not None:
+    results.append(function)
+print(len(results) > 50, set(results))
 kv.close()
 """)
-    assert said == ["True {''}"]
+    assert output == ["True {''}"]
 
 
 @pytest.mark.scalable
-def test_a_program_ends_wherever_ctrl_c_interrupted_it(programs: Programs) -> None:
-    """It is interrupted where functions begin or return, from the first call to the last socket.
+def test_program_exits_wherever_ctrl_c_interrupts_it(programs: Programs) -> None:
+    """The first request and `close` are interrupted at each function entry and return.
 
-    A half-made socket once kept the program waiting for ever.
+    A partly initialized socket must not make the program hang.
     """
-    said = programs.run(
+    output = programs.run(
         f"STEP = {STEP}"
         """
-class Stop(BaseException): pass
-def interrupted(call, at):
-    '''Whether it had so many places.'''
-    left = at
+class Stop(BaseException):
+    pass
+
+def interrupt_at(call, position):
+    '''Interrupt `call` at the given trace event, and return whether it got that far.'''
+    remaining = position
+
     def trace(frame, event, arg):
-        nonlocal left
-        left -= event != "line" and frame.f_code.co_name != "__del__"
-        if not left: raise Stop
+        nonlocal remaining
+        if event != "line" and frame.f_code.co_name != "__del__":
+            remaining -= 1
+        if not remaining:
+            raise Stop
         return trace
+
     sys.settrace(trace)
-    try: call()
-    except Stop: pass
-    finally: sys.settrace(None)
-    return left <= 0
-def meets(which, at):
+    try:
+        call()
+    except Stop:
+        pass
+    finally:
+        sys.settrace(None)
+    return remaining <= 0
+
+def run_in_child(method, position):
     child = os.fork()
-    if child: return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if child:
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     signal.alarm(10)
     kv = client()
-    if which == "close": kv.get("k")
-    more = interrupted({"get": lambda: kv.get("k"), "close": kv.close}[which], at)
-    if which == "get": kv.get("k")
+    if method == "close":
+        kv.get("k")
+    was_interrupted = interrupt_at(
+        {"get": lambda: kv.get("k"), "close": kv.close}[method], position
+    )
+    if method == "get":
+        kv.get("k")
     kv.close()
-    os._exit(0 if more else 1)
-for which in "get", "close":
-    at = 1
-    while not (ended := meets(which, at)): at += STEP
-    print(which, at > 50, ended)
+    os._exit(0 if was_interrupted else 1)
+
+for method in "get", "close":
+    position = 1
+    while not (exit_code := run_in_child(method, position)):
+        position += STEP
+    print(method, position > 50, exit_code)
 """
     )
-    assert said == ["get True 1", "close True 1"]
+    assert output == ["get True 1", "close True 1"]
 
 
 def test_a_signal_handler_can_use_the_client_that_it_interrupts(programs: Programs) -> None:
-    """For example, a service may remove its name from a list when it is told to end."""
-    said = programs.run("""
+    """For example, a service may deregister itself on SIGTERM."""
+    output = programs.run("""
 kv = client()
 kv.put("service", "here")
-def end(*_):
+
+def shut_down(*_):
     kv.delete("service")
     print(kv.get("service"))
     kv.close()
-signal.signal(signal.SIGTERM, end)
+
+signal.signal(signal.SIGTERM, shut_down)
 threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+
 def watch():
-    for page in kv.tails(): pass
+    for page in kv.tails():
+        pass
+
 print(outcome(watch))
 kv.close()
-print(resource_counts()[1])
+_, thread_count = resource_counts()
+print(thread_count)
 """)
-    assert said == ["None", "Rejected: the client is closed: make a new one", "1"]
+    assert output == ["None", "Rejected: the client is closed: make a new one", "1"]
 
 
 def test_an_abandoned_call_is_not_sent_later(programs: Programs) -> None:
-    """The node is silent at first, so there is no session yet in which the calls could be sent."""
-    said = programs.run("""
-def interrupt(*_): raise TimeoutError
+    """The node is paused, so the calls are still waiting for a session when they are abandoned."""
+    output = programs.run("""
+def interrupt(*_):
+    raise TimeoutError
+
 signal.signal(signal.SIGALRM, interrupt)
 kv = client()
 
 async def main():
     kv = async_client()
     pause_node()
-    try: await asyncio.wait_for(kv.put("cancelled", "v"), 0.1)
-    except asyncio.TimeoutError: print("cancelled")
-    finally: os.kill(NODE, signal.SIGCONT)
+    try:
+        await asyncio.wait_for(kv.put("cancelled", "v"), 0.1)
+    except asyncio.TimeoutError:
+        print("cancelled")
+    finally:
+        os.kill(NODE, signal.SIGCONT)
     await kv.put("k", "v")
     await kv.close()
 
@@ -189,11 +266,13 @@ pause_node()
 try:
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     kv.put("interrupted", "v")
-except TimeoutError: print("interrupted")
-finally: os.kill(NODE, signal.SIGCONT)
+except TimeoutError:
+    print("interrupted")
+finally:
+    os.kill(NODE, signal.SIGCONT)
 kv.put("k", "v")
 asyncio.run(main())
 print(kv.get("interrupted"), kv.get("cancelled"))
 kv.close()
 """)
-    assert said == ["interrupted", "cancelled", "None None"]
+    assert output == ["interrupted", "cancelled", "None None"]

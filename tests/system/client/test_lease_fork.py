@@ -1,12 +1,12 @@
 """Leases, locks and watches of a process that forks."""
 
 from tests.support.processes.programs import Programs
-from tests.system.client.test_fork import FORK
+from tests.system.client.forking import FORK_HELPER
 
 
-def test_attack_22_a_forked_child_holds_nothing(programs: Programs) -> None:
-    """The child leaves the parent's `with` blocks and ends normally."""
-    said = programs.run("""
+def test_forked_child_does_not_inherit_locks_or_leases(programs: Programs) -> None:
+    """The child leaves the parent's `with` blocks and exits normally."""
+    output = programs.run("""
 with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     lock = kv.lock("parent", ttl=60, on_lost=print)
     with lock as token:
@@ -14,7 +14,8 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
         if not os.fork():
             print(lock.token, lock.remaining, lease.remaining, outcome(lock.check).split(": ")[-1])
             print(lock.acquire(timeout=0.05))
-            with kv.lock("child") as own: print(own > token)
+            with kv.lock("child") as child_token:
+                print(child_token > token)
             kv.put("forked", "v")
             print(watch.next().value)
             gc.collect()
@@ -23,62 +24,78 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
         print(watch.next().value)
     print(kv.count("parent/"))
 """)
-    assert said[:4] == ["0 0.0 0.0 it is the parent process's", "0", "True", "b'v'"]
-    assert said[4:] == ["0 True True 60.0", "b'v'", "0"]
+    assert output[:4] == ["0 0.0 0.0 it is the parent process's", "0", "True", "b'v'"]
+    assert output[4:] == ["0 True True 60.0", "b'v'", "0"]
 
 
-def test_attack_22_a_forked_child_holds_nothing_of_an_async_client(programs: Programs) -> None:
-    said = programs.run(
-        FORK
+def test_forked_child_does_not_inherit_async_locks_or_leases(programs: Programs) -> None:
+    output = programs.run(
+        FORK_HELPER
         + """
 kv = async_client()
-lock, lease, watch = kv.lock("async", ttl=60, on_lost=print), kv.lease(60), kv.watch("async key")
+lock = kv.lock("async", ttl=60, on_lost=print)
+lease = kv.lease(60)
+watch = kv.watch("async key")
+
 async def child():
     print(lock.token, lease.remaining, await lock.acquire(timeout=0.05))
     await lease.revoke()
-    async with kv.lock("async child"): await kv.put("async key", "v")
+    async with kv.lock("async child"):
+        await kv.put("async key", "v")
     print((await watch.next()).value)
     await kv.close()
+
 async def main():
     async with kv, lease, watch, lock as token:
         await watch.next(0.01)
         in_child(lambda: asyncio.run(child()))
         print(lock.token == token, bool(await kv.txn([lock.held])), await kv.renew(lease))
         print((await watch.next()).value)
+
 asyncio.run(main())
 """
     )
-    assert said == ["0 0.0 0", "b'v'", "True True 60.0", "b'v'"]
+    assert output == ["0 0.0 0", "b'v'", "True True 60.0", "b'v'"]
 
 
-def test_attack_22_a_child_does_not_renew_the_lock_of_its_dead_parent(programs: Programs) -> None:
-    said = programs.run("""
+def test_child_does_not_renew_the_lock_of_its_dead_parent(programs: Programs) -> None:
+    output = programs.run("""
 kv = client()
 lock = kv.lock("orphan", ttl=2)
 token = lock.acquire()
-if os.fork(): os._exit(0)
+if os.fork():
+    os._exit(0)
 print(lock.acquire(timeout=50) > token)
 """)
-    assert said == ["True"]
+    assert output == ["True"]
 
 
 def test_a_fork_is_safe_while_other_threads_take_locks(programs: Programs) -> None:
-    said = programs.run(
-        FORK
+    output = programs.run(
+        FORK_HELPER
         + """
-kv, stop = client(), False
-def count(key):
-    with kv.lock("busy"): kv.add(key)
+kv = client()
+stop = False
+
+def increment(key):
+    with kv.lock("busy"):
+        kv.add(key)
+
 def work():
-    while not stop: count("threads")
-count("first")  # it imports modules, and Python cannot fork safely during an import
+    while not stop:
+        increment("threads")
+
+increment("first")  # Trigger lazy imports now: Python cannot fork safely during an import.
 threads = [threading.Thread(target=work) for _ in range(3)]
-for each in threads: each.start()
-for _ in range(4): in_child(lambda: count("children"))
+for thread in threads:
+    thread.start()
+for _ in range(4):
+    in_child(lambda: increment("children"))
 stop = True
-for each in threads: each.join()
+for thread in threads:
+    thread.join()
 print(kv.get("children").value)
 kv.close()
 """
     )
-    assert said == ["b'4'"]
+    assert output == ["b'4'"]

@@ -12,27 +12,27 @@ from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.cluster import Cluster
 
 
-def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
+def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster:
         cluster.start()
         cluster.wait_serving()
         with (
-            cluster.client() as old,
+            cluster.client() as old_client,
             Ctl(cluster, tmp_path).start("tail", "-o", "jsonl", "--from=1") as tail,
         ):
             try:
-                assert old.add("n") == 1
+                assert old_client.add("n") == 1
                 for number in range(20):
-                    old.put("old", str(number))
+                    old_client.put("old", str(number))
                 read_json_until(tail, lambda line: bool(line.get("revision") == 21))
                 cluster.kill("n1")
                 shutil.rmtree(cluster.data_dir("n1"))
                 cluster.start()
                 cluster.wait_serving()
-                with cluster.client() as new:
-                    assert new.put("new", "v").revision == 1
-                    assert [new.add("n"), old.add("n")] == [1, 2]
-                    told = new.execute("members")["cluster"]
+                with cluster.client() as new_client:
+                    assert new_client.put("new", "v").revision == 1
+                    assert [new_client.add("n"), old_client.add("n")] == [1, 2]
+                    cluster_id = new_client.execute("members")["cluster"]
                 assert "reset" in [
                     line.get("event") for line in read_json_until(tail, is_put("new"))
                 ]
@@ -40,4 +40,4 @@ def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
                 tail.send_signal(signal.SIGINT)
         cluster.stop()
         report = CliRunner().invoke(inspect, [str(cluster.data_dir("n1")), "-o", "json"])
-        assert json.loads(report.output)["cluster"] == told.hex()
+        assert json.loads(report.output)["cluster"] == cluster_id.hex()

@@ -3,66 +3,71 @@
 from tests.support.processes.programs import Programs
 
 
-def test_the_timeout_of_each_thread_counts_from_its_call(programs: Programs) -> None:
-    """Nothing answers. Once the threads waited one after the other."""
-    said = programs.run("""
-kv, took = Client("127.0.0.1:1", insecure=True, timeout=1), []
-def ask():
-    began = time.monotonic()
-    said = outcome(kv.get, "k")
-    took.append((said.partition(":")[0], time.monotonic() - began < 4))
-threads = [threading.Thread(target=ask) for _ in range(8)]
-for each in threads: each.start()
-for each in threads: each.join()
-print(len(took), *set(took))
+def test_threads_time_out_independently(programs: Programs) -> None:
+    """No node responds. Each call gets its deadline at once, rather than after other calls."""
+    output = programs.run("""
+from concurrent.futures import ThreadPoolExecutor
+from dkv.client.grouping import Call
+
+def count_calls():
+    return sum(type(obj) is Call and obj.name == "get" for obj in gc.get_objects())
+
+kv = Client("127.0.0.1:1", insecure=True, timeout=600)
+with ThreadPoolExecutor(9) as pool:
+    slow_call = pool.submit(outcome, kv.get, "k")
+    while not count_calls():
+        time.sleep(0.01)
+    # These calls must time out although the slow call is still waiting.
+    kv.timeout = 1
+    futures = [pool.submit(outcome, kv.get, "k") for _ in range(8)]
+    print(*{future.result().partition(":")[0] for future in futures}, slow_call.done())
+    kv.close()
 """)
-    assert said == ["8 ('Unavailable', True)"]
+    assert output == ["Unavailable False"]
 
 
-def test_a_call_does_not_wait_for_a_call_of_another_thread(programs: Programs) -> None:
-    """The other call waits up to a second for news of the log."""
-    said = programs.run("""
-kv = client()
-kv.put("k", "v")
-stop = False
-def watch():
-    for page in kv.tails():
-        if stop: break
-watcher = threading.Thread(target=watch)
-watcher.start()
-def longest_call():
-    time.sleep(0.2)
-    longest = 0
+def test_call_does_not_wait_for_a_long_poll_in_another_thread(programs: Programs) -> None:
+    """If calls were serialized, the poll would time out empty before the put could be sent."""
+    output = programs.run("""
+from concurrent.futures import ThreadPoolExecutor
+
+with client(timeout=30) as kv, ThreadPoolExecutor(1) as pool:
+    revision = kv.put("k", "v").revision
+    poll = pool.submit(kv.execute, "watch", start=b"k", revision=revision + 1, wait_ms=20_000)
+    while not kv.status()["machine"]["watches"]:
+        time.sleep(0.01)
     for _ in range(20):
-        began = time.monotonic()
         kv.get("k")
-        longest = max(longest, time.monotonic() - began)
-    return longest
-# A busy machine delays some rounds. Waiting for the other thread would delay all of them.
-is_independent = any(longest_call() < 0.7 for _ in range(5))
-stop = True
-watcher.join()
-print(is_independent)
-kv.close()
+    kv.put("k", "w")
+    events, *_ = poll.result()
+    print(bool(events))
 """)
-    assert said == ["True"]
+    assert output == ["True"]
 
 
-def test_each_thread_gets_its_own_answers(programs: Programs) -> None:
-    said = programs.run("""
-kv, wrong = client(), []
+def test_each_thread_receives_its_own_responses(programs: Programs) -> None:
+    output = programs.run("""
+kv = client()
+mismatches = []
+
 def work(number):
     for count in range(30):
         value = f"{number}/{count}".encode()
         kv.put(f"thread{number}", value)
-        if kv.get(f"thread{number}").value != value: wrong.append(value)
-        with kv.pipeline() as many:
-            for each in range(5): many.put(f"thread{number}/{each}", value)
-        if [r for r in many.results() if not isinstance(r, Written)]: wrong.append(value)
+        if kv.get(f"thread{number}").value != value:
+            mismatches.append(value)
+        with kv.pipeline() as pipeline:
+            for index in range(5):
+                pipeline.put(f"thread{number}/{index}", value)
+        if [r for r in pipeline.results() if not isinstance(r, Written)]:
+            mismatches.append(value)
+
 threads = [threading.Thread(target=work, args=(number,)) for number in range(8)]
-for each in threads: each.start()
-for each in threads: each.join()
-print(wrong, kv.count("thread"))
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+print(mismatches, kv.count("thread"))
 kv.close()
 """)
-    assert said == ["[] 48"]
+    assert output == ["[] 48"]

@@ -1,1 +1,1 @@
-"""The Python client as programs use it: on a `MemoryCluster`, and on three real nodes."""
+"""The Python client's public API, tested on a `MemoryCluster` and on three real nodes."""

@@ -1,5 +1,4 @@
-"""`connect` makes clients of an empty store. A test that uses it, or `kv`, runs on both
-clusters."""
+"""Fixtures that run a test twice: on an in-memory cluster, and on three real nodes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -9,17 +8,15 @@ import pytest
 from dkv.client import Client
 from dkv.testing import MemoryCluster
 from tests.support.processes.cluster import Cluster
-
-Connect = Callable[[], Client]
-WAIT_TIMEOUT_S = 30  # for what must come; only a failing test waits so long
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 @pytest.fixture(scope="package")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("nodes"), size=3) as started:
-        started.start()
-        started.wait_serving()
-        yield started
+    with Cluster(tmp_path_factory.mktemp("nodes"), size=3) as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        yield cluster
 
 
 @pytest.fixture
@@ -29,19 +26,20 @@ def memory() -> Iterator[MemoryCluster]:
 
 
 @pytest.fixture(params=["memory", "nodes"])
-def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
+def connect(request: pytest.FixtureRequest) -> Iterator[Callable[[], Client]]:
+    """A function that creates clients of an initially empty store."""
     cluster = request.getfixturevalue(request.param)
     with ExitStack() as clients:
 
-        def make() -> Client:
+        def create_client() -> Client:
             return clients.enter_context(cluster.client(timeout=WAIT_TIMEOUT_S))
 
-        kv = make()
+        kv = create_client()
         kv.delete_prefix("")
         kv.compact()
-        yield make
+        yield create_client
 
 
 @pytest.fixture
-def kv(connect: Connect) -> Client:
+def kv(connect: Callable[[], Client]) -> Client:
     return connect()

@@ -1,4 +1,4 @@
-"""The programs in docs/ do what their pages say, on three real nodes."""
+"""The example programs in docs/ behave as documented, on three real nodes."""
 
 import os
 import re
@@ -16,8 +16,13 @@ from tests.support.processes.cluster import Cluster
 DOCS = Path(__file__).parents[3] / "docs"
 
 
-class Reader(ExitStack):
-    """Saves the programs of a page, and starts them. `unused` are those that never ran."""
+class ExampleRunner(ExitStack):
+    """Extracts the Python examples of a documentation page, and runs them.
+
+    Attributes:
+        kv: A client of the cluster that the examples use.
+        unused: The file names of the examples that have not been run yet.
+    """
 
     def __init__(self, nodes: Cluster, directory: Path) -> None:
         super().__init__()
@@ -31,16 +36,17 @@ class Reader(ExitStack):
             **{f"DKVCTL_{name.upper()}": str(path) for name, path in files.items()},
         }
 
-    def save(self, page: str) -> None:
+    def extract(self, page: str) -> None:
+        """Write each example to the file named by the comment in its first line."""
         for text in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
             name = text.split()[1]
             (self._directory / name).write_text(text)
             self.unused.add(name)
 
-    def start(self, *words: str) -> Popen[str]:
-        self.unused -= {*words}
+    def start(self, *args: str) -> Popen[str]:
+        self.unused -= {*args}
         process = Popen(
-            (sys.executable, *words),
+            (sys.executable, *args),
             cwd=self._directory,
             env=self._environment,
             stdout=PIPE,
@@ -49,62 +55,66 @@ class Reader(ExitStack):
         self.callback(self.enter_context(process).kill)
         return process
 
-    def run(self, *words: str) -> list[str]:
-        process = self.start(*words)
-        printed = process.communicate()[0]
-        assert process.returncode == 0, printed
-        return printed.splitlines()
+    def run(self, *args: str) -> list[str]:
+        process = self.start(*args)
+        stdout = process.communicate()[0]
+        assert process.returncode == 0, stdout
+        return stdout.splitlines()
 
 
-def line(process: Popen[str]) -> str:
+def read_line(process: Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
 @pytest.fixture
-def reader(nodes: Cluster, tmp_path: Path) -> Iterator[Reader]:
-    with Reader(nodes, tmp_path) as made:
-        yield made
-    assert not made.unused
+def examples(nodes: Cluster, tmp_path: Path) -> Iterator[ExampleRunner]:
+    with ExampleRunner(nodes, tmp_path) as runner:
+        yield runner
+    assert not runner.unused
 
 
-def test_locks(reader: Reader) -> None:
-    reader.save("locks.md")
-    observer = reader.start("observer.py")
-    assert line(observer) == "the leader is nobody"
-    first = reader.start("leader.py", "a")
-    token = int(line(first).split()[-1])
-    candidates = reader.kv.watch(prefix="scheduler/")
-    second = reader.start("leader.py", "b")
+def test_locks(examples: ExampleRunner) -> None:
+    examples.extract("locks.md")
+    observer = examples.start("observer.py")
+    assert read_line(observer) == "the leader is nobody"
+    first = examples.start("leader.py", "a")
+    token = int(read_line(first).split()[-1])
+    candidates = examples.kv.watch(prefix="scheduler/")
+    second = examples.start("leader.py", "b")
     next(candidates)
-    reader.kv.revoke(reader.kv.election("scheduler").leader().lease)
-    assert (line(first), int(line(second).split()[-1]) > token) == ("lost the leadership", True)
-    assert [line(observer), line(observer)] == ["the leader is a", "the leader is b"]
-    assert reader.run("report.py") == ["rows written: 1", "key written: True"]
+    examples.kv.revoke(examples.kv.election("scheduler").leader().lease)
+    assert (read_line(first), int(read_line(second).split()[-1]) > token) == (
+        "lost the leadership",
+        True,
+    )
+    assert [read_line(observer), read_line(observer)] == ["the leader is a", "the leader is b"]
+    assert examples.run("report.py") == ["rows written: 1", "key written: True"]
 
 
-def test_watches(reader: Reader) -> None:
-    reader.save("watches.md")
-    reader.kv.put("config/host", "first")
-    follower = reader.start("follow.py")
-    assert line(follower) == "put b'config/host' b'first'"
-    assert reader.run("change.py") == ["moved"]
-    assert reader.run("undo.py")[1:] == ["b'a' -> b'b'", "b'1' -> b'2'", "2 keys reverted"]
+def test_watches(examples: ExampleRunner) -> None:
+    examples.extract("watches.md")
+    examples.kv.put("config/host", "first")
+    follower = examples.start("follow.py")
+    assert read_line(follower) == "put b'config/host' b'first'"
+    assert examples.run("change.py") == ["moved"]
+    assert examples.run("undo.py")[1:] == ["b'a' -> b'b'", "b'1' -> b'2'", "2 keys reverted"]
     for host, port in ("a1", "b2", "a1"):
-        changes = {line(follower), line(follower)}
+        changes = {read_line(follower), read_line(follower)}
         assert changes == {f"put b'config/host' b'{host}'", f"put b'config/port' b'{port}'"}
 
 
-def test_service_registry(reader: Reader) -> None:
-    reader.save("service-registry.md")
-    caller = reader.start("discover.py")
-    assert line(caller) == "instances:"
-    service = reader.start("register.py", "a", "host:80")
-    assert line(caller) == "instances: host:80"
+def test_service_registry(examples: ExampleRunner) -> None:
+    examples.extract("service-registry.md")
+    caller = examples.start("discover.py")
+    assert read_line(caller) == "instances:"
+    service = examples.start("register.py", "a", "host:80")
+    assert read_line(caller) == "instances: host:80"
     service.kill()
-    reader.kv.revoke(reader.kv.get("services/web/a").lease)  # instead of waiting for its TTL
-    assert line(caller) == "instances:"
+    # Revoke the lease instead of waiting for it to expire.
+    examples.kv.revoke(examples.kv.get("services/web/a").lease)
+    assert read_line(caller) == "instances:"
 
 
-def test_testing(reader: Reader) -> None:
-    reader.save("testing.md")
-    assert "2 passed" in reader.run("-m", "pytest", "test_takeover.py", "test_rights.py")[-1]
+def test_testing(examples: ExampleRunner) -> None:
+    examples.extract("testing.md")
+    assert "2 passed" in examples.run("-m", "pytest", "test_takeover.py", "test_rights.py")[-1]

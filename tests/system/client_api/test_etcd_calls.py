@@ -1,17 +1,20 @@
-"""Each call of etcd's KV, Watch, Lease, Lock and Election services, as docs/from-etcd.md maps
-it."""
+"""The dkv equivalent of each etcd RPC, as listed in docs/from-etcd.md.
+
+There is one test per RPC of the KV, Watch, Lease, Lock and Election services, named after the RPC.
+"""
 
 import re
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from dkv.client import Client, Code, Compacted, Do, If, LeaseLost, Rejected
-from tests.system.client_api.conftest import WAIT_TIMEOUT_S, Connect
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
-def test_each_call_on_the_page_has_a_test() -> None:
+def test_every_documented_rpc_has_a_test() -> None:
     page = (Path(__file__).parents[3] / "docs/from-etcd.md").read_text()
     names = re.findall(r"^\| `\w+\.(\w+)`", page, re.MULTILINE)
     assert len(set(names)) == 18
@@ -51,12 +54,16 @@ def test_delete_range(kv: Client) -> None:
 @pytest.mark.smoke
 def test_txn(kv: Client) -> None:
     then = [Do.put("a", "1"), Do.txn([If.absent("a")], [Do.add("n", 5), Do.get("a")])]
-    done = kv.txn([If.absent("a"), If.count("") == 0], then, [Do.get("n")])
-    total, item = done.results[1].results
-    assert (done.succeeded, total, item.key_revision) == (True, 5, done.revision)
-    again = kv.txn([If.absent("a")], then, [Do.get("n")])
-    assert (bool(again), again.revision, again.results[0].value) == (False, done.revision, b"5")
-    assert kv.txn([If.all("").revision == done.revision, If.value("n") > "4"])
+    outcome = kv.txn([If.absent("a"), If.count("") == 0], then, [Do.get("n")])
+    total, item = outcome.results[1].results
+    assert (outcome.succeeded, total, item.key_revision) == (True, 5, outcome.revision)
+    second = kv.txn([If.absent("a")], then, [Do.get("n")])
+    assert (bool(second), second.revision, second.results[0].value) == (
+        False,
+        outcome.revision,
+        b"5",
+    )
+    assert kv.txn([If.all("").revision == outcome.revision, If.value("n") > "4"])
 
 
 def test_compact(kv: Client) -> None:
@@ -64,14 +71,14 @@ def test_compact(kv: Client) -> None:
     assert kv.compact(kv.delete("k").revision) == kv.compact(old) == old + 1
     with pytest.raises(Compacted):
         kv.get("k", revision=old)
-    with pytest.raises(Compacted) as refused:
+    with pytest.raises(Compacted) as exc_info:
         kv.watch("k", revision=old)
-    assert kv.watch("k", revision=refused.value.first).next(WAIT_TIMEOUT_S).kind == "delete"
+    assert kv.watch("k", revision=exc_info.value.first).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
 @pytest.mark.smoke
 def test_watch(kv: Client) -> None:
-    begun = kv.put("w/a", "0").revision
+    start_revision = kv.put("w/a", "0").revision
     with kv.watch(prefix="w/", previous=True) as watch:
         kv.txn(then=[Do.put("w/b", "1"), Do.put("x", "1"), Do.delete("w/a")])
         put = next(watch)
@@ -79,16 +86,17 @@ def test_watch(kv: Client) -> None:
     assert (put.kind, put.key, put.previous, put.last) == ("put", b"w/b", None, False)
     assert (delete.kind, delete.previous.value, delete.last) == ("delete", b"0", True)
     assert [*watch] == []
-    assert next(kv.watch(prefix="", revision=begun, only="deletes")).key == b"w/a"
-    assert next(kv.watch("quiet", progress=True))[::3][:2] == ("progress", begun + 1)
+    assert next(kv.watch(prefix="", revision=start_revision, only="deletes")).key == b"w/a"
+    progress = next(kv.watch("quiet", progress=True))
+    assert (progress.kind, progress.revision) == ("progress", start_revision + 1)
 
 
 def test_lease_grant(kv: Client) -> None:
     lease = kv.grant(600)
     assert kv.txn(then=[Do.grant(lease ^ 1, 0.5)]).results == (2.0,)
-    with pytest.raises(Rejected) as refused:
+    with pytest.raises(Rejected) as exc_info:
         kv.txn(then=[Do.put("k", "v"), Do.grant(lease, 5)])
-    assert (refused.value.code, refused.value.at, kv.get("k")) == (Code.LEASE_EXISTS, 1, None)
+    assert (exc_info.value.code, exc_info.value.at, kv.get("k")) == (Code.LEASE_EXISTS, 1, None)
 
 
 def test_lease_revoke(kv: Client) -> None:
@@ -96,8 +104,8 @@ def test_lease_revoke(kv: Client) -> None:
         kv.put("b", "v", lease=lease)
         last = kv.put("a", "v", lease=lease).revision
     watch = kv.watch(prefix="", revision=last + 1)
-    told = [(event.key, event.revision, event.lease) for event in (next(watch), next(watch))]
-    assert told == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
+    events = [(event.key, event.revision, event.lease) for event in (next(watch), next(watch))]
+    assert events == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
     assert (lease.remaining, lease.lost.is_set()) == (0, False)
     with pytest.raises(Rejected, match="has ended"):
         kv.revoke(lease)
@@ -113,11 +121,11 @@ def test_lease_keep_alive(kv: Client) -> None:
 
 
 def test_lease_time_to_live(kv: Client) -> None:
-    # two pages
+    # These keys are too large for one page of the response.
     lease = kv.grant(600)
     keys = [b"%4000d" % number for number in range(300)]
-    for at in range(0, 300, 100):
-        kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[at : at + 100]])
+    for offset in range(0, 300, 100):
+        kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[offset : offset + 100]])
     info = kv.lease_info(lease)
     assert (info.ttl, info.count, [*info.keys]) == (600, 300, keys)
     assert 0 < info.left <= 600
@@ -125,21 +133,21 @@ def test_lease_time_to_live(kv: Client) -> None:
 
 
 def test_lease_leases(kv: Client) -> None:
-    for first in range(1, 601, 100):  # two pages
+    for first in range(1, 601, 100):  # Enough leases to fill two pages.
         kv.txn(then=[Do.grant(lease, 600) for lease in range(first, first + 100)])
     assert [info.id for info in kv.leases()][:600] == [*range(1, 601)]
 
 
 @pytest.mark.smoke
-def test_lock(connect: Connect) -> None:
-    def count(kv: Client) -> None:
+def test_lock(connect: Callable[[], Client]) -> None:
+    def append_tokens(kv: Client) -> None:
         for _ in range(5):
             with kv.lock("l") as token:
                 item = kv.get("tokens")
                 kv.put("tokens", (item.value if item else b"") + b" %d" % token)
 
     with ThreadPoolExecutor(4) as pool:
-        [*pool.map(count, [connect() for _ in range(4)])]
+        list(pool.map(append_tokens, [connect() for _ in range(4)]))
     tokens = [*map(int, connect().get("tokens").value.split())]
     assert (len(tokens), tokens) == (20, sorted({*tokens}))
 
@@ -149,16 +157,21 @@ def test_unlock(kv: Client) -> None:
     second = kv.lock("l")
     token = first.acquire()
     assert (second.acquire(0), second.acquire(0.05)) == (0, 0)
-    held = first.held
+    first_is_held = first.held
     first.release()
     assert second.acquire(WAIT_TIMEOUT_S) > token
-    assert (bool(kv.txn([held])), bool(kv.txn([second.held])), first.token) == (False, True, 0)
+    assert (bool(kv.txn([first_is_held])), bool(kv.txn([second.held])), first.token) == (
+        False,
+        True,
+        0,
+    )
 
 
 def test_campaign(kv: Client) -> None:
     with kv.election("e").lead("one") as token:
         (item,) = kv.list("e/", full=True)
-        assert (item.key, item.created) == (b"e/%x" % item.lease, token)  # as etcd's clients do
+        # etcd's clients name the key after the lease in the same way.
+        assert (item.key, item.created) == (b"e/%x" % item.lease, token)
         assert kv.election("e").campaign("two", 0) == 0
 
 

@@ -1,4 +1,4 @@
-"""A wrong argument is an error, after which the object still works."""
+"""An invalid argument raises an error, and leaves the object usable."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,19 +10,21 @@ from dkv.testing import MemoryCluster
 
 
 @pytest.mark.parametrize(("value", "timeout"), [("v", "1"), ("v", float("nan")), (None, 1)])
-def test_of_a_campaign(memory: MemoryCluster, value: Any, timeout: Any) -> None:
+def test_election_is_usable_after_an_invalid_campaign(
+    memory: MemoryCluster, value: Any, timeout: Any
+) -> None:
     election = memory.client().election("e")
     with pytest.raises((TypeError, Invalid)):
         election.campaign(value, timeout)
     assert election.campaign("v")
 
 
-def test_a_prefix_of_another_type_does_not_watch_all_keys(memory: MemoryCluster) -> None:
+def test_watch_rejects_a_prefix_of_the_wrong_type(memory: MemoryCluster) -> None:
     with pytest.raises(TypeError):
         memory.client().watch(prefix=0)  # type: ignore[arg-type]
 
 
-WRONG: list[tuple[str, Callable[[Any], object]]] = [
+INVALID_CALLS: list[tuple[str, Callable[[Any], object]]] = [
     ("`timeout` must be a number", lambda memory: memory.client(timeout="5")),
     ("`timeout` must be a number", lambda memory: memory.async_client(timeout="5")),
     ("`timeout` must be a number", lambda memory: memory.client().lock("l").acquire("5")),
@@ -39,8 +41,10 @@ WRONG: list[tuple[str, Callable[[Any], object]]] = [
 ]
 
 
-@pytest.mark.parametrize(("words", "call"), WRONG)
-def test_the_error_names_what_is_wrong(memory: MemoryCluster, words: str, call: Any) -> None:
-    with pytest.raises((TypeError, DkvError), match=words):
+@pytest.mark.parametrize(("message", "call"), INVALID_CALLS)
+def test_error_identifies_the_invalid_argument(
+    memory: MemoryCluster, message: str, call: Any
+) -> None:
+    with pytest.raises((TypeError, DkvError), match=message):
         call(memory)
     memory.client().put("k", "v")

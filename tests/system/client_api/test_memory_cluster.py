@@ -1,4 +1,4 @@
-"""What a test can do with a `MemoryCluster`, and how holders of leases take it."""
+"""`MemoryCluster`: its virtual clock, fault injection and access control."""
 
 import asyncio
 from queue import SimpleQueue
@@ -9,7 +9,7 @@ import pytest
 from dkv.client import Denied, Invalid, LeaseLost, Uncertain
 from dkv.errors import Misconfigured
 from dkv.testing import MemoryCluster
-from tests.system.client_api.conftest import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 def test_a_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
@@ -24,24 +24,24 @@ def test_a_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
 
 
 def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> None:
-    one = memory.client()
-    told = SimpleQueue()
-    lock = one.lock("l", on_lost=told.put)
+    holder = memory.client()
+    lost_locks = SimpleQueue()
+    lock = holder.lock("l", on_lost=lost_locks.put)
     other = memory.client().lock("l")
     token = lock.acquire()
     memory.advance(3_600)
     assert (other.acquire(0), lock.token) == (0, token)
-    memory.disconnect(one)
+    memory.disconnect(holder)
     memory.advance(10)
     assert lock.lost.is_set()
     with pytest.raises(LeaseLost):
         lock.check()
     assert other.acquire(0) > token
-    assert told.get(timeout=WAIT_TIMEOUT_S) is lock
-    memory.reconnect(one)
+    assert lost_locks.get(timeout=WAIT_TIMEOUT_S) is lock
+    memory.reconnect(holder)
     other.release()
     assert (lock.lost.is_set(), lock.acquire() > token, lock.lost.is_set()) == (True, True, False)
-    assert told.empty()
+    assert lost_locks.empty()
 
 
 def test_a_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
@@ -54,14 +54,15 @@ def test_a_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> Non
                 await kv.delete_prefix("l/")
                 await asyncio.wait_for(lock.lost.wait(), WAIT_TIMEOUT_S)
             assert [info async for info in kv.leases()] == []
-            for of_threading in (True, -1):
+            # These arguments are valid for `threading.Lock.acquire`, but not here.
+            for argument in (True, -1):
                 with pytest.raises(Invalid, match="for ever"):
-                    await lock.acquire(of_threading)
+                    await lock.acquire(argument)
 
     asyncio.run(main())
 
 
-def test_a_write_whose_answers_are_lost_is_executed_once(memory: MemoryCluster) -> None:
+def test_write_with_lost_responses_is_applied_once(memory: MemoryCluster) -> None:
     kv = memory.client()
     memory.lose_responses(2)
     assert kv.add("n") == 1
@@ -72,13 +73,15 @@ def test_a_write_whose_answers_are_lost_is_executed_once(memory: MemoryCluster) 
     assert memory.client().get("n").value == b"2"
 
 
-def test_what_needs_members_is_refused_in_words(memory: MemoryCluster) -> None:
+def test_membership_operations_are_rejected(memory: MemoryCluster) -> None:
     with pytest.raises(Invalid, match="MemoryCluster"):
         memory.client().execute("member_list")
 
 
-# -- restricted rights ---------------------------------------------------------------------------
-def test_a_named_client_has_its_role_until_it_is_restricted(memory: MemoryCluster) -> None:
+# Access control
+
+
+def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster) -> None:
     admin = memory.client()
     web = memory.client(name="web")
     web.put("k", "v")
@@ -95,22 +98,22 @@ def test_a_named_client_has_its_role_until_it_is_restricted(memory: MemoryCluste
     memory.compact()
 
 
-def test_read_and_write_restrict_a_name_to_these_prefixes(memory: MemoryCluster) -> None:
+def test_read_and_write_options_restrict_a_principal_to_prefixes(memory: MemoryCluster) -> None:
     web = memory.client(name="web", read="config/", write=[b"a/", "b/"])
     assert (web.add("a/n"), web.add("b/n"), web.get("config/x")) == (1, 1, None)
     with pytest.raises(Denied, match="no grant to write"):
         web.put("config/x", "v")
     with pytest.raises(Denied, match="no grant to read"):
-        web.get("c")  # a str is one prefix, not a list of letters
+        web.get("c")  # A string is a single prefix, not a sequence of one-character prefixes.
     with pytest.raises(Denied, match="do nothing"):
         memory.client(name="none", read=[]).get("k")
 
 
-def test_a_lease_belongs_to_its_name_and_lasts_while_that_may_renew_it(
+def test_lease_belongs_to_its_principal_and_expires_when_access_is_removed(
     memory: MemoryCluster,
 ) -> None:
-    one, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
-    lock = one.lock("l", ttl=60)
+    holder, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
+    lock = holder.lock("l", ttl=60)
     assert lock.acquire()
     with pytest.raises(Denied, match="another name"):
         other.revoke(next(other.list("l/")).lease)
@@ -122,7 +125,7 @@ def test_a_lease_belongs_to_its_name_and_lasts_while_that_may_renew_it(
     assert other.lock("l").acquire(0)
 
 
-def test_revoking_a_name_ends_its_clients_so_far(memory: MemoryCluster) -> None:
+def test_revoking_a_principal_denies_only_its_existing_clients(memory: MemoryCluster) -> None:
     old = memory.client(name="web")
     other = memory.client(name="other")
     lease = old.lease(60)
@@ -144,7 +147,7 @@ def test_a_client_whose_certificate_is_revoked_in_advance_is_denied(memory: Memo
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ({"role": "reader"}, "needs a name"),
         ({"read": ["a"]}, "never restricted"),
@@ -156,10 +159,10 @@ def test_a_client_whose_certificate_is_revoked_in_advance_is_denied(memory: Memo
         ({"name": "a", "read": ["k" * 5_000]}, "a prefix is"),
     ],
 )
-def test_rights_that_make_no_sense_are_refused(
-    memory: MemoryCluster, options: dict[str, Any], words: str
+def test_invalid_permission_options_are_rejected(
+    memory: MemoryCluster, options: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(Misconfigured, match=words):
+    with pytest.raises(Misconfigured, match=message):
         memory.client(**options)
     with pytest.raises(Misconfigured, match="no client has the name"):
         memory.revoke("unknown")

@@ -1,7 +1,8 @@
-"""Watches of the library: cursors, whole revisions, compaction, shared polls."""
+"""Client watches: cursors, revision boundaries, compaction, and shared long polls."""
 
 import asyncio
 import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
@@ -10,10 +11,12 @@ import pytest
 from dkv.client import Client, Compacted, Do, Rejected
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.testing import MemoryCluster
-from tests.system.client_api.conftest import WAIT_TIMEOUT_S, Connect
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
-def test_another_client_continues_at_the_cursor_also_inside_a_revision(connect: Connect) -> None:
+def test_another_client_resumes_from_a_cursor_within_a_revision(
+    connect: Callable[[], Client],
+) -> None:
     kv = connect()
     other = connect()
     cursor = kv.watch(prefix="").cursor
@@ -25,25 +28,28 @@ def test_another_client_continues_at_the_cursor_also_inside_a_revision(connect: 
         cursor = watch.cursor
 
 
-def test_progress_is_never_before_an_event_that_was_told(kv: Client) -> None:
-    """The watch continues inside a revision that this node has not applied yet (seed 20,833)."""
+def test_progress_is_never_behind_a_delivered_event(kv: Client) -> None:
+    """The watch resumes in the middle of a revision that the node has not applied yet."""
     kv.put("a", "")
-    cluster, row = read_cursor(kv.watch(prefix="").cursor)
-    with kv.watch(prefix="", cursor=Cursor(cluster, row + 1).pack(), progress=True) as watch:
-        kv.txn(then=[Do.put("told", ""), Do.put("next", "")])
-        assert next(watch)[:2] == ("put", b"next")
+    cluster_id, position = read_cursor(kv.watch(prefix="").cursor)
+    with kv.watch(
+        prefix="", cursor=Cursor(cluster_id, position + 1).pack(), progress=True
+    ) as watch:
+        kv.txn(then=[Do.put("delivered", ""), Do.put("next", "")])
+        event = next(watch)
+        assert (event.kind, event.key) == ("put", b"next")
 
 
-def test_a_revision_that_needs_several_answers_has_one_last_event(kv: Client) -> None:
+def test_revision_split_across_responses_has_one_last_event(kv: Client) -> None:
     for key in "abcd":
         kv.put(key, key * 300_000)
     watch = kv.watch(prefix="", previous=True)
     kv.delete_prefix("")
-    told = [(event.previous.value[:1], event.last) for event in islice(watch, 4)]
-    assert told == [(b"a", False), (b"b", False), (b"c", False), (b"d", True)]
+    events = [(event.previous.value[:1], event.last) for event in islice(watch, 4)]
+    assert events == [(b"a", False), (b"b", False), (b"c", False), (b"d", True)]
 
 
-def test_after_a_compaction_a_watch_fails_or_begins_again(memory: MemoryCluster) -> None:
+def test_watch_fails_or_resets_after_compaction(memory: MemoryCluster) -> None:
     kv = memory.client()
     kv.put("q", "1")
     kv.put("p/a", "1")
@@ -60,29 +66,30 @@ def test_after_a_compaction_a_watch_fails_or_begins_again(memory: MemoryCluster)
         ("reset", b"", False),
         ("put", b"p/b", True),
     ]
-    quiet = kv.watch("q", cursor=quiet.cursor)  # its key is unchanged, so it has missed nothing
+    # The watched key has not changed, so the old cursor is still usable.
+    quiet = kv.watch("q", cursor=quiet.cursor)
     kv.put("q", "3")
     kv.put("p/c", "4")
     assert (next(initial).key, next(quiet).key) == (b"p/c", b"q")
 
 
-def test_the_cursor_of_another_cluster_is_compacted(memory: MemoryCluster) -> None:
+def test_cursor_from_another_cluster_raises_compacted(memory: MemoryCluster) -> None:
     with MemoryCluster() as other, pytest.raises(Compacted):
         other.client().watch("k", cursor=memory.client().watch("k").cursor)
 
 
-def test_closing_ends_a_thread_that_waits(kv: Client) -> None:
+def test_close_wakes_a_blocked_thread(kv: Client) -> None:
     first = kv.watch("k")
     second = kv.watch("k")
     with ThreadPoolExecutor(2) as pool:
-        ended = pool.submit(list, first)
-        failed = pool.submit(list, second)
+        first_future = pool.submit(list, first)
+        second_future = pool.submit(list, second)
         assert kv.watch("k").next(0.05) is None
         first.close()
-        assert ended.result(WAIT_TIMEOUT_S) == []
+        assert first_future.result(WAIT_TIMEOUT_S) == []
         kv.close()
         with pytest.raises(Rejected, match="closed"):
-            failed.result(WAIT_TIMEOUT_S)
+            second_future.result(WAIT_TIMEOUT_S)
 
 
 def test_watches_of_the_same_keys_share_a_poll(memory: MemoryCluster) -> None:
@@ -101,7 +108,7 @@ def test_watches_of_the_same_keys_share_a_poll(memory: MemoryCluster) -> None:
     asyncio.run(main())
 
 
-def test_a_cursor_from_among_the_initial_keys_leads_to_a_reset(memory: MemoryCluster) -> None:
+def test_resuming_during_the_initial_keys_causes_a_reset(memory: MemoryCluster) -> None:
     """Without the reset, the application would keep keys that were deleted meanwhile."""
     kv = memory.client()
     kv.put("a", "1")
@@ -109,68 +116,70 @@ def test_a_cursor_from_among_the_initial_keys_leads_to_a_reset(memory: MemoryClu
     watch = kv.watch(prefix="", initial=True)
     assert next(watch).key == b"a"
     kv.delete("a")
-    for _ in range(2):  # the second cursor is from before a reset that was not returned yet
+    # The second iteration resumes from a watch whose reset event has not been delivered yet.
+    for _ in range(2):
         watch = kv.watch(prefix="", initial=True, cursor=watch.cursor)
     assert next(watch).kind == "reset"
     assert next(watch).key == b"b"
 
 
-def test_the_last_watch_that_is_closed_withdraws_the_poll(memory: MemoryCluster) -> None:
+def test_closing_the_last_watch_cancels_the_poll(memory: MemoryCluster) -> None:
     async def main() -> None:
         async with memory.async_client() as kv:
             watches = [await kv.watch("k"), await kv.watch("k")]
             assert not any(await asyncio.gather(*[watch.next(0.05) for watch in watches]))
-            for watch, left in zip(watches, (1, 0), strict=True):
+            for watch, expected_polls in zip(watches, (1, 0), strict=True):
                 await watch.close()
-                await kv.put("other", "")  # by its end, a withdrawal has arrived
-                assert (await kv.status())["machine"]["watches"] == left
+                # Once this put returns, the node has also received any cancellation.
+                await kv.put("other", "")
+                assert (await kv.status())["machine"]["watches"] == expected_polls
 
     asyncio.run(main())
 
 
-def test_a_batch_has_whole_revisions(kv: Client) -> None:
+def test_batch_contains_complete_revisions(kv: Client) -> None:
     for key in "abcd":
         kv.put(key, key * 300_000)
-    with kv.watch(prefix="", previous=True) as feed:
+    with kv.watch(prefix="", previous=True) as watch:
         kv.delete_prefix("")
-        assert [event.key for event in feed.batch()] == [b"a", b"b", b"c", b"d"]
-        assert feed.batch(0.01) == []
+        assert [event.key for event in watch.batch()] == [b"a", b"b", b"c", b"d"]
+        assert watch.batch(0.01) == []
 
 
-def test_closing_does_not_cut_a_batch(kv: Client) -> None:
-    feed = kv.watch(prefix="")
+def test_close_does_not_truncate_a_batch(kv: Client) -> None:
+    watch = kv.watch(prefix="")
     kv.txn(then=[Do.put(key, "") for key in "abcd"])
-    assert next(feed).key == b"a"
+    assert next(watch).key == b"a"
 
-    def close_after_one(_frame: object, event: str, function: object) -> None:
+    def close_after_first_event(_frame: object, event: str, function: object) -> None:
         if event == "c_return" and getattr(function, "__name__", "") == "popleft":
-            feed.close()  # as another thread may
+            watch.close()  # Another thread could do this at any time.
 
-    sys.setprofile(close_after_one)
+    sys.setprofile(close_after_first_event)
     try:
-        events = feed.batch()
+        events = watch.batch()
     finally:
         sys.setprofile(None)
     assert [event.key for event in events] == [b"b", b"c", b"d"]
 
 
-def test_a_watch_does_not_wait_for_the_poll_of_a_loop_that_stands(memory: MemoryCluster) -> None:
+def test_watch_does_not_wait_for_a_poll_on_a_stopped_event_loop(memory: MemoryCluster) -> None:
     kv = memory.async_client()
-    first = asyncio.new_event_loop()
+    first_loop = asyncio.new_event_loop()
     watch = kv.watch("k")
-    first.run_until_complete(watch.__aenter__())
-    assert first.run_until_complete(watch.next(0.05)) is None
+    first_loop.run_until_complete(watch.__aenter__())
+    assert first_loop.run_until_complete(watch.next(0.05)) is None
     memory.client().put("k", "v")
 
-    async def go_on() -> None:
+    async def resume() -> None:
         async with kv:
             assert await watch.next(WAIT_TIMEOUT_S)
 
-    asyncio.run(go_on())
-    for task in asyncio.all_tasks(first):
+    asyncio.run(resume())
+    for task in asyncio.all_tasks(first_loop):
         task.cancel()
-    first.run_until_complete(asyncio.sleep(0))
-    first.close()
+    first_loop.run_until_complete(asyncio.sleep(0))
+    first_loop.close()
 
 
 def test_the_longest_key_can_be_watched(kv: Client) -> None:

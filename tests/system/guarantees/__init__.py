@@ -1,6 +1,6 @@
-"""The promises of watches, leases and locks, with real processes that are killed and stopped.
+"""The guarantees of watches, leases and locks, tested by killing and pausing real processes.
 
-The tests are small in `make test-system`. This runs them at full size, and shows their figures:
+`make test-system` runs small versions. To run the tests at full size and print their statistics:
 
     DKV_LONG=1 .venv/bin/python -m pytest tests/system/guarantees -s
 """

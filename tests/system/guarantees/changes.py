@@ -1,12 +1,15 @@
-"""The changes of each revision in the test of events. Writer and readers both compute them."""
+"""The deterministic workload of test_watch.py.
+
+The writer and the watchers compute each revision's changes independently from its number.
+"""
 
 from typing import NamedTuple
 
-_PERIOD = 50  # after so many revisions, the same keys are changed again
+_PERIOD = 50  # The same keys are changed again after this many revisions.
 
 
 class Change(NamedTuple):
-    """`value` is None for a delete, `previous` for a new key."""
+    """A change to one key. `value` is None for a delete, and `previous` is None for a new key."""
 
     revision: int
     key: bytes
@@ -14,36 +17,38 @@ class Change(NamedTuple):
     previous: bytes | None
 
 
-def changes_of(revision: int) -> list[Change]:
-    """Return 1 to 128 changes. Every fifth revision deletes what the one before has put."""
-    if _deletes(revision):
-        return [Change(revision, put.key, None, put.value) for put in changes_of(revision - 1)]
+def generate_changes(revision: int) -> list[Change]:
+    """Return 1 to 128 changes. Every fifth revision deletes the keys put by the previous one."""
+    if _is_delete_revision(revision):
+        return [
+            Change(revision, put.key, None, put.value) for put in generate_changes(revision - 1)
+        ]
     group = revision % _PERIOD
-    exists = revision > _PERIOD and not _deletes(revision + 1)
+    exists = revision > _PERIOD and not _is_delete_revision(revision + 1)
     return [
         Change(
             revision,
-            b"%c/%d/%d" % (b"ab"[place % 2], group, place),
-            _value(revision, place),
-            _value(revision - _PERIOD, place) if exists else None,
+            b"%c/%d/%d" % (b"ab"[index % 2], group, index),
+            _make_value(revision, index),
+            _make_value(revision - _PERIOD, index) if exists else None,
         )
-        for place in range((group - 1) * 37 % 128 + 1)
+        for index in range((group - 1) * 37 % 128 + 1)
     ]
 
 
-def revisions_for(events: int) -> int:
-    """Return how many revisions have at least so many changes."""
+def count_revisions(events: int) -> int:
+    """Return the number of revisions needed to produce at least `events` changes."""
     revision = 0
     while events > 0:
         revision += 1
-        events -= len(changes_of(revision))
+        events -= len(generate_changes(revision))
     return revision
 
 
-def _deletes(revision: int) -> bool:
+def _is_delete_revision(revision: int) -> bool:
     return revision % 5 == 0
 
 
-def _value(revision: int, place: int) -> bytes:
-    """Some revisions are too large for one answer."""
-    return (b"%d.%d" % (revision, place)).ljust(4_000 if revision % 200 == 4 else 0)
+def _make_value(revision: int, index: int) -> bytes:
+    """Return a unique value, padded in some revisions so that they span several responses."""
+    return (b"%d.%d" % (revision, index)).ljust(4_000 if revision % 200 == 4 else 0)

@@ -1,4 +1,4 @@
-"""Processes whose wall clocks are off, by `faketime`. Their monotonic clocks are right."""
+"""Running processes with a skewed wall clock, using libfaketime. Monotonic time is unaffected."""
 
 import subprocess
 import sys
@@ -8,9 +8,9 @@ from tests.support.processes.cluster import Cluster
 
 OFFSETS_H = -1, 0, 1
 
-# Runs a module. libfaketime 0.9.10 breaks the system call behind `time.sleep`, and leaves its
-# shared memory behind if the process is killed.
-_RUN = """
+# Runs a module, working around two problems in libfaketime 0.9.10: it breaks the system call
+# behind `time.sleep`, and it leaks its shared memory if the process is killed.
+_RUN_MODULE = """
 import glob, os, runpy, select, sys, time
 time.sleep = lambda seconds: select.select([], [], [], seconds)
 for path in glob.glob(f"/dev/shm/*faketime_*_{os.getpid()}"): os.unlink(path)
@@ -18,23 +18,25 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__")
 """
 
 
-def with_clock(number: int) -> list[str]:
-    """Return a command like `python -m` that has one of the clocks.
+def skewed_launcher(index: int) -> list[str]:
+    """Return a command like `python -m`, with the clock offset that `index` selects.
 
-    `faketime` itself would run the program as its child, which signals would not reach."""
-    offset = f"FAKETIME={OFFSETS_H[number % len(OFFSETS_H)]:+}h"
-    settings = f"LD_PRELOAD={_library()}", "FAKETIME_DONT_FAKE_MONOTONIC=1", offset
-    return ["env", *settings, sys.executable, "-c", _RUN]
+    The library is preloaded directly, because the `faketime` command would run the program as a
+    child process, which signals from the test would not reach.
+    """
+    offset = f"FAKETIME={OFFSETS_H[index % len(OFFSETS_H)]:+}h"
+    settings = f"LD_PRELOAD={_find_libfaketime()}", "FAKETIME_DONT_FAKE_MONOTONIC=1", offset
+    return ["env", *settings, sys.executable, "-c", _RUN_MODULE]
 
 
 @cache
-def _library() -> str:
+def _find_libfaketime() -> str:
     command = ["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"]
     return subprocess.check_output(command, text=True).strip()
 
 
 class SkewedCluster(Cluster):
-    """Each node has another clock, so the leader's clock jumps with every election."""
+    """A cluster whose nodes have different wall clocks, so time jumps when the leader changes."""
 
     def launcher(self, name: str) -> list[str]:
-        return [*with_clock(self.names.index(name)), super().launcher(name)[-1]]
+        return [*skewed_launcher(self.names.index(name)), super().launcher(name)[-1]]

@@ -1,4 +1,7 @@
-"""A process that takes a lock again and again, and writes to a resource while it holds it."""
+"""A client process that repeatedly acquires a lock and writes to the resource it protects.
+
+The resource is simulated by `LockHistory`, which receives this process's reports.
+"""
 
 import asyncio
 import os
@@ -11,7 +14,7 @@ from typing import Any
 from dkv.client import AsyncClient, AsyncLock, Outcome
 from dkv.errors import Unavailable
 from dkv.protocol import ops
-from tests.system.guarantees.client_pool import given, report
+from tests.system.guarantees.client_pool import read_arguments, report
 
 LOCK = "lock"
 TTL_S = 2.0
@@ -20,50 +23,55 @@ _WORK_S = 0.01
 
 
 class ReportingClient(AsyncClient):
-    """Reports when it sent each grant and renewal that the cluster has confirmed."""
+    """A client that reports the send time of each successful lease grant and renewal."""
 
-    granted = 0  # the last lease
+    last_lease = 0
 
-    async def txn(self, *values: Any, **named: Any) -> Outcome:
-        sent = time.monotonic()
-        outcome = await super().txn(*values, **named)
-        for step in named.get("then", ()):
+    async def txn(self, *args: Any, **kwargs: Any) -> Outcome:
+        sent_at = time.monotonic()
+        outcome = await super().txn(*args, **kwargs)
+        for step in kwargs.get("then", ()):
             if isinstance(step._op, ops.Grant):
-                self.granted = step._op.lease
-                report("confirmed", step._op.lease, sent)
+                self.last_lease = step._op.lease
+                report("on_renewal", step._op.lease, sent_at)
         return outcome
 
     async def renew(self, lease: Any) -> float:
-        sent = time.monotonic()
+        sent_at = time.monotonic()
         if ttl := await super().renew(lease):
-            report("confirmed", lease, sent)
+            report("on_renewal", lease, sent_at)
         return ttl
 
 
-async def work(name: str, lock: AsyncLock, token: int, lease: int, trap: Path) -> None:
-    """The holder that finds the file `trap` stops at the worst place: after it has checked that it
-    holds the lock, and before it writes."""
+async def write_while_locked(
+    name: str, lock: AsyncLock, token: int, lease: int, pause_file: Path
+) -> None:
+    """Write to the resource a few times, as long as the lock appears to be held.
+
+    If `pause_file` exists, the process deletes it and pauses at the worst possible moment: after
+    checking the lock, and before writing.
+    """
     for _ in range(_WRITES):
-        checked = time.monotonic()
+        checked_at = time.monotonic()
         if not lock.remaining:
             return
         with suppress(FileNotFoundError):
-            trap.unlink()
-            report("trapped", name, lease)
+            pause_file.unlink()
+            report("on_pause", name, lease)
             os.kill(os.getpid(), signal.SIGSTOP)
-        report("write", name, token, lease, checked)
+        report("on_write", name, token, lease, checked_at)
         await asyncio.sleep(_WORK_S)
 
 
 async def main() -> None:
-    name, options, trap = given()
-    report("started", time.time())
+    name, options, pause_file = read_arguments()
+    report("on_start", time.time())
     async with ReportingClient(**options) as kv:
         lock = kv.lock(LOCK, ttl=TTL_S)
         while True:
             with suppress(Unavailable):
                 async with lock as token:
-                    await work(name, lock, token, kv.granted, Path(trap))
+                    await write_while_locked(name, lock, token, kv.last_lease, Path(pause_file))
 
 
 if __name__ == "__main__":

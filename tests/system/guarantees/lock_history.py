@@ -1,56 +1,80 @@
-"""The resource that a lock protects, and the judge of what has happened to lock and resource.
+"""Simulates a resource protected by fencing tokens, and records the history of its lock.
 
-The judge does not look at tokens. It takes the order of the holders from the history of the lock's
-keys, and times from the monotonic clock, which all processes of a machine share.
+The history is independent of the tokens under test. The order of holders comes from watching the
+lock's keys, and times come from the monotonic clock, which all processes on a machine share.
 """
 
 import time
 from collections.abc import Iterable
-from itertools import accumulate
 from typing import NamedTuple
 
 from dkv.client import Watch
 
 
 class Write(NamedTuple):
-    """`checked`: when the client last believed that it held the lock."""
+    """An attempt to write to the resource.
+
+    Attributes:
+        client: The name of the client process.
+        lease: The lease with which the client acquired the lock.
+        checked_at: The monotonic time at which the client last saw the lock as held.
+        is_accepted: Whether the resource accepted the fencing token.
+    """
 
     client: str
     lease: int
-    checked: float
+    checked_at: float
     is_accepted: bool
 
 
-class Ledger:
+class Holder(NamedTuple):
+    """A client process, and the lease with which it holds the lock."""
+
+    client: str
+    lease: int
+
+
+class LockHistory:
+    """Collects the reports of contender.py, through the `on_` methods, and the lock's events.
+
+    Attributes:
+        writes: All write attempts, in arrival order.
+        paused_holders: Holders that have paused themselves just before a write.
+        holder_order: For each lease, the number of leases that held the lock before it.
+        expired_at: For each expired lease, the monotonic time at which the expiry was observed.
+        client_offsets_h: The wall clock offsets seen on clients, in hours.
+        leader_offsets_h: The wall clock offsets seen on Raft leaders, in hours.
+    """
+
     def __init__(self, checks_tokens: bool) -> None:
         self._checks_tokens = checks_tokens
-        self._highest = 0
-        self._sent: dict[int, float] = {}  # by lease: its last confirmed grant or renewal
+        self._highest_token = 0
+        # For each lease, the send time of its last successful grant or renewal.
+        self._renewed_at: dict[int, float] = {}
         self.writes: list[Write] = []
-        self.stopped: list[tuple[str, int]] = []  # holders, with their leases
-        self.turns: dict[int, int] = {}  # by lease: how many have held the lock before it
-        self.expired: dict[int, float] = {}  # by lease: when that was seen
+        self.paused_holders: list[Holder] = []
+        self.holder_order: dict[int, int] = {}
+        self.expired_at: dict[int, float] = {}
         self.client_offsets_h: set[int] = set()
         self.leader_offsets_h: set[int] = set()
 
-    # -- reports of the clients ------------------------------------------------------------------
-    def write(self, client: str, token: int, lease: int, checked: float) -> None:
-        is_accepted = token >= self._highest or not self._checks_tokens
-        self._highest = max(self._highest, token)
-        self.writes.append(Write(client, lease, checked, is_accepted))
+    def on_write(self, client: str, token: int, lease: int, checked_at: float) -> None:
+        is_accepted = token >= self._highest_token or not self._checks_tokens
+        self._highest_token = max(self._highest_token, token)
+        self.writes.append(Write(client, lease, checked_at, is_accepted))
 
-    def started(self, wall_s: float) -> None:
+    def on_start(self, wall_s: float) -> None:
         self.client_offsets_h.add(_offset_h(wall_s))
 
-    def confirmed(self, lease: int, sent: float) -> None:
-        self._sent[lease] = sent
+    def on_renewal(self, lease: int, sent_at: float) -> None:
+        self._renewed_at[lease] = sent_at
 
-    def trapped(self, client: str, lease: int) -> None:
-        self.stopped.append((client, lease))
+    def on_pause(self, client: str, lease: int) -> None:
+        self.paused_holders.append(Holder(client, lease))
 
-    # -- the judge -------------------------------------------------------------------------------
     def follow(self, watch: Watch) -> None:
-        """Note holders and expiries until the watch of the lock's keys is closed."""
+        """Record holders and lease expiries until the watch on the lock's keys is closed."""
+        # Maps each contender's key to its lease, oldest first. The oldest holds the lock.
         queue: dict[bytes, int] = {}
         for event in watch:
             self.leader_offsets_h.add(_offset_h(event.wall / 1_000))
@@ -58,20 +82,30 @@ class Ledger:
                 queue[event.key] = event.lease
             else:
                 del queue[event.key]
-                if not event.author:
-                    self.expired[event.lease] = time.monotonic()
+                if not event.author:  # Only deletes caused by lease expiry have no author.
+                    self.expired_at[event.lease] = time.monotonic()
             if queue:
-                self.turns.setdefault(next(iter(queue.values())), len(self.turns))
+                holder_lease = next(iter(queue.values()))
+                self.holder_order.setdefault(holder_lease, len(self.holder_order))
 
-    def late(self, writes: Iterable[Write]) -> list[Write]:
-        """Return those writes that come after one of a later holder."""
-        writes = list(writes)
-        latest = accumulate([self.turns[write.lease] for write in writes], max)
-        return [w for w, turn in zip(writes, latest, strict=True) if self.turns[w.lease] < turn]
+    def find_stale(self, writes: Iterable[Write]) -> list[Write]:
+        """Return the writes that follow a write by a later lock holder."""
+        stale_writes = []
+        latest_position = 0
+        for write in writes:
+            position = self.holder_order[write.lease]
+            if position < latest_position:
+                stale_writes.append(write)
+            latest_position = max(latest_position, position)
+        return stale_writes
 
     def lifetimes(self) -> list[float]:
-        """Return the seconds from the last confirmed renewal to the expiry of each lease."""
-        return [at - self._sent[lease] for lease, at in self.expired.items() if lease in self._sent]
+        """Return the seconds from the last successful renewal to the expiry of each lease."""
+        return [
+            expired_at - self._renewed_at[lease]
+            for lease, expired_at in self.expired_at.items()
+            if lease in self._renewed_at
+        ]
 
 
 def _offset_h(wall_s: float) -> int:

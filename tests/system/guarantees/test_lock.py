@@ -1,4 +1,4 @@
-"""Many processes share one lock, while they and the nodes are killed, and clocks are wrong."""
+"""Mutual exclusion and fencing tokens under crashes, process pauses and clock skew."""
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -10,14 +10,15 @@ import pytest
 from tests.support.processes.cluster import Cluster
 from tests.support.sizes import IS_LONG
 from tests.system.guarantees import contender
-from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, Crowd
-from tests.system.guarantees.clock_skew import OFFSETS_H, SkewedCluster, with_clock
+from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, ClientPool
+from tests.system.guarantees.clock_skew import OFFSETS_H, SkewedCluster, skewed_launcher
 from tests.system.guarantees.contender import LOCK, TTL_S
-from tests.system.guarantees.lock_history import Ledger
+from tests.system.guarantees.lock_history import LockHistory
 
-CLIENTS, ROUNDS = (50, 24) if IS_LONG else (4, 2)
+CLIENTS = 50 if IS_LONG else 4
+ROUNDS = 24 if IS_LONG else 2
 NAMES = [f"c{number}" for number in range(CLIENTS)]
-PROMISED_S = 0.95 * TTL_S
+MIN_LIFETIME_S = 0.95 * TTL_S  # The guarantee leaves 5 % for differences in clock rate.
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("faketime"), reason="faketime is not installed"),
@@ -26,102 +27,109 @@ pytestmark = [
 ]
 
 
-class Storm:
-    def __init__(self, cluster: Cluster, crowd: Crowd, ledger: Ledger) -> None:
+class FaultInjector:
+    """Starts the contenders, then kills and pauses contenders and Raft leaders in rounds."""
+
+    def __init__(self, cluster: Cluster, clients: ClientPool, history: LockHistory) -> None:
         self._cluster = cluster
-        self._crowd = crowd
-        self._ledger = ledger
-        self._trap = cluster.directory / "trap"
-        self._dice = Random(1)
+        self._clients = clients
+        self._history = history
+        # The lock holder that finds this file pauses itself just before a write.
+        self._pause_file = cluster.directory / "pause"
+        self._rng = Random(1)
 
     def run(self, rounds: int) -> None:
         for name in NAMES:
             self._start(name)
         self._wait_for_writes(*NAMES)
         for number in range(rounds):
-            self._round(kills_holder=number % 2 == 1, kills_leader=number % 4 in (1, 2))
+            self._run_round(kills_holder=number % 2 == 1, kills_leader=number % 4 in (1, 2))
         self._wait_for_writes(*NAMES)
 
-    def _round(self, kills_holder: bool, kills_leader: bool) -> None:
-        """Of the holder and another client, kill one, and stop the other for more than the TTL."""
+    def _run_round(self, kills_holder: bool, kills_leader: bool) -> None:
+        """Pick the holder and another client. Kill one, and pause the other beyond the TTL."""
         cluster = self._cluster
-        crowd = self._crowd
-        ledger = self._ledger
+        clients = self._clients
+        history = self._history
         leader = cluster.leader()
-        self._trap.touch()
-        crowd.wait_until(lambda: ledger.stopped, "a holder stops")
-        holder, lease = ledger.stopped.pop()
-        other, witness = self._dice.sample([name for name in NAMES if name != holder], 2)
-        killed, stopped = (holder, other) if kills_holder else (other, holder)
-        if kills_holder:  # the holder stops itself: after a signal from here it might stop twice
-            crowd.pause(other)
-        crowd.kill(killed)
-        self._start(killed)
+        self._pause_file.touch()
+        clients.wait_until(lambda: history.paused_holders, "a holder pauses")
+        holder, lease = history.paused_holders.pop()
+        other, healthy_client = self._rng.sample([name for name in NAMES if name != holder], 2)
+        killed_client = holder if kills_holder else other
+        paused_client = other if kills_holder else holder
+        # The holder pauses itself. Sending it SIGSTOP as well could pause it twice.
+        if kills_holder:
+            clients.pause(other)
+        clients.kill(killed_client)
+        self._start(killed_client)
         if kills_leader:
             cluster.kill(leader)
-        crowd.wait_until(lambda: lease in ledger.expired, "the holder's lease expires")
+        clients.wait_until(lambda: lease in history.expired_at, "the holder's lease expires")
         if kills_leader:
             cluster.start(leader)
-        self._wait_for_writes(witness)
-        crowd.resume(stopped)
-        self._wait_for_writes(stopped)
+        self._wait_for_writes(healthy_client)
+        clients.resume(paused_client)
+        self._wait_for_writes(paused_client)
         cluster.wait_serving(leader)
 
     def _start(self, name: str) -> None:
-        self._crowd.start(name, self._trap, launcher=with_clock(NAMES.index(name)))
+        self._clients.start(name, self._pause_file, launcher=skewed_launcher(NAMES.index(name)))
 
     def _wait_for_writes(self, *names: str) -> None:
-        writes = self._ledger.writes
-        before = len(self._ledger.writes)
-        self._crowd.wait_until(
+        writes = self._history.writes
+        before = len(self._history.writes)
+        self._clients.wait_until(
             lambda: {write.client for write in writes[before:]} >= {*names}, f"{names} write"
         )
 
 
-def contend(directory: Path, rounds: int, *, checks_tokens: bool) -> Ledger:
-    ledger = Ledger(checks_tokens)
+def run_contenders(directory: Path, rounds: int, *, checks_tokens: bool) -> LockHistory:
+    history = LockHistory(checks_tokens)
     with SkewedCluster(directory) as cluster, ThreadPoolExecutor(1) as pool:
         cluster.wait_timeout_s = WAIT_TIMEOUT_S
         cluster.start()
         with cluster.client() as kv, kv.watch(prefix=LOCK) as watch:
-            following = pool.submit(ledger.follow, watch)
-            with Crowd(cluster, contender.__name__, ledger) as crowd:
-                Storm(cluster, crowd, ledger).run(rounds)
-            leases = {write.lease for write in ledger.writes}
-            crowd.wait_until(lambda: leases <= {*ledger.turns}, "each writer has held the lock")
-        following.result()
+            watch_future = pool.submit(history.follow, watch)
+            with ClientPool(cluster, contender.__name__, history) as clients:
+                FaultInjector(cluster, clients, history).run(rounds)
+            leases = {write.lease for write in history.writes}
+            clients.wait_until(
+                lambda: leases <= {*history.holder_order}, "each writer has held the lock"
+            )
+        watch_future.result()
     print(f"\n{CLIENTS} clients, {rounds} killed, {rounds} stopped; {rounds // 2} killed leaders")
-    return ledger
+    return history
 
 
-def judge(ledger: Ledger) -> None:
-    writes = ledger.writes
-    lifetimes = ledger.lifetimes()
-    stale = ledger.late(writes)
-    accepted = sum(write.is_accepted for write in stale)
-    together = len(ledger.late(sorted(writes, key=lambda write: write.checked)))
-    early = sum(seconds < PROMISED_S for seconds in lifetimes)
+def check_history(history: LockHistory) -> None:
+    writes = history.writes
+    lifetimes = history.lifetimes()
+    stale_writes = history.find_stale(writes)
+    accepted_count = sum(write.is_accepted for write in stale_writes)
+    overlaps = len(history.find_stale(sorted(writes, key=lambda write: write.checked_at)))
+    early_expiries = sum(seconds < MIN_LIFETIME_S for seconds in lifetimes)
     print(
-        f"hours that clocks were off: clients {sorted(ledger.client_offsets_h)}, "
-        f"leaders {sorted(ledger.leader_offsets_h)}"
-        f"\n{len({write.lease for write in writes}):,} holders, {together} at the same time"
-        f"\n{len(writes):,} writes, {len(stale)} stale, {accepted} of these accepted"
-        f"\n{len(lifetimes)} leases of {TTL_S} s expired, {early} early: "
+        f"hours that clocks were off: clients {sorted(history.client_offsets_h)}, "
+        f"leaders {sorted(history.leader_offsets_h)}"
+        f"\n{len({write.lease for write in writes}):,} holders, {overlaps} at the same time"
+        f"\n{len(writes):,} writes, {len(stale_writes)} stale, {accepted_count} of these accepted"
+        f"\n{len(lifetimes)} leases of {TTL_S} s expired, {early_expiries} early: "
         f"{min(lifetimes):.3f} to {max(lifetimes):.3f} s after the last renewal was sent"
     )
-    assert ledger.client_offsets_h == {*OFFSETS_H}
-    assert not early, "leases ended early"
-    assert not together, "two clients believed that they held the lock"
-    assert stale, "no client has tried a stale token"
-    assert not accepted, "stale tokens were accepted"
-    assert [write for write in writes if not write.is_accepted] == stale
+    assert history.client_offsets_h == {*OFFSETS_H}
+    assert not early_expiries, "leases expired early"
+    assert not overlaps, "two clients held the lock at the same time"
+    assert stale_writes, "no client has tried a stale token"
+    assert not accepted_count, "stale tokens were accepted"
+    assert [write for write in writes if not write.is_accepted] == stale_writes
 
 
-def test_no_stale_token_is_accepted_and_no_lease_ends_early(tmp_path: Path) -> None:
-    judge(contend(tmp_path, ROUNDS, checks_tokens=True))
+def test_no_stale_token_is_accepted_and_no_lease_expires_early(tmp_path: Path) -> None:
+    check_history(run_contenders(tmp_path, ROUNDS, checks_tokens=True))
 
 
-def test_the_same_test_fails_if_the_resource_does_not_check_tokens(tmp_path: Path) -> None:
-    ledger = contend(tmp_path, ROUNDS if IS_LONG else 1, checks_tokens=False)
+def test_check_fails_if_the_resource_ignores_tokens(tmp_path: Path) -> None:
+    history = run_contenders(tmp_path, ROUNDS if IS_LONG else 1, checks_tokens=False)
     with pytest.raises(AssertionError, match=r"^stale tokens were accepted"):
-        judge(ledger)
+        check_history(history)

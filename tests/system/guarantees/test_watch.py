@@ -1,14 +1,14 @@
-"""Watchers get each change once and in order, or are rightly told `compacted`.
+"""Watchers receive each change exactly once and in order, or a justified `Compacted` error.
 
-History is compacted as far as the slowest reader allows, so these readers must get everything. Only
-one reader is left behind on purpose.
+One watcher is deliberately left behind. Compaction never overtakes the other watchers, so they
+must receive every event.
 """
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -16,131 +16,154 @@ from dkv.client import Client, Do
 from tests.support.processes.cluster import Cluster
 from tests.support.sizes import IS_LONG
 from tests.system.guarantees import watcher
-from tests.system.guarantees.changes import changes_of, revisions_for
-from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, Crowd
+from tests.system.guarantees.changes import count_revisions, generate_changes
+from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, ClientPool
 
-EVENTS, ROUNDS = (1_000_000, 36) if IS_LONG else (30_000, 3)
-BEHIND = "left behind"
+EVENTS = 1_000_000 if IS_LONG else 30_000
+ROUNDS = 36 if IS_LONG else 3
+LAGGING = "left behind"
 PINNED = "at n1 only"
-READERS: dict[str, dict[str, Any]] = {
+WATCHERS: dict[str, dict[str, Any]] = {
     "with previous": {"prefix": "", "previous": True},
     "deletes of a prefix": {"prefix": "a/", "only": "deletes"},
     "one key": {"key": "a/4/0"},
     PINNED: {"prefix": ""},
-    BEHIND: {"prefix": ""},
+    LAGGING: {"prefix": ""},
 }
-KEPT = [name for name in READERS if name != BEHIND]
+UP_TO_DATE = [name for name in WATCHERS if name != LAGGING]
+
+
+class Gap(NamedTuple):
+    """Revisions that a watcher missed because they were compacted."""
+
+    watcher: str
+    requested_revision: int
+    first_available: int
 
 
 class Progress:
-    """What the readers have reported."""
+    """Collects the reports of the watcher processes."""
 
     def __init__(self) -> None:
-        self.through: dict[str, int] = {}
+        self.revisions: dict[str, int] = {}
         self.events: Counter[str] = Counter()
-        self.gaps: list[tuple[str, int, int]] = []
+        self.gaps: list[Gap] = []
 
-    def told(self, name: str, revision: int, events: int) -> None:
+    def on_progress(self, name: str, revision: int, events: int) -> None:
         self.events[name] += events
-        self.through[name] = revision
+        self.revisions[name] = revision
 
-    def compacted(self, name: str, wanted: int, first: int) -> None:
-        self.gaps.append((name, wanted, first))
+    def on_compacted(self, name: str, requested_revision: int, first_available: int) -> None:
+        self.gaps.append(Gap(name, requested_revision, first_available))
 
-    def has_all(self, name: str, last: int) -> bool:
-        rest = range(self.through[name] + 1, last + 1)
-        return not any(watcher.expected(revision, READERS[name]) for revision in rest)
+    def has_caught_up(self, name: str, last_revision: int) -> bool:
+        rest = range(self.revisions[name] + 1, last_revision + 1)
+        return not any(watcher.expected_changes(revision, WATCHERS[name]) for revision in rest)
 
 
-class Storm:
+class FaultInjector:
     """Writes revisions in rounds, each with a fault and a compaction."""
 
-    def __init__(self, cluster: Cluster, kv: Client, crowd: Crowd, progress: Progress) -> None:
+    def __init__(
+        self, cluster: Cluster, kv: Client, clients: ClientPool, progress: Progress
+    ) -> None:
         self._cluster = cluster
         self._kv = kv
-        self._crowd = crowd
+        self._clients = clients
         self._progress = progress
-        self._dice = Random(1)
-        self._written = 0
+        self._rng = Random(1)
+        self._revision = 0
         self.compactions: set[int] = set()
 
-    def run(self, last: int) -> None:
-        faults = self._leave_a_reader_behind, self._kill_the_leader, self._stall_a_node
+    def run(self, last_revision: int) -> None:
+        faults = self._leave_a_watcher_behind, self._kill_the_leader, self._stall_a_node
         for number in range(ROUNDS):
-            faults[number % len(faults)](last * (number + 1) // ROUNDS)
-        self._wait_for(*READERS)
+            faults[number % len(faults)](last_revision * (number + 1) // ROUNDS)
+        self._wait_for(*WATCHERS)
 
-    def _leave_a_reader_behind(self, last: int) -> None:
-        self._crowd.pause(BEHIND)
-        self._write(last)
-        self._wait_for(*KEPT)
+    def _leave_a_watcher_behind(self, last_revision: int) -> None:
+        self._clients.pause(LAGGING)
+        self._write(last_revision)
+        self._wait_for(*UP_TO_DATE)
         self._compact()
-        self._cluster.wait_serving()  # every node has applied the compaction
-        self._crowd.resume(BEHIND)
-        self._wait_for(BEHIND)
+        self._cluster.wait_serving()  # Afterwards, every node has applied the compaction.
+        self._clients.resume(LAGGING)
+        self._wait_for(LAGGING)
 
-    def _kill_the_leader(self, last: int) -> None:
+    def _kill_the_leader(self, last_revision: int) -> None:
         leader = self._cluster.leader()
-        stalled = self._dice.choice(KEPT)
-        moment = self._dice.randrange(self._written, (self._written + last) // 2)
-        self._crowd.pause(stalled)
+        paused_watcher = self._rng.choice(UP_TO_DATE)
+        kill_revision = self._rng.randrange(self._revision, (self._revision + last_revision) // 2)
+        self._clients.pause(paused_watcher)
         with ThreadPoolExecutor(1) as pool:
-            writing = pool.submit(self._write, last)
-            self._crowd.wait_until(lambda: self._written > moment or writing.done(), "writes")
+            writer = pool.submit(self._write, last_revision)
+            self._clients.wait_until(
+                lambda: self._revision > kill_revision or writer.done(), "writes"
+            )
             self._cluster.kill(leader)
-            writing.result()
+            writer.result()
         self._compact()
         self._cluster.start(leader)
-        self._crowd.resume(stalled)
+        self._clients.resume(paused_watcher)
         self._cluster.wait_serving(leader)
 
-    def _stall_a_node(self, last: int) -> None:
-        node = self._dice.choice(self._cluster.names)
+    def _stall_a_node(self, last_revision: int) -> None:
+        node = self._rng.choice(self._cluster.names)
         self._cluster.pause(node)
-        self._write(last)
-        self._wait_for(*READERS.keys() - {PINNED})
+        self._write(last_revision)
+        self._wait_for(*WATCHERS.keys() - {PINNED})
         self._compact()
         self._cluster.resume(node)
 
-    def _write(self, last: int) -> None:
-        for revision in range(self._written + 1, last + 1):
+    def _write(self, last_revision: int) -> None:
+        for revision in range(self._revision + 1, last_revision + 1):
             then = [
                 Do.put(change.key, change.value) if change.value else Do.delete(change.key)
-                for change in changes_of(revision)
+                for change in generate_changes(revision)
             ]
             assert self._kv.txn(then=then).revision == revision
-            self._written = revision
+            self._revision = revision
 
     def _compact(self) -> None:
-        self.compactions.add(self._kv.compact(min(self._progress.through[name] for name in KEPT)))
+        self.compactions.add(
+            self._kv.compact(min(self._progress.revisions[name] for name in UP_TO_DATE))
+        )
 
     def _wait_for(self, *names: str) -> None:
-        self._crowd.wait_until(
-            lambda: all(self._progress.has_all(name, self._written) for name in names),
-            f"{names} reach revision {self._written}",
+        self._clients.wait_until(
+            lambda: all(self._progress.has_caught_up(name, self._revision) for name in names),
+            f"{names} reach revision {self._revision}",
         )
 
 
 @pytest.mark.timeout(3_600 if IS_LONG else 180)
 @pytest.mark.scalable
-def test_each_event_is_told_once_and_in_order_or_is_compacted(tmp_path: Path) -> None:
-    last = revisions_for(EVENTS)
+def test_events_are_delivered_once_and_in_order_unless_compacted(tmp_path: Path) -> None:
+    last_revision = count_revisions(EVENTS)
     progress = Progress()
-    cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])  # so that snapshots are needed
+    # With such a short log, a lagging node has to catch up from a snapshot.
+    cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])
     cluster.wait_timeout_s = WAIT_TIMEOUT_S
-    with cluster, cluster.client() as kv, Crowd(cluster, watcher.__name__, progress) as crowd:
+    with (
+        cluster,
+        cluster.client() as kv,
+        ClientPool(cluster, watcher.__name__, progress) as clients,
+    ):
         cluster.start()
-        for name, watched in READERS.items():
-            crowd.start(name, (last, watched), *["n1"] * (name == PINNED))
-        crowd.wait_until(lambda: len(progress.through) == len(READERS), "all readers watch")
-        storm = Storm(cluster, kv, crowd, progress)
-        storm.run(last)
+        for name, watch_options in WATCHERS.items():
+            nodes = ["n1"] if name == PINNED else []
+            clients.start(name, (last_revision, watch_options), *nodes)
+        clients.wait_until(lambda: len(progress.revisions) == len(WATCHERS), "all watchers start")
+        injector = FaultInjector(cluster, kv, clients, progress)
+        injector.run(last_revision)
     print(
-        f"\n{last:,} revisions, {ROUNDS // 3} killed leaders, {ROUNDS // 3} stalled nodes, "
-        f"{2 * ROUNDS // 3} stalled readers, {len(storm.compactions)} compactions"
-        f"\nevents told once and in order: {dict(progress.events)}"
-        f"\ntold `compacted`: {dict(Counter(gap[0] for gap in progress.gaps))}"
+        f"\n{last_revision:,} revisions, {ROUNDS // 3} killed leaders, {ROUNDS // 3} stalled nodes, "
+        f"{2 * ROUNDS // 3} stalled watchers, {len(injector.compactions)} compactions"
+        f"\nevents delivered once and in order: {dict(progress.events)}"
+        f"\nCompacted errors: {dict(Counter(gap.watcher for gap in progress.gaps))}"
     )
     assert progress.events[PINNED] >= EVENTS
-    assert {gap[0] for gap in progress.gaps} == {BEHIND}
-    assert all(wanted < first and first in storm.compactions for _, wanted, first in progress.gaps)
+    assert {gap.watcher for gap in progress.gaps} == {LAGGING}
+    for gap in progress.gaps:
+        assert gap.requested_revision < gap.first_available
+        assert gap.first_available in injector.compactions

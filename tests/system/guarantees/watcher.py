@@ -1,53 +1,56 @@
-"""A process that watches, and fails at the first event that is not the next change."""
+"""A client process that watches, and fails on the first event that deviates from changes.py."""
 
 from typing import Any
 
 from dkv.client import Client, Watch
 from dkv.errors import Compacted, Unavailable
-from tests.system.guarantees.changes import Change, changes_of
-from tests.system.guarantees.client_pool import given, report
+from tests.system.guarantees.changes import Change, generate_changes
+from tests.system.guarantees.client_pool import read_arguments, report
 
 
-def expected(revision: int, watched: dict[str, Any]) -> list[Change]:
+def expected_changes(revision: int, watch_options: dict[str, Any]) -> list[Change]:
+    """Return the changes in `revision` that a watch with these options must deliver."""
     return [
-        change if watched.get("previous") else change._replace(previous=None)
-        for change in changes_of(revision)
-        if change.key.startswith(watched.get("prefix", "").encode())
-        and watched.get("key") in (None, change.key.decode())
-        and (change.value is None or watched.get("only") != "deletes")
+        change if watch_options.get("previous") else change._replace(previous=None)
+        for change in generate_changes(revision)
+        if change.key.startswith(watch_options.get("prefix", "").encode())
+        and watch_options.get("key") in (None, change.key.decode())
+        and (change.value is None or watch_options.get("only") != "deletes")
     ]
 
 
-def compare(watch: Watch, changes: list[Change]) -> None:
+def assert_next_events(watch: Watch, changes: list[Change]) -> None:
     for change, event in zip(changes, watch, strict=False):
         previous = event.previous.value if event.previous else None
         assert (event.revision, event.key, event.value, previous) == change, (event, change)
         assert event.last == (change is changes[-1]), event
 
 
-def begin(kv: Client, revision: int, watched: dict[str, Any]) -> Watch:
+def open_watch(kv: Client, revision: int, watch_options: dict[str, Any]) -> Watch:
     while True:
         try:
-            return kv.watch(revision=revision, **watched)
-        except Unavailable:  # only the beginning of a watch may fail in this way
+            return kv.watch(revision=revision, **watch_options)
+        except Unavailable:  # Only opening a watch may fail this way. An open watch retries.
             continue
 
 
 def main() -> None:
-    name, options, (last, watched) = given()
-    through = 0
+    name, options, (last_revision, watch_options) = read_arguments()
+    verified_revision = 0
     with Client(**options) as kv:
-        while through < last:
+        while verified_revision < last_revision:
             try:
-                with begin(kv, through + 1, watched) as watch:
-                    report("told", name, through, 0)
-                    for revision in range(through + 1, last + 1):
-                        compare(watch, changes := expected(revision, watched))
-                        if changes or revision == last:
-                            report("told", name, through := revision, len(changes))
+                with open_watch(kv, verified_revision + 1, watch_options) as watch:
+                    report("on_progress", name, verified_revision, 0)
+                    for revision in range(verified_revision + 1, last_revision + 1):
+                        changes = expected_changes(revision, watch_options)
+                        assert_next_events(watch, changes)
+                        if changes or revision == last_revision:
+                            verified_revision = revision
+                            report("on_progress", name, verified_revision, len(changes))
             except Compacted as error:
-                report("compacted", name, through + 1, error.first)
-                through = error.first - 1
+                report("on_compacted", name, verified_revision + 1, error.first)
+                verified_revision = error.first - 1
 
 
 if __name__ == "__main__":
