@@ -17,11 +17,13 @@ from dkv.messages.entries import (
     EntryKind,
     create_entry,
     pack_batch,
+    pack_bootstrapped,
     pack_request,
 )
 from dkv.packing import pack
 from dkv.protocol.ops import Get, operation
 from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_check import check_store
 from tests.support.stores import MemoryStateStore, SimDisk
 
@@ -147,3 +149,9 @@ class Replica:
         """Run the startup check, which comes before the first entry and read."""
         run_to_completion(check_store(self.state.store, self.state.keys))
         self.state.mark_loaded()
+
+
+def create_bootstrapped_replica() -> Replica:
+    replica = Replica()
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+    return replica

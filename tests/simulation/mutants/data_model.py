@@ -14,7 +14,7 @@ from dkv.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
-from tests.simulation.scenarios.test_lease_share import grant_near_the_share
+from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
 EXPIRY_FORGOTTEN = Edit(
@@ -72,7 +72,7 @@ DATA_MODEL = (
     Mutant(
         "lease_share_forgotten",
         "A replica that restarts does not count the leases that each name has already.",
-        grant_near_the_share,
+        check_lease_fair_share,
         (Edit(Leases, "__init__", "record.owner for record in self._by_id.values()", ""),),
     ),
     Mutant(

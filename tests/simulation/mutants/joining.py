@@ -9,7 +9,7 @@ from tests.simulation.scenarios.test_catching_up import (
     new_member_ignores_former_members,
     new_member_waits_for_permissions,
 )
-from tests.simulation.scenarios.test_growing import growth_needs_safe_options
+from tests.simulation.scenarios.test_single_node_growth import growth_needs_safe_options
 
 JOINING = (
     Mutant(

@@ -7,11 +7,11 @@ from dkv.kv.state import State
 from dkv.raft import bootstrap
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.scenarios.made_anew import check_made_anew
+from tests.simulation.scenarios.recreated_cluster import check_recreated_cluster
 
 
 def _mutant(name: str, sentence: str, edit: Edit) -> Mutant:
-    return Mutant(name, sentence, check_made_anew, (edit,))
+    return Mutant(name, sentence, check_recreated_cluster, (edit,))
 
 
 MADE_ANEW = (

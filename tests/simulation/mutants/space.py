@@ -65,13 +65,13 @@ SPACE = (
     Mutant(
         "renewals_wait_behind_a_flood",
         "A renewal of a lease waits behind the other messages of its connection.",
-        test_overload.flood_ends_no_lease,
+        test_overload.lease_survives_request_flood,
         (Edit(Intake, "receive", 'first_op_name == "renew"', "False"),),
     ),
     Mutant(
         "renewals_exempt_from_shares",
         "Lease renewals are admitted without a limit, so one user can fill a node with them.",
-        test_overload.renewals_leave_room_for_others,
+        test_overload.renewals_respect_principal_limit,
         (Edit(ClientLimiter, "fits_reserve", "2 * cost <= available", "True"),),
     ),
     Mutant(

@@ -10,7 +10,7 @@ import traceback
 from collections import Counter
 from multiprocessing import Pool
 
-from tests.simulation.permissions.play import missing, play
+from tests.simulation.permissions.workload import find_coverage_gaps, run_workload
 from tests.simulation.random.pool import cores
 
 _COMMAND = "python -m tests.simulation.permissions"
@@ -18,7 +18,7 @@ _COMMAND = "python -m tests.simulation.permissions"
 
 def _play(seed: int) -> Counter[str] | str:
     try:
-        return play(seed)
+        return run_workload(seed)
     except Exception:
         return f"{traceback.format_exc(limit=-2)}Again: {_COMMAND} --seeds 1 --from {seed}"
 
@@ -40,7 +40,7 @@ def main() -> int:
             else:
                 counts += found
     print(", ".join(f"{what}: {count}" for what, count in sorted(counts.items())))
-    left_out = missing(counts) if wanted.seeds >= 10 else []
+    left_out = find_coverage_gaps(counts) if wanted.seeds >= 10 else []
     if left_out:
         print(f"FAILED: no seed had {', '.join(left_out)}")
     print(f"{failed} of {wanted.seeds} seeds failed, in {time.monotonic() - began:.0f} s")

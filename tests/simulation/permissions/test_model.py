@@ -4,12 +4,12 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.permissions.play import missing, play
+from tests.simulation.permissions.workload import find_coverage_gaps, run_workload
 from tests.support.sizes import seed_ranges
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(3, 20, 300))
 def test_every_answer_is_the_models(seeds: range) -> None:
-    counts = sum(map(play, seeds), Counter[str]())
+    counts = sum(map(run_workload, seeds), Counter[str]())
     assert counts["put ok"]
-    assert len(seeds) < 10 or not missing(counts)
+    assert len(seeds) < 10 or not find_coverage_gaps(counts)

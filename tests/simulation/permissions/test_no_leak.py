@@ -13,9 +13,9 @@ from random import Random
 import pytest
 
 from dkv.protocol.schema import RawOp
-from tests.simulation.permissions.judge import Judge, Message
-from tests.simulation.permissions.named_world import ROOT, NamedWorld
-from tests.simulation.permissions.questions import Questions
+from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
+from tests.simulation.permissions.checker import Message, PermissionChecker
+from tests.simulation.permissions.request_generator import RequestGenerator
 from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.generator import ROOT as TOP
 from tests.support.model.permissions import Identity
@@ -37,8 +37,8 @@ class History:
     """One node. `variant` decides about the names and values of the hidden keys."""
 
     def __init__(self, seed: int, variant: int) -> None:
-        self.world = NamedWorld(seed, ("n1",))
-        self.judge = Judge(self.world)
+        self.world = AuthenticatedWorld(seed, ("n1",))
+        self.judge = PermissionChecker(self.world)
         self.frames: list[bytes] = []  # all that the spy is sent
         self._rng = Random(f"hidden {seed} {variant}")
         pools = _GAPS if seed % 2 else [[key for gap in _GAPS for key in gap]]
@@ -63,11 +63,11 @@ class History:
         return told
 
 
-def nothing_leaks(seed: int) -> None:
+def check_no_leak(seed: int) -> None:
     dice = Random(f"leak {seed}")
     one = History(seed, 1)
     other = History(seed, 2)
-    questions = Questions(dice, one.judge.model)
+    questions = RequestGenerator(dice, one.judge.model)
 
     def ask(who: Identity, *ops: RawOp) -> None:
         questions.heard(ops[0], one.ask(who, *ops)[0])
@@ -103,4 +103,4 @@ def nothing_leaks(seed: int) -> None:
 @pytest.mark.parametrize("seeds", seed_ranges(2, 10, 200))
 def test_hidden_keys_change_no_answer(seeds: range) -> None:
     for seed in seeds:
-        nothing_leaks(seed)
+        check_no_leak(seed)

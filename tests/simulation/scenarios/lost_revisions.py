@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv.limits import SECOND
 from dkv.protocol.ops import operation
-from tests.simulation.scenarios.test_restored import SALT, restore, save
+from tests.simulation.scenarios.backups import SALT, restore_node, take_backup
 from tests.support.requests import execute_op, poll, txn
 from tests.support.simulator.world import World
 
@@ -23,7 +23,7 @@ class Backup(NamedTuple):
 def restore_cluster(world: World, data: bytes, salt: bytes = SALT) -> int:
     """Replace the cluster by a restored one, and return the revision at which that begins."""
     for name in world.names:
-        restore(world, name, data, salt)
+        restore_node(world, name, data, salt)
     world.reset_history()
     world.serve()
     revisions = {world.get(name, b"k").revision for name in world.names}
@@ -60,7 +60,7 @@ def check_lost_revisions(seed: int) -> None:
     world = World(seed, ("n1", "n2", "n3") if seed % 2 else ("n1",), traced=False)
     world.serve()
     history = write(world, rng.randrange(3))
-    backups = [Backup(save(world, lambda _: "n1"), history)]
+    backups = [Backup(take_backup(world, lambda _: "n1"), history)]
     seen = history + write(world, 2)
     for choice in (0, 0, 2, 3, 1, rng.randrange(6)):
         backup = backups[choice]
@@ -83,5 +83,5 @@ def check_lost_revisions(seed: int) -> None:
                 check_refused(world, node, revision)
         for first in (max(backup.history, default=0) + 1, start, start + 1):
             assert watched_revisions(world, node, first) == written
-        backups.append(Backup(save(world, lambda _: "n1"), history))
+        backups.append(Backup(take_backup(world, lambda _: "n1"), history))
         seen += [start, *written, *write(world, rng.randrange(2))]

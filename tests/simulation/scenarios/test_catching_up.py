@@ -8,8 +8,14 @@ from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.schema import Role
 from dkv_actors.gateway.principal import ETCD_PORT, Principal
-from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
-from tests.simulation.scenarios.test_who_is_believed import replace_disk
+from tests.simulation.scenarios.helpers import replace_disk
+from tests.simulation.scenarios.secured_world import (
+    EVE,
+    ROOT,
+    SecuredWorld,
+    is_revoked,
+    parse_certificate,
+)
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
@@ -30,7 +36,7 @@ LOCAL_REQUESTS = (
 def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
     if user == NODE:
         return Principal(NODE, Role.GUEST, wall_s + 1_000, is_node=True)
-    return ETCD_PORT if user == PORT else verify(text, user, wall_s)
+    return ETCD_PORT if user == PORT else parse_certificate(text, user, wall_s)
 
 
 def send_entries_singly(world: World) -> None:
@@ -40,8 +46,8 @@ def send_entries_singly(world: World) -> None:
         node.raft.settings = node.plan.settings.raft
 
 
-def cluster_with_a_secret() -> Secured:
-    world = Secured(verify_all)
+def cluster_with_a_secret() -> SecuredWorld:
+    world = SecuredWorld(verify_all)
     send_entries_singly(world)
     assert world.do(ROOT, world.first, "put", key=b"secret", value=b"v").ok
     return world
@@ -58,14 +64,14 @@ def stop_replay(world: World, name: str, index: int) -> None:
     world.peer_filter = passes
 
 
-def assert_not_served(world: Secured, name: str) -> None:
+def assert_not_served(world: SecuredWorld, name: str) -> None:
     for who, op, arguments in LOCAL_REQUESTS:
         assert world.present(who, name).ok
         assert world.do(who, name, op, **arguments).code == "not_ready", op
     assert world.do(EVE, name, "status").result["machine"]["state_hash"] is None
 
 
-def assert_served(world: Secured, name: str) -> None:
+def assert_served(world: SecuredWorld, name: str) -> None:
     world.wait(4 * SECOND)
     world.present(ROOT, name)
     assert world.do(ROOT, name, "get", key=b"secret", serializable=True).item

@@ -8,6 +8,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND
+from tests.simulation.scenarios.helpers import is_purged
 from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
@@ -35,15 +36,6 @@ def kept(world: World, name: str) -> int:
     return len(world.nodes[name].disk.versions)
 
 
-def is_swept(world: World) -> bool:
-    """Return whether all nodes have deleted what compaction allows, and committed that."""
-    return all(
-        node.disk.meta.purged_id == node.state.compacted_id  # type: ignore[union-attr]
-        for node in world.nodes.values()
-        if node.actors is not None
-    )
-
-
 @pytest.mark.parametrize("seed", seeds(4))
 def test_all_nodes_delete_the_same_versions_each_at_its_own_pace(seed: int) -> None:
     world = World(seed)
@@ -54,10 +46,10 @@ def test_all_nodes_delete_the_same_versions_each_at_its_own_pace(seed: int) -> N
     world.crash(away)
     assert world.call(leader, "compact").ok
     churn(world, leader, 2)
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     world.start(away)
     assert world.call(leader, "compact").ok
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     assert {kept(world, name) for name in world.names} == {len(KEYS) - 3 + 1}  # the last tombstone
     assert [i[0] for i in world.call(away, "list").result[0]] == [i[0] for i in before]
     index = world.nodes[away].state.applied_index
@@ -75,7 +67,7 @@ def test_a_list_overtaken_by_a_compaction_ends_with_compacted(seed: int) -> None
     churn(world, leader, 1)
     second = world.call(leader, "list", limit=4, token=first.result[2])
     assert world.call(leader, "compact", revision=first.revision).ok  # the list's own stays
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     third = world.call(leader, "list", limit=4, token=second.result[2])
     pages = (first, second, third)
     assert [i[0] for page in pages for i in page.result[0]] == whole
@@ -98,7 +90,7 @@ def test_a_crash_during_deletion_revives_no_key(seed: int) -> None:
         world.run_until(lambda: world.is_serving(*world.names))
     for name in world.names:
         assert world.call(name, "list").result[0] == whole
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     assert {kept(world, name) for name in world.names} == {len(KEYS) - 6 + 1}  # the last tombstone
     for name in world.names:
         world.restart(name)
@@ -115,7 +107,7 @@ def test_the_leader_compacts_by_itself_as_its_policy_says() -> None:
     state = world.nodes[leader].state
     assert 50 <= state.revision - state.compacted_revision <= 55 + len(KEYS)
     assert len({world.nodes[n].state.compacted_revision for n in world.names}) == 1
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     assert kept(world, leader) < 50 + 2 * len(KEYS)
 
 
@@ -190,6 +182,6 @@ def test_space_usage_is_listed_by_name_prefix() -> None:
     deeper = world.call(leader, "space", prefix=b"a/", depth=2).result[0]
     assert [row[0] for row in deeper] == [b"a/", b"a/b/"]
     assert world.call(leader, "compact").ok
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     rows = world.call(leader, "space").result[0]
     assert rows == ((b"", 1, 8, 0), (b"a/", 2, 18, 3), (b"c/", 1, 8, 0))

@@ -14,7 +14,7 @@ from dkv.packing import pack, unpack
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
 from dkv.release import FEATURE_LEVEL_3
-from tests.simulation.scenarios.test_tail import Reader
+from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.replica import Replica
 from tests.support.requests import txn
 from tests.support.simulator.world import World
@@ -84,7 +84,7 @@ def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
     world = single_node()
     session = world.open_session("n1")
     state = world.nodes["n1"].state
-    tail = Reader(world, "n1")
+    tail = TailReader(world, "n1")
     force_collisions(world)
     tail.read()
     codes = set()
@@ -107,7 +107,7 @@ def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
 def test_tail_shows_the_revision_of_a_retry_and_not_its_sum() -> None:
     world = single_node()
     place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}
-    tail = Reader(world, "n1")
+    tail = TailReader(world, "n1")
     tail.read()
     assert all(world.put("n1", b"k", b"v").ok for _ in range(3))
     for _ in range(2):

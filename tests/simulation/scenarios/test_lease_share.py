@@ -13,7 +13,7 @@ from tests.support.replica import Replica
 from tests.support.seeds import seeds
 
 
-def grant_near_the_share(seed: int) -> None:
+def check_lease_fair_share(seed: int) -> None:
     dice = Random(seed)
     replica = Replica()
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
@@ -43,4 +43,4 @@ def grant_near_the_share(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_a_name_gets_a_lease_while_it_has_fewer_than_are_free(seed: int) -> None:
-    grant_near_the_share(seed)
+    check_lease_fair_share(seed)

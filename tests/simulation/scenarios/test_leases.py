@@ -5,10 +5,10 @@ import pytest
 from dkv.limits import MAX_LEASES, MS, SECOND
 from dkv.messages.entries import EntryKind
 from dkv.messages.messages import AppendEntries
-from tests.simulation.scenarios.test_restored import restore, save
-from tests.simulation.scenarios.test_snapshots import SHORT, becomes_equal, write
-from tests.simulation.scenarios.test_transactions import opened
+from tests.simulation.scenarios.backups import restore_node, take_backup
+from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
 from tests.support.gateway_harness import GatewayHarness
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import (
     event_keys,
     execute_op,
@@ -145,7 +145,7 @@ def test_attack_07_the_keys_of_a_lease_end_in_one_revision_and_in_order() -> Non
 
 
 def test_attack_24_a_plain_put_takes_the_key_from_its_lease_also_after_a_restart() -> None:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     replica.request(("grant", 7, 2_000), *[leased_put(key, 7) for key in (b"a", b"b", b"c")])
     replica.put(b"a", b"plain")
     replica.state.commit()
@@ -158,16 +158,16 @@ def test_attack_24_a_plain_put_takes_the_key_from_its_lease_also_after_a_restart
 
 
 def test_a_snapshot_brings_the_leases_and_their_keys() -> None:
-    world = World(8, retention=SHORT)
+    world = World(8, retention=SHORT_LOG)
     leader = holding(world, 15)
     lagging = pick_follower(world)
     world.partition(lagging)
-    write(world, leader, 30)
+    put_values(world, leader, 30)
     world.run(3 * SECOND)
     world.heal()
     world.run_until(lambda: world.nodes[lagging].state.meta().snapshot_index)
     seconds_until_it_ends(world)
-    becomes_equal(world)
+    check_convergence(world)
     assert world.get(lagging, b"k").item is None
 
 
@@ -176,9 +176,9 @@ def test_attack_27_after_a_restore_no_lease_ends_before_it_can_be_renewed() -> N
     world = World(10)
     holding(old, 10)
     old.run(8 * SECOND)
-    backup = save(old, lambda _part: "n1")
+    backup = take_backup(old, lambda _part: "n1")
     for name in world.names:
-        restore(world, name, backup)
+        restore_node(world, name, backup)
     world.start("n1", "n2")
     world.run(20 * SECOND)
     world.start("n3")

@@ -10,7 +10,7 @@ from dkv.client import Do, LeaseLost
 from dkv.limits import MS, SECOND
 from tests.simulation.mutants.profiles import MEDDLING
 from tests.simulation.random.runner import SeedRun
-from tests.simulation.scenarios.test_restored import restore, save
+from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -124,11 +124,11 @@ def test_a_restore_that_undoes_proclaims_does_not_widen_the_fence(scene: Scene) 
     world = scene.world
     key = scene.item.key
     lease = scene.item.lease
-    backup = save(world, lambda _part: "n1")
+    backup = take_backup(world, lambda _part: "n1")
     for number in range(5):
         scene.anna.run(scene.first.proclaim(f"{number}"))
     world.wipe("n1")
-    restore(world, "n1", backup)
+    restore_node(world, "n1", backup)
     world.reset_history()
     world.serve()
     world.run(5 * SECOND)
@@ -143,12 +143,12 @@ def test_a_restore_that_undoes_proclaims_does_not_widen_the_fence(scene: Scene) 
 
 def test_a_holder_is_told_when_a_restore_brings_its_predecessor_back(scene: Scene) -> None:
     world = scene.world
-    backup = save(world, lambda _part: "n1")
+    backup = take_backup(world, lambda _part: "n1")
     scene.anna.run(scene.first.resign())
     scene.ben.run(scene.waiting)
     second_fence = scene.second.held
     world.wipe("n1")
-    restore(world, "n1", backup)
+    restore_node(world, "n1", backup)
     world.reset_history()
     world.serve()
     world.run(5 * SECOND)

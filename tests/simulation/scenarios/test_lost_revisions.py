@@ -9,6 +9,8 @@ from dkv.kv.retention import RetentionPolicy
 from dkv.kv.revision_gaps import Gap
 from dkv.limits import SECOND, LogRetention
 from dkv.release import FEATURE_LEVEL_3
+from tests.simulation.scenarios.backups import take_backup
+from tests.simulation.scenarios.helpers import set_max_feature_level
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,
     check_refused,
@@ -16,8 +18,6 @@ from tests.simulation.scenarios.lost_revisions import (
     watched_revisions,
     write,
 )
-from tests.simulation.scenarios.test_held_level import hold
-from tests.simulation.scenarios.test_restored import save
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.plans import update_plan
@@ -36,7 +36,7 @@ def world() -> World:
 
 
 def backup_of(world: World) -> bytes:
-    return save(world, lambda _: "n1")
+    return take_backup(world, lambda _: "n1")
 
 
 def with_recorded_gaps(data: bytes, *gaps: Gap) -> bytes:
@@ -82,7 +82,7 @@ def test_watchers_are_told_despite_wrong_clocks(world: World, years: tuple[int, 
 def test_watchers_are_told_while_the_feature_level_is_held(world: World) -> None:
     data = backup_of(world)
     seen = write(world, 1)
-    hold(world, "n1", FEATURE_LEVEL_3)
+    set_max_feature_level(world, "n1", FEATURE_LEVEL_3)
     for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
         start = restore_cluster(world, data, salt)
         assert world.nodes["n1"].state.feature_level == FEATURE_LEVEL_3
@@ -97,7 +97,7 @@ def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
     world = World(1, traced=False)
     for name, node in world.nodes.items():
         node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
-        hold(world, name, level)
+        set_max_feature_level(world, name, level)
     world.serve()
     start = restore_cluster(world, backup_of(world))
     world.crash("n3")

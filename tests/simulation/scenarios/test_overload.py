@@ -198,7 +198,7 @@ _FLOODS: tuple[tuple[RawOp, ...], ...] = (
 )
 
 
-def flood_ends_no_lease(seed: int) -> None:
+def lease_survives_request_flood(seed: int) -> None:
     """Clients ask a slow gateway for more than it can do, also on the connection that renews."""
     dice = Random(seed)
     world = World(seed, traced=False)
@@ -223,10 +223,10 @@ def flood_ends_no_lease(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_a_flood_ends_no_lease(seed: int) -> None:
-    flood_ends_no_lease(seed)
+    lease_survives_request_flood(seed)
 
 
-def renewals_leave_room_for_others(seed: int) -> None:
+def renewals_respect_principal_limit(seed: int) -> None:
     """One user sends batches of renewals of any size, each on a new connection."""
     dice = Random(seed)
     front = GatewayHarness(secure=True)
@@ -241,4 +241,4 @@ def renewals_leave_room_for_others(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", seeds(1))
 def test_renewals_leave_room_for_others(seed: int) -> None:
-    renewals_leave_room_for_others(seed)
+    renewals_respect_principal_limit(seed)

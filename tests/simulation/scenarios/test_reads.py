@@ -29,7 +29,7 @@ def deposed(world: World, old: str) -> str:
     return new
 
 
-def never_stale(world: World, request: int) -> None:
+def assert_not_stale(world: World, request: int) -> None:
     world.run_until(lambda: world.get_outcome(request) is not None)
     reply = world.wait_for_outcome(request, 0)
     assert not reply.ok or reply.item.value == b"new", reply
@@ -45,7 +45,7 @@ def test_a_deposed_leader_that_does_not_know_it_answers_no_read(seed: int) -> No
     world.run(5 * SECOND)
     assert world.get_outcome(asked) is None
     world.heal()
-    never_stale(world, asked)
+    assert_not_stale(world, asked)
     assert world.wait_for_outcome(asked, 0).ok
 
 
@@ -69,7 +69,7 @@ def test_late_acknowledgements_of_earlier_rounds_confirm_no_read(seed: int, copi
     world.run(50 * MS)
     assert world.get_outcome(late) is None
     world.heal()
-    never_stale(world, late)
+    assert_not_stale(world, late)
 
 
 def test_a_read_does_not_join_a_round_that_is_under_way() -> None:
@@ -99,7 +99,7 @@ def test_a_read_does_not_join_a_round_that_is_under_way() -> None:
     world.run(50 * MS)
     assert world.get_outcome(late) is None
     world.heal()
-    never_stale(world, late)
+    assert_not_stale(world, late)
 
 
 @pytest.mark.parametrize("asked_while", ["paused", "awake"])
@@ -122,7 +122,7 @@ def test_a_leader_that_slept_through_an_election_returns_no_stale_value(
         asked.append(world.submit(old, "get", key=b"k"))
         world.run(world.rng.randint(50, 400))
     for request in asked:
-        never_stale(world, request)
+        assert_not_stale(world, request)
     assert any(world.wait_for_outcome(r, 0).ok for r in asked)
 
 
@@ -171,7 +171,7 @@ def read_beside_a_deposed_leader(world: World, old: str, reader: str) -> None:
     asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
     world.heal()
-    never_stale(world, asked)
+    assert_not_stale(world, asked)
 
 
 def read_relayed_by_one_of_five(seed: int) -> None:

@@ -4,7 +4,7 @@ from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
-from tests.simulation.scenarios.test_revoked import ROOT, Secured, is_revoked
+from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, is_revoked
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.world import World
@@ -15,7 +15,7 @@ def revoke(world: World, leader: str, name: str, serial: int = 1) -> None:
     world.run(200 * MS)
 
 
-def only_a_new_key_takes_the_invitation(seed: int) -> None:
+def check_revoked_key_cannot_join(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
     name = next(each for each in world.names if each != leader)
@@ -33,11 +33,11 @@ def only_a_new_key_takes_the_invitation(seed: int) -> None:
 
 
 def test_only_a_new_key_takes_the_invitation() -> None:
-    only_a_new_key_takes_the_invitation(1)
+    check_revoked_key_cannot_join(1)
 
 
 def test_a_follower_that_lags_does_not_forward_the_join_of_a_revoked_node() -> None:
-    world = Secured(verify)
+    world = SecuredWorld(verify)
     assert world.present("n4:node", world.follower).ok
     assert world.do(ROOT, world.first, "member_add", name="n4").ok
     world.lag()

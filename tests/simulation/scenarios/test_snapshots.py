@@ -7,16 +7,16 @@ Chunks are small here, so that few values need many of them.
 import pytest
 
 from dkv.kv.steps import StepSizes
-from dkv.limits import MS, SECOND, LogRetention
+from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk
+from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
 from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import FaultInjector
 
-SHORT = LogRetention(tail=4, entries=8, step=4)
 SMALL = StepSizes(chunk_bytes=200, staged_bytes=500)
 
 
@@ -27,35 +27,15 @@ def left_behind(world: World, values: int = 30) -> tuple[str, str]:
     assert world.put(leader, b"before", b"").ok
     world.run(SECOND)
     world.partition(lagging)
-    write(world, leader, values)
+    put_values(world, leader, values)
     world.run(3 * SECOND)
     assert is_behind(world, leader, lagging)
     return leader, lagging
 
 
-def write(world: World, at: str, values: int) -> None:
-    for number in range(values):
-        assert world.put(at, b"%03d" % (number % 20), b"%03d" % number * 10).ok
-
-
 def is_behind(world: World, leader: str, lagging: str) -> bool:
     base = world.nodes[leader].raft.tail.base.index
     return bool(base > world.nodes[lagging].raft.tail.last.index)
-
-
-def becomes_equal(world: World) -> None:
-    """Check that all nodes serve, replicate a write, and have equal states."""
-    world.run_until(world.is_serving)
-    leader = world.leader() or ""
-    assert world.put(leader, b"after", b"").ok
-    commit = world.nodes[leader].raft.commit_index
-    nodes = world.nodes.values()
-    world.run_until(lambda: all(n.actors and n.state.applied_index >= commit for n in nodes))
-    world.run(SECOND)
-    states = [n.state for n in nodes]
-    assert (
-        len({(s.state_hash, s.id_sum, s.records.checksum(), len(s.key_index)) for s in states}) == 1
-    )
 
 
 def installs(world: World, name: str) -> int:
@@ -96,20 +76,20 @@ def chunks_from_now(world: World) -> list[int]:
 def test_a_member_without_its_next_entry_gets_a_snapshot_and_returns_to_replication(
     seed: int,
 ) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     _leader, lagging = left_behind(world)
     world.heal()
-    becomes_equal(world)
+    check_convergence(world)
     world.run(5 * SECOND)
     assert installs(world, lagging) == 1
     world.restart(lagging)
-    becomes_equal(world)
+    check_convergence(world)
     assert installs(world, lagging) == 0
 
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_another_sender_continues_where_the_first_one_was_killed(seed: int) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     leader, lagging = left_behind(world)
     begins(world, lagging, 5)
     row = world.nodes[lagging].actors.machine._receiver.last_id  # type: ignore[union-attr]
@@ -119,12 +99,12 @@ def test_another_sender_continues_where_the_first_one_was_killed(seed: int) -> N
     assert asked[0] >= row > 0
     world.peer_filter = accept_all
     world.start(leader)
-    becomes_equal(world)
+    check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_a_receiver_that_was_killed_continues_after_the_rows_on_its_disk(seed: int) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     _leader, lagging = left_behind(world, 60)
     begins(world, lagging, 10)
     world.restart(lagging)
@@ -132,25 +112,25 @@ def test_a_receiver_that_was_killed_continues_after_the_rows_on_its_disk(seed: i
     world.run_until(lambda: installs(world, lagging) == 1)
     assert asked[0] > 0
     world.peer_filter = accept_all
-    becomes_equal(world)
+    check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_the_sender_accepts_writes_and_trims_its_log_meanwhile(seed: int) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     leader, lagging = left_behind(world)
     begins(world, lagging, 3)
     base = world.nodes[leader].raft.tail.base.index
-    write(world, leader, 60)
+    put_values(world, leader, 60)
     world.run(2 * SECOND)
     assert world.nodes[leader].raft.tail.base.index > base
-    becomes_equal(world)
+    check_convergence(world)
     assert installs(world, lagging) >= 1
 
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     _leader, lagging = left_behind(world)
     world.loss = 0.2
     world.duplication = 0.5
@@ -158,11 +138,11 @@ def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
     world.heal()
     world.run_until(lambda: installs(world, lagging) == 1, 60 * SECOND)
     world.loss = world.duplication = 0.0
-    becomes_equal(world)
+    check_convergence(world)
 
 
 def test_a_late_snapshot_does_not_replace_newer_state() -> None:
-    world = World(1, retention=SHORT, sizes=SMALL)
+    world = World(1, retention=SHORT_LOG, sizes=SMALL)
     leader, lagging = left_behind(world)
     world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta and not x.has_more)
     world.heal()
@@ -170,36 +150,36 @@ def test_a_late_snapshot_does_not_replace_newer_state() -> None:
     late = [*world.held_frames]
     world.peer_filter = accept_all
     world.run_until(lambda: installs(world, lagging) == 1)
-    becomes_equal(world)
+    check_convergence(world)
     world.held_frames = late
     world.release_held_frames()
     applied = world.nodes[lagging].state.applied_index
     world.run(SECOND)
     assert installs(world, lagging) == 1
     assert world.nodes[lagging].state.applied_index >= applied
-    becomes_equal(world)
+    check_convergence(world)
     assert world.leader() == leader
 
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_two_members_get_snapshots_at_the_same_time(seed: int) -> None:
-    world = World(seed, ("n1", "n2", "n3", "n4", "n5"), retention=SHORT, sizes=SMALL)
+    world = World(seed, ("n1", "n2", "n3", "n4", "n5"), retention=SHORT_LOG, sizes=SMALL)
     leader = world.serve()
     lagging = [n for n in world.names if n != leader][:2]
     for _ in range(5):
         assert world.call(leader, "open_session").ok
     world.run(SECOND)
     world.partition(*lagging)
-    write(world, leader, 40)
+    put_values(world, leader, 40)
     world.run(3 * SECOND)
     world.heal()
-    becomes_equal(world)
+    check_convergence(world)
     assert [installs(world, name) for name in lagging] == [1, 1]
 
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_receiver_answers_retries_from_the_sessions_in_the_snapshot(seed: int) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     leader = world.serve()
     lagging = next(n for n in world.names if n != leader)
     world.run(SECOND)
@@ -208,21 +188,21 @@ def test_a_receiver_answers_retries_from_the_sessions_in_the_snapshot(seed: int)
     place = {"session": session, "first": 1, "lowest": 1}
     first = world.put(leader, b"once", b"1", **place)
     assert first.ok
-    write(world, leader, 30)
+    put_values(world, leader, 30)
     world.run(3 * SECOND)
     world.heal()
     world.run_until(lambda: installs(world, lagging) == 1)
     again = world.put(lagging, b"once", b"1", **place)
     assert again.result == first.result
     assert world.get(lagging, b"once").item.version == 1
-    becomes_equal(world)
+    check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_receivers_own_proposal_is_answered_although_it_never_applied_the_entry(
     seed: int,
 ) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     leader = world.serve()
     lagging = next(n for n in world.names if n != leader)
     session = world.open_session(lagging)
@@ -230,7 +210,7 @@ def test_a_receivers_own_proposal_is_answered_although_it_never_applied_the_entr
     world.peer_filter = lambda _a, to, x: not (to == lagging and isinstance(x, AppendEntries))
     place = {"session": session, "first": 1, "lowest": 1, "ttl_ms": 60_000}
     asked = world.submit(lagging, "put", place, key=b"once", value=b"1")
-    write(world, leader, 40)
+    put_values(world, leader, 40)
     world.run(3 * SECOND)
     assert world.get_outcome(asked) is None
     world.peer_filter = accept_all
@@ -240,14 +220,14 @@ def test_a_receivers_own_proposal_is_answered_although_it_never_applied_the_entr
         asked, 300 * MS
     ).ok  # long before the gateway would propose it again
     assert world.get(lagging, b"once").item.version == 1
-    becomes_equal(world)
+    check_convergence(world)
 
 
 # == a crash at every point ======================================================================
 def run_story(fuse: FaultInjector) -> list[str]:
     """Receive and install a snapshot with a fuse in the receiver's disk. Returns the disk's
     steps."""
-    world = World(5, retention=SHORT, sizes=SMALL)
+    world = World(5, retention=SHORT_LOG, sizes=SMALL)
     leader, lagging = left_behind(world, 12)
     world.nodes[lagging].disk.injector = fuse
     world.heal()
@@ -257,7 +237,7 @@ def run_story(fuse: FaultInjector) -> list[str]:
     steps = [*fuse.steps]
     world.restart(lagging)
     assert node.exit_error is None, node.exit_error
-    becomes_equal(world)
+    check_convergence(world)
     assert world.leader() == leader
     return steps
 
@@ -285,7 +265,7 @@ def test_a_power_cut_at_any_step_leaves_a_node_that_can_start(
 
 
 def test_a_member_logs_that_a_snapshot_fails_its_checks() -> None:
-    world = World(1, retention=SHORT, sizes=SMALL)
+    world = World(1, retention=SHORT_LOG, sizes=SMALL)
     leader, lagging = left_behind(world)
     world.nodes[leader].state.id_sum += 1
     world.heal()
@@ -297,14 +277,14 @@ def test_a_member_logs_that_a_snapshot_fails_its_checks() -> None:
 def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     """While the last chunk was on its way, the receiver found a leader whose log still had its next
     entry. What it had received of the snapshot is still there, and the chunk fits."""
-    world = World(3, retention=SHORT, sizes=SMALL)
+    world = World(3, retention=SHORT_LOG, sizes=SMALL)
     leader = world.serve()
     lagging, keeper = (n for n in world.names if n != leader)
     world.nodes[keeper].plan = update_plan(world.nodes[keeper].plan, retention=None)
     world.restart(keeper)
     world.run(SECOND)
     world.partition(lagging)
-    write(world, leader, 30)
+    put_values(world, leader, 30)
     world.run(3 * SECOND)
     world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta)
     world.heal()
@@ -324,12 +304,12 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     assert installs(world, lagging) == 0
     world.peer_filter = accept_all
     world.start(leader)
-    becomes_equal(world)
+    check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_a_snapshot_waits_for_disk_space_and_continues_after_its_last_row(seed: int) -> None:
-    world = World(seed, retention=SHORT, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
     leader, lagging = left_behind(world)
     begins(world, lagging, 3)
     node = world.nodes[lagging]
@@ -346,11 +326,11 @@ def test_a_snapshot_waits_for_disk_space_and_continues_after_its_last_row(seed: 
     node.disk.pressure = 0
     world.run_until(lambda: installs(world, lagging) > 0)
     assert min(rows) == held  # nothing is sent twice
-    becomes_equal(world)
+    check_convergence(world)
 
 
 def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
-    world = World(1, retention=SHORT, sizes=SMALL)
+    world = World(1, retention=SHORT_LOG, sizes=SMALL)
     _leader, lagging = left_behind(world)
     node = world.nodes[lagging]
     node.disk.pressure = 1
@@ -360,18 +340,18 @@ def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
     assert node.exit_error is None
     assert [line.reason for line in node.log_lines].count("snapshot_waits") == 1
     node.disk.pressure = 0
-    becomes_equal(world)
+    check_convergence(world)
 
 
 def test_a_member_that_the_log_brings_up_to_date_no_longer_waits_for_room() -> None:
-    world = World(3, retention=SHORT, sizes=SMALL)
+    world = World(3, retention=SHORT_LOG, sizes=SMALL)
     leader = world.serve()
     lagging, keeper = (n for n in world.names if n != leader)
     world.nodes[keeper].plan = update_plan(world.nodes[keeper].plan, retention=None)
     world.restart(keeper)
     world.run(SECOND)
     world.partition(lagging)
-    write(world, leader, 30)
+    put_values(world, leader, 30)
     world.run(3 * SECOND)
     world.nodes[lagging].disk.pressure = 1
     world.heal()

@@ -4,41 +4,11 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES, LogRetention
-from tests.support.outcome import Outcome
+from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES
+from tests.simulation.scenarios.helpers import SHORT_LOG
+from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
-
-SHORT = LogRetention(tail=4, entries=8, step=4)
-
-
-class Reader:
-    """Follows a node's log as a client does. `entries` has what it was told, by index."""
-
-    def __init__(self, world: World, node: str, **fields: Any) -> None:
-        self.world = world
-        self.node = node
-        self.fields = fields
-        self.entries: dict[int, dict[str, Any]] = {}
-        self.next = {"after": 0}
-        self.page: dict[str, Any] = {}
-
-    def ask(self, **more: Any) -> int:
-        return self.world.submit(self.node, "tail", **{**self.fields, **self.next, **more})
-
-    def take(self, reply: Outcome) -> dict[str, Any]:
-        page = self.page = reply.result
-        for item in page["items"]:
-            self.entries[item["index"]] = item
-        self.next = {name: page[name] for name in self.next}
-        return page
-
-    def read(self, **more: Any) -> dict[str, Any]:
-        return self.take(self.world.wait_for_outcome(self.ask(**more)))
-
-    @property
-    def commands(self) -> list[Any]:
-        return [c for _index, e in sorted(self.entries.items()) for c in e.get("commands", ())]
 
 
 def others(world: World, name: str) -> list[str]:
@@ -55,7 +25,7 @@ def test_a_put_is_shown_at_every_node_with_its_author_and_times() -> None:
     leader = world.serve()
     asked = others(world, leader)[0]
     world.run(SECOND)
-    readers = [Reader(world, name) for name in world.names]
+    readers = [TailReader(world, name) for name in world.names]
     for reader in readers:
         reader.read()
     assert world.put(asked, b"key", b"value").revision == 1
@@ -82,7 +52,7 @@ def test_values_are_never_shown() -> None:
 def test_a_waiting_request_is_answered_when_an_entry_comes_or_its_wait_ends() -> None:
     world = World(seed=3)
     leader = world.serve()
-    reader = Reader(world, leader)
+    reader = TailReader(world, leader)
     reader.read()
     waits = reader.ask(wait_ms=2_000)
     world.run(700 * MS)
@@ -107,7 +77,7 @@ def test_a_request_never_waits_longer_than_its_deadline() -> None:
 def test_an_entry_that_is_not_committed_is_only_counted() -> None:
     world = World(seed=17)
     leader = world.serve()
-    reader = Reader(world, leader)
+    reader = TailReader(world, leader)
     reader.read()
     world.partition(leader)
     put = world.submit(leader, "put", key=b"k", value=b"v")
@@ -124,7 +94,7 @@ def test_an_entry_that_is_not_committed_is_only_counted() -> None:
 def test_a_request_beyond_the_end_of_the_log_waits_for_the_log() -> None:
     world = World(seed=18)
     leader = world.serve()
-    reader = Reader(world, leader)
+    reader = TailReader(world, leader)
     last = reader.read()["last"]
     reader.next = {"after": last + 2}
     waits = reader.ask(wait_ms=1_000)
@@ -140,7 +110,7 @@ def test_a_request_beyond_the_end_of_the_log_waits_for_the_log() -> None:
 def test_an_entry_that_is_replaced_is_never_shown() -> None:
     world = World(seed=7)
     old = world.serve()
-    reader = Reader(world, old)
+    reader = TailReader(world, old)
     assert world.put(old, b"before", b"").ok
     world.run(SECOND)
     reader.read(after=1)
@@ -168,7 +138,7 @@ def test_a_node_keeps_as_many_entries_as_fit_and_says_which_is_the_first() -> No
     world.serve()
     for _ in range(20):
         assert world.put("n1", b"k", bytes(TAIL_HISTORY_BYTES // 16)).ok
-    reader = Reader(world, "n1")
+    reader = TailReader(world, "n1")
     page = reader.read(after=2)
     while reader.read()["items"]:
         pass
@@ -177,10 +147,10 @@ def test_a_node_keeps_as_many_entries_as_fit_and_says_which_is_the_first() -> No
 
 
 def test_a_node_that_got_a_snapshot_reports_the_entries_that_it_lacks() -> None:
-    world = World(seed=9, retention=SHORT)
+    world = World(seed=9, retention=SHORT_LOG)
     leader = world.serve()
     behind = others(world, leader)[0]
-    reader = Reader(world, behind)
+    reader = TailReader(world, behind)
     reader.read(after=1)
     world.partition(behind)
     for n in range(30):
@@ -207,7 +177,7 @@ def test_a_restarted_node_shows_what_it_has_applied_since() -> None:
     world.restart(asked)
     world.run(SECOND)
     assert world.put(asked, b"after", b"v").ok
-    reader = Reader(world, asked)
+    reader = TailReader(world, asked)
     reader.read(after=1)
     assert [command[1] for command in reader.commands] == [b"after"]
 
@@ -215,9 +185,9 @@ def test_a_restarted_node_shows_what_it_has_applied_since() -> None:
 @pytest.mark.parametrize("seed", seeds(6))
 def test_a_reader_ends_with_the_log_that_the_node_has(seed: int) -> None:
     """Leaders change, nodes crash and are cut off."""
-    world = World(seed=seed, retention=SHORT)
+    world = World(seed=seed, retention=SHORT_LOG)
     world.serve()
-    readers = [Reader(world, name) for name in world.names]
+    readers = [TailReader(world, name) for name in world.names]
     waiting: dict[str, int] = {}
     for reader in readers:
         reader.read(after=1)
@@ -256,7 +226,7 @@ def _disturb(world: World) -> None:
             pass
 
 
-def _go_on(world: World, reader: Reader, waiting: dict[str, int]) -> None:
+def _go_on(world: World, reader: TailReader, waiting: dict[str, int]) -> None:
     """Ask again if the node has ended, because its requests ended with it."""
     request = waiting.pop(reader.node, 0)
     if world.get_outcome(request) is not None:
@@ -267,7 +237,7 @@ def _go_on(world: World, reader: Reader, waiting: dict[str, int]) -> None:
         waiting[reader.node] = reader.ask(wait_ms=world.rng.choice((0, 100, 1_000)))
 
 
-def _compare(world: World, reader: Reader) -> None:
+def _compare(world: World, reader: TailReader) -> None:
     entries = world.nodes[reader.node].disk.entries
     page = reader.page
     assert {*range(max(page["first"], 2), page["last"] + 1)} <= reader.entries.keys()
@@ -282,7 +252,7 @@ def test_filters_leave_out_commands_and_the_position_advances() -> None:
     for key in (b"a/1", b"b/1", b"a/2"):
         assert world.put(leader, key, b"v").ok
     assert world.wait_for_outcome(world.submit(leader, "delete_range", start=b"a/", end=b"a0")).ok
-    reader = Reader(world, leader, prefix=b"a/")
+    reader = TailReader(world, leader, prefix=b"a/")
     page = reader.read(after=1)
     assert [(c[0], c[1]) for c in reader.commands] == [
         ("put", b"a/1"),
@@ -290,9 +260,9 @@ def test_filters_leave_out_commands_and_the_position_advances() -> None:
         ("delete_range", b"a/"),
     ]
     assert page["after"] == page["last"]
-    assert Reader(world, leader, author="nobody").read(after=1)["items"] == ()
-    assert len(Reader(world, leader, author="insecure").read(after=1)["items"]) == 4
-    brief = Reader(world, leader, prefix=b"b/", brief=True).read(after=1)["items"]
+    assert TailReader(world, leader, author="nobody").read(after=1)["items"] == ()
+    assert len(TailReader(world, leader, author="insecure").read(after=1)["items"]) == 4
+    brief = TailReader(world, leader, prefix=b"b/", brief=True).read(after=1)["items"]
     assert [(i["count"], "commands" in i) for i in brief] == [(1, False)]
 
 
@@ -301,7 +271,7 @@ def test_pages_have_at_most_limit_entries_and_no_gaps() -> None:
     leader = world.serve()
     for n in range(10):
         assert world.put(leader, b"%d" % n, b"").ok
-    reader = Reader(world, leader, limit=3)
+    reader = TailReader(world, leader, limit=3)
     pages = [indexes(reader.read(after=1))]
     while pages[-1]:
         assert len(pages[-1]) <= 3
@@ -314,7 +284,7 @@ def test_large_entries_come_one_at_a_time() -> None:
     leader = world.serve()
     for n in range(3):
         assert world.put(leader, b"%d" % n, bytes(400_000)).ok
-    reader = Reader(world, leader)
+    reader = TailReader(world, leader)
     first = world.nodes[leader].raft.tail.last.index - 3
     assert [len(reader.read(after=first + n)["items"]) for n in range(4)] == [1, 1, 1, 0]
 
@@ -325,7 +295,7 @@ def test_a_refused_command_is_shown_with_its_error_code() -> None:
     assert world.put(leader, b"k", b"v").ok
     refused = world.wait_for_outcome(world.submit(leader, "put", key=b"k", value=b"w", expected=7))
     assert refused.code == "condition_failed"
-    reader = Reader(world, leader)
+    reader = TailReader(world, leader)
     reader.read(after=1)
     assert reader.commands[-1] == ("put", b"k", "insecure", 1, 1, 0, "condition_failed")
 
@@ -350,7 +320,7 @@ def test_extreme_arguments_end_no_node() -> None:
 def test_a_stopping_node_answers_waiting_requests_at_once() -> None:
     world = World(seed=16)
     leader = world.serve()
-    waits = Reader(world, leader).ask(wait_ms=3_000)
+    waits = TailReader(world, leader).ask(wait_ms=3_000)
     world.run(10 * MS)
     began_us = world.now_us
     world.stop(leader)

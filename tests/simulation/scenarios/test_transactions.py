@@ -4,22 +4,14 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import KIB, SECOND
-from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
 from tests.support.next_release import NEXT
-from tests.support.replica import Replica
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import execute_op, execute_writes, leased_put, txn
 from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")
-
-
-def opened() -> Replica:
-    replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
-    return replica
 
 
 def test_attack_01_nothing_new_is_applied_before_all_members_know_it() -> None:
@@ -40,7 +32,7 @@ def test_attack_01_nothing_new_is_applied_before_all_members_know_it() -> None:
 
 def test_attack_02_what_replicas_compare_has_no_sentences() -> None:
     """The golden logs of tests/storage/golden hold the limits and results."""
-    replica = opened()
+    replica = create_bootstrapped_replica()
     wrong = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
     answers = replica.request(*wrong, session=replica.session(), first=1)
     assert len({answer.code for answer in answers} - {Code.OK}) == len(wrong)
@@ -48,8 +40,8 @@ def test_attack_02_what_replicas_compare_has_no_sentences() -> None:
 
 
 def test_attack_08_deleted_keys_count_against_no_limit() -> None:
-    swept = opened()
-    unswept = opened()
+    swept = create_bootstrapped_replica()
+    unswept = create_bootstrapped_replica()
     for replica in (swept, unswept):
         replica.request(*[("put", b"%04d" % number, b"") for number in range(4_200)])
         assert replica.request(txn(("delete_range",)))[0].code is Code.TXN_TOO_LARGE
@@ -70,13 +62,13 @@ def test_attack_08_deleted_keys_count_against_no_limit() -> None:
     ],
 )
 def test_attack_09_no_key_gets_two_versions_in_one_revision(ops: tuple[RawOp, ...]) -> None:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     replica.put(b"a/k", b"v")
     assert replica.request(txn(*ops))[0][:2] == (Code.INVALID, 1)
 
 
 def test_attack_10_no_key_gets_a_lease_that_the_transaction_revokes() -> None:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     revoke = ("revoke", 7)
     replica.request(("grant", 7, 9_000), leased_put(b"a/k", 7))
     move = ("copy", b"a/", b"b/", True)
@@ -86,8 +78,8 @@ def test_attack_10_no_key_gets_a_lease_that_the_transaction_revokes() -> None:
 
 
 def test_attack_11_a_read_of_a_compacted_revision_is_refused_by_all_replicas() -> None:
-    swept = opened()
-    unswept = opened()
+    swept = create_bootstrapped_replica()
+    unswept = create_bootstrapped_replica()
     for replica in (swept, unswept):
         replica.request(PUT, PUT, ("compact",))
     assert swept.run_compaction()
@@ -145,7 +137,9 @@ def test_on_a_low_disk_a_transaction_may_delete_and_a_lease_is_renewed() -> None
 
 
 def test_a_reader_cannot_write_by_a_read() -> None:
-    assert opened().read("read", body=txn(txn(PUT))[1]).code is Code.BAD_REQUEST
+    assert (
+        create_bootstrapped_replica().read("read", body=txn(txn(PUT))[1]).code is Code.BAD_REQUEST
+    )
 
 
 def test_tail_shows_no_value_of_a_transaction() -> None:

@@ -11,15 +11,14 @@ import pytest
 from dkv.errors import ExitCode
 from dkv.limits import MS, RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import CURRENT_RELEASE
+from tests.simulation.scenarios.helpers import PUT_NEW, SHORT_LOG, wait_for_upgrade
 from tests.support.next_release import NEXT
 from tests.support.outcome import Outcome
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
 from tests.support.simulator.world import World
 
-PUT_NEW = ("put_new", b"new", b"v")
 DELETE_BEFORE = ("delete", b"old", None, 1)
-SHORT = LogRetention(tail=4, entries=8, step=4)  # so that a lagging member needs a snapshot
 
 
 class Pioneer:
@@ -81,11 +80,6 @@ class Pioneer:
         self._is_stopped = True
 
 
-def becomes_new(world: World) -> None:
-    """Run until the cluster has the level of the next release, and serves."""
-    world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
-
-
 @pytest.mark.parametrize("seed", seeds(10))
 def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) -> None:
     """Nodes are upgraded one by one under load. Some are killed for it, some go back once more, and
@@ -112,7 +106,7 @@ def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) ->
             world.run(rng.randint(0, 500) * MS)
             world.restart(rng.choice(world.names))
         world.run_until(world.is_serving)
-    becomes_new(world)
+    wait_for_upgrade(world)
     executed = pioneer.executed
     world.run(SECOND)
     pioneer.stop()
@@ -135,7 +129,7 @@ def test_an_upgraded_cluster_may_restart() -> None:
     for name in world.names:
         world.reinstall(name)
         world.run_until(world.is_serving)
-    becomes_new(world)
+    wait_for_upgrade(world)
     world.run(3 * SECOND)  # state.db has the entry that raised the level
     for name in world.names:
         world.restart(name)
@@ -144,7 +138,7 @@ def test_an_upgraded_cluster_may_restart() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-@pytest.mark.parametrize("retention", [RETENTION, SHORT], ids=["its log goes on", "a snapshot"])
+@pytest.mark.parametrize("retention", [RETENTION, SHORT_LOG], ids=["its log goes on", "a snapshot"])
 def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRetention) -> None:
     """It was down since before the additions were used, and does not know the new level yet."""
     world = World(seed, retention=retention)
@@ -170,4 +164,4 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
     assert world.exits == [(back, ExitCode.NEWER_NEEDED.name.lower())]
     assert (disk.meta.applied_index, max(disk.entries)) == (applied, last)
     world.reinstall(back)
-    becomes_new(world)
+    wait_for_upgrade(world)

@@ -12,7 +12,7 @@ from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.principal import ETCD_PORT, Principal
-from tests.simulation.scenarios.test_revoked import ROOT, Secured, verify
+from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_certificate
 from tests.support.outcome import Outcome
 
 PORT = "port"
@@ -20,7 +20,7 @@ PUT = ("put", b"pg/a", b"1")
 GET = ("get", b"pg/a")
 
 
-class WithPort(Secured):
+class WithPort(SecuredWorld):
     def __init__(self) -> None:
         super().__init__(_verify)
         for name in self.names:
@@ -65,7 +65,7 @@ class WithPort(Secured):
 
 
 def _verify(text: bytes, user: str, wall_s: int) -> Principal:
-    return ETCD_PORT if user == PORT else verify(text, user, wall_s)
+    return ETCD_PORT if user == PORT else parse_certificate(text, user, wall_s)
 
 
 def test_a_user_is_the_author_and_has_its_role_and_the_grants_of_its_name() -> None:

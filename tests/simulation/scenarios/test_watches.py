@@ -9,12 +9,11 @@ from dkv.messages.messages import LeaderAlive, ReadResponse
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.release import FEATURE_LEVEL_3, Release
-from tests.simulation.scenarios.test_compaction import is_swept
-from tests.simulation.scenarios.test_restored import restore, save
-from tests.simulation.scenarios.test_snapshots import SHORT, write
-from tests.simulation.scenarios.test_transactions import opened
+from tests.simulation.scenarios.backups import restore_node, take_backup
+from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import event_keys, execute_writes, pick_follower, poll, txn
 from tests.support.simulator.world import World
 
@@ -78,13 +77,13 @@ def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:
 
 
 def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
-    world = World(3, retention=SHORT)
+    world = World(3, retention=SHORT_LOG)
     leader = serve(world)
     lagging = pick_follower(world)
     asked = poll(world, lagging, revision=1, **prefix(b"007"))
     world.run(SECOND)
     world.partition(lagging)
-    write(world, leader, 30)
+    put_values(world, leader, 30)
     world.run(2 * SECOND)
     world.heal()
     assert event_keys(world.wait_for_outcome(asked)) == [b"007", b"007"]
@@ -117,7 +116,7 @@ def test_attack_16_progress_reaches_a_quiet_watch_and_overtakes_no_event() -> No
 def test_attack_17_a_deletion_at_the_compacted_revision_is_told() -> None:
     world = alone(6)
     world.call_many("n1", ("put", b"k", bytes(KIB)), ("delete", b"k"), ("compact",))
-    world.run_until(lambda: is_swept(world))
+    world.run_until(lambda: is_purged(world))
     assert event_keys(world.call("n1", "watch", revision=2)) == [b"k"]
     assert world.call("n1", "watch", revision=1).error["first"] == 2
     assert world.call("n1", "watch", revision=2, previous=True).error["first"] == 3
@@ -125,7 +124,7 @@ def test_attack_17_a_deletion_at_the_compacted_revision_is_told() -> None:
 
 
 def test_the_next_compaction_deletes_the_tombstones_that_were_kept() -> None:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     put = ("put", b"0", b"")
     replica.request(*[("put", b"%d" % number, b"") for number in range(4_096)])
     replica.request(txn(("delete_range",)), ("compact",))
@@ -142,7 +141,7 @@ def test_the_compacted_revision_cannot_be_watched_after_a_restore_at_level_3() -
     original.outcomes("n1", ("put", b"k", b""), ("delete", b"k"), ("compact",))
     world = World(7, ["n1"])
     world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
-    restore(world, "n1", save(original, lambda _part: "n1"))
+    restore_node(world, "n1", take_backup(original, lambda _part: "n1"))
     world.serve()
     assert world.call("n1", "watch", revision=2).code == "compacted"
     assert world.call("n1", "list").ok
@@ -152,7 +151,7 @@ def test_attack_18_after_a_restore_cursors_are_void_and_revisions_higher() -> No
     old = alone(8)
     world = World(9, ["n1"])
     old.put("n1", b"k", b"saved")
-    restore(world, "n1", save(old, lambda _part: "n1"))
+    restore_node(world, "n1", take_backup(old, lambda _part: "n1"))
     token = old.put("n1", b"k", b"lost").result
     cursor = old.call("n1", "watch").result[1]
     world.serve()
@@ -254,7 +253,7 @@ def test_a_node_that_is_cut_off_or_stops_ends_its_watches() -> None:
 
 
 def test_an_invented_token_of_history_ends_no_node() -> None:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     replica.request(("put", b"a", b""), ("put", b"b", b""))
     for row in (0, 1, 4_097, 8_192, 2**64 - 1):
         assert replica.read("history", key=b"a", token=row.to_bytes(8)).result is None

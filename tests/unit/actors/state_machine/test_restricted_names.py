@@ -27,8 +27,12 @@ from dkv.packing import pack
 from dkv.protocol.ops import Get, Leases, operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
-from tests.simulation.scenarios.test_transactions import opened
-from tests.support.replica import OpResponse, Replica, unpack_op_responses
+from tests.support.replica import (
+    OpResponse,
+    Replica,
+    create_bootstrapped_replica,
+    unpack_op_responses,
+)
 from tests.support.stores import MemoryStores
 
 WEB = Caller("web", False, 1, b"w" * 32)
@@ -42,7 +46,7 @@ def write(replica: Replica, caller: Caller, *ops: RawOp) -> list[OpResponse]:
 
 
 def restricted() -> Replica:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     write(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
     return replica
 
@@ -88,7 +92,7 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
 
 
 def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
-    replica = opened()
+    replica = create_bootstrapped_replica()
     replica.state.access = Access(False, {f"n{n}": Permissions(()) for n in range(20_000)}, ())
     reads = Read(1, 0, (ClientRead(b"c", 2, pack([("access",)]), WEB),) * 100)
     assert 0 < len(turn(machine_of(replica), [reads])) < 10

@@ -15,7 +15,7 @@ from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
-from tests.simulation.scenarios.test_transactions import opened
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import txn
 
 
@@ -33,7 +33,7 @@ def draw_range(dice: Random) -> KeyRange:
 @pytest.mark.parametrize("seed", range(3))
 def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
     dice = Random(seed)
-    replica = opened()
+    replica = create_bootstrapped_replica()
     state = replica.state
     runner = JobRunner(replica.state)
     watches = Watches(runner)

@@ -5,11 +5,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.errors import Code, ExitCode, FatalError
+from dkv.errors import Code, ExitCode
 from dkv.limits import SECOND
 from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from tests.simulation.scenarios.helpers import get_exit_code
 from tests.support.next_release import NEXT
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
@@ -24,11 +25,6 @@ def world_of(seed: int, **releases: Release) -> World:
 
 def survey(world: World, node: str) -> Any:
     return world.call_admin(node, "member_list")
-
-
-def ended(world: World, name: str) -> ExitCode | None:
-    fault = world.nodes[name].exit_error
-    return fault.exit_code if isinstance(fault, FatalError) else None
 
 
 def upgraded(seed: int) -> tuple[World, str]:
@@ -93,7 +89,7 @@ def test_an_old_node_is_refused_once_the_level_is_raised(seed: int) -> None:
     gone = next(n for n in world.names if n != leader)
     world.run(SECOND)
     world.reinstall(gone, CURRENT_RELEASE)
-    assert ended(world, gone) is ExitCode.NEWER_NEEDED
+    assert get_exit_code(world, gone) is ExitCode.NEWER_NEEDED
     assert "install the version that the other members run" in str(world.nodes[gone].exit_error)
     world.install(gone, NEXT)  # the refusal has changed nothing
     world.start(gone)
@@ -111,7 +107,7 @@ def test_a_downgraded_node_ends_when_it_learns_of_the_raised_level() -> None:
     assert world.nodes["n3"].raft.config.feature_level == CURRENT_RELEASE.level
     world.reinstall("n3", CURRENT_RELEASE)
     world.run_until(lambda: world.nodes["n3"].exit_error is not None)
-    assert ended(world, "n3") is ExitCode.NEWER_NEEDED
+    assert get_exit_code(world, "n3") is ExitCode.NEWER_NEEDED
     world.install("n3", NEXT)
     world.start("n3")
     world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())

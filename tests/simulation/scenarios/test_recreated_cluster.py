@@ -4,10 +4,10 @@ import pytest
 
 from dkv.limits import SECOND, LogRetention
 from dkv.release import CURRENT_RELEASE, Release
-from tests.simulation.scenarios.made_anew import (
+from tests.simulation.scenarios.recreated_cluster import (
     OLDER,
     check_accepted,
-    check_made_anew,
+    check_recreated_cluster,
     fill,
     restart_all,
     what_clients_keep,
@@ -20,7 +20,7 @@ from tests.support.simulator.plans import update_plan
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_new_cluster_accepts_nothing_of_the_one_before_it(seed: int) -> None:
-    check_made_anew(seed)
+    check_recreated_cluster(seed)
 
 
 @pytest.mark.parametrize(("founder", "size"), [(CURRENT_RELEASE, 1), (OLDER, 3)])

@@ -13,7 +13,7 @@ from tests.support.outcome import Outcome
 ROOT = Identity("root", "admin")
 
 
-class NamedWorld(SeedWorld):
+class AuthenticatedWorld(SeedWorld):
     def __init__(self, *values: Any, **options: Any) -> None:
         super().__init__(*values, traced=False, **options)
         self._shown: set[tuple[Identity, str, int]] = set()  # to which life of which node

@@ -18,7 +18,7 @@ from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
-from tests.simulation.scenarios.test_restored import restore, save
+from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import execute_op, execute_writes, leased_put
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -92,7 +92,7 @@ def _make_anew(world: World, backup: bytes | None, release: Release) -> None:
         world.wipe(name)
         world.install(name, release)
         if backup:
-            restore(world, name, backup)
+            restore_node(world, name, backup)
     world.reset_history()
     world.start()
 
@@ -124,7 +124,7 @@ class _Application:
         return total
 
 
-def check_made_anew(seed: int) -> None:
+def check_recreated_cluster(seed: int) -> None:
     dice = Random(f"anew {seed}")
     size = (1, 3)[seed % 2]
     founder = (CURRENT_RELEASE, CURRENT_RELEASE, OLDER)[seed % 3]
@@ -132,7 +132,7 @@ def check_made_anew(seed: int) -> None:
     world = world_of(seed, *[founder] * size)
     world.serve()
     if seed % 4 == 0:
-        backup = save(world, lambda _part: "n1")
+        backup = take_backup(world, lambda _part: "n1")
         _make_anew(world, backup, founder)
         world.run_until(world.is_serving)
     with ExitStack() as processes:
@@ -150,7 +150,7 @@ def check_made_anew(seed: int) -> None:
         assert world.call("n1", "members").result["cluster"] == cluster
 
         _make_anew(world, backup, CURRENT_RELEASE)
-        _check_while_forming(world, dice)
+        _check_during_bootstrap(world, dice)
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
         new.begin("new")
         assert backup or new.lock.token == token == 2  # revisions begin at 1 again
@@ -164,7 +164,7 @@ def check_made_anew(seed: int) -> None:
         assert not new.lock.lost.is_set()
 
 
-def _check_while_forming(world: World, dice: Random) -> None:
+def _check_during_bootstrap(world: World, dice: Random) -> None:
     """Send an old cursor to a node that serves clients but has not applied BOOTSTRAPPED yet."""
     world.run(dice.randrange(1_000) * MS)
     world.restart(dice.choice(world.names))

@@ -20,7 +20,7 @@ from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.outcome import Outcome
 
 T = TypeVar("T")
-FAR_S = 2**33  # no certificate of a seed ends
+FAR_FUTURE_S = 2**33  # no certificate of a seed ends
 _STEMS = [prefix[:-1] for prefix in PREFIXES]  # neighbours: their ranges have no gap between them
 _GRANTED = [b"", ROOT, *_STEMS * 2, *PREFIXES * 3, *KEYS[::3], KEYS[0] + b"/", b"\xff"]
 _BOUNDS = [b"", ROOT, *_STEMS, *PREFIXES, *map(end_of_prefix, PREFIXES), *KEYS[::3], b"\xff"]
@@ -30,7 +30,7 @@ _ALONE = (*["put"] * 6, "copy", "copy", "copy", "renew")
 _RARE = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", False))
 
 
-class Questions(TxnGenerator):
+class RequestGenerator(TxnGenerator):
     def __init__(self, dice: Random, model: AccessControlledStore) -> None:
         super().__init__(dice, model)
         self._store = model
@@ -69,7 +69,7 @@ class Questions(TxnGenerator):
             ("access_remove", name): 1,
             ("access_forget", name): 1,
             ("access_require", dice.random() < 0.5): 1,
-            ("access_revoke", name, whom.serial + serial, FAR_S, key): 2,
+            ("access_revoke", name, whom.serial + serial, FAR_FUTURE_S, key): 2,
             ("compact", None, 4): 1,
             ("put", dice.choice(KEYS), b"1", None, dice.choice([0, *self._store.ttls])): 3,
         }

@@ -11,21 +11,20 @@ import pytest
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.messages.messages import HeartbeatResponse
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
-from tests.simulation.scenarios.test_upgrades import PUT_NEW, SHORT, becomes_new
+from tests.simulation.scenarios.helpers import (
+    PUT_NEW,
+    SHORT_LOG,
+    set_max_feature_level,
+    wait_for_upgrade,
+)
 from tests.support.next_release import NEXT
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
-from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
 
 
-def hold(world: World, name: str, level: int | None) -> None:
-    """Set the option for the node's next start."""
-    world.nodes[name].plan = update_plan(world.nodes[name].plan, max_feature_level=level)
-
-
 def restart(world: World, name: str, release: Release, level: int | None) -> None:
-    hold(world, name, level)
+    set_max_feature_level(world, name, level)
     world.reinstall(name, release)
     world.run_until(world.is_serving)
     world.run(2 * SECOND)  # the level would rise within a few heartbeats
@@ -37,7 +36,7 @@ def said(world: World, name: str) -> list[str]:
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
-    world = World(seed, limits=ClusterLimits(state_hash_entries=64), retention=SHORT)
+    world = World(seed, limits=ClusterLimits(state_hash_entries=64), retention=SHORT_LOG)
     rng = Random(seed)
     world.serve()
     clients = [LoadClient(world, number) for number in range(2)]
@@ -47,7 +46,7 @@ def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
         for name in rng.sample(world.names, 3):
             world.crash(name)
             world.run(rng.randint(0, 800) * MS)
-            hold(world, name, level)
+            set_max_feature_level(world, name, level)
             world.install(name, release)
             world.start(name)
             world.run_until(world.is_serving)
@@ -71,13 +70,13 @@ def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
     assert world.call_many("n2", PUT_NEW)[0].code == "unsupported"
     assert [said(world, name) for name in world.names] == [["info"], [], []]
     restart(world, "n1", NEXT, None)
-    becomes_new(world)
+    wait_for_upgrade(world)
     assert world.call_many("n2", PUT_NEW)[0].ok
 
 
 def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
     world = World(4)
-    hold(world, "n2", FEATURE_LEVEL_3)
+    set_max_feature_level(world, "n2", FEATURE_LEVEL_3)
     leader = world.serve()
     assert world.put(leader, b"k", b"v").ok
     for name in world.names:
@@ -111,7 +110,7 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     world.run(3 * SECOND)
     restart(world, "n1", NEXT, None)
     world.peer_filter = lambda sender, _to, x: (sender, type(x)) != ("n3", HeartbeatResponse)
-    hold(world, "n3", CURRENT_RELEASE.level)
+    set_max_feature_level(world, "n3", CURRENT_RELEASE.level)
     world.start("n3")
     assert world.put("n2", b"k", b"v").ok
     world.run(2 * SECOND)

@@ -17,8 +17,8 @@ from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
 from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
-from tests.simulation.permissions.named_world import NamedWorld
-from tests.simulation.permissions.reads import Moment, Reading
+from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
+from tests.simulation.permissions.read_model import ModelState, ReadModel
 from tests.simulation.random.checks.transactions import Asked
 from tests.simulation.random.checks.watches import check_poll
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
@@ -36,14 +36,14 @@ class Message(NamedTuple):
     first: int = 0
 
 
-class Judge:
+class PermissionChecker:
     """`counts` says how often each operation was allowed and denied."""
 
-    def __init__(self, world: NamedWorld) -> None:
+    def __init__(self, world: AuthenticatedWorld) -> None:
         self._world = world
         self.model = AccessControlledStore()
         self.counts: Counter[str] = Counter()
-        self._moments = [Moment(0, 0, 0, {}, self.model.rules)]
+        self._moments = [ModelState(0, 0, 0, {}, self.model.rules)]
         self._persons: dict[tuple[Any, ...], Identity] = {}  # by what the log says of them
         self._logged: dict[Message, list[tuple[int, list[Any]]]] = defaultdict(list)  # by entry
         self._remembered: dict[tuple[int, int], list[Any]] = {}  # by session and first sequence
@@ -83,7 +83,7 @@ class Judge:
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
             model.set_level(read_level(entry.payload))
         now = model.revision, model.compacted, model.ttls, model.rules
-        self._moments.append(Moment(entry.index, *now))
+        self._moments.append(ModelState(entry.index, *now))
 
     def _execute(self, message: Message, entry: Entry) -> list[Any]:
         who, ops, session, first = message
@@ -105,7 +105,7 @@ class Judge:
     def _answered(
         self,
         message: Message,
-        sent: Moment,
+        sent: ModelState,
         applied: int,
         then: Callable[[list[Outcome]], None],
         outcomes: list[Outcome],
@@ -133,11 +133,11 @@ class Judge:
                 self.counts[f"{op[0]} {told.code}"] += 1
         then(outcomes)
 
-    def _since(self, entry: int) -> list[Moment]:
+    def _since(self, entry: int) -> list[ModelState]:
         return [moment for moment in self._moments if moment.entry >= entry]
 
     def _explains_read(
-        self, who: Identity, op: RawOp, sent: Moment, applied: int, told: Outcome
+        self, who: Identity, op: RawOp, sent: ModelState, applied: int, told: Outcome
     ) -> bool:
         fields = named_arguments(op)
         may_be_old = any(map(fields.get, ("serializable", "cursor"))) or (
@@ -146,10 +146,10 @@ class Judge:
         if op[0] == "watch" and told.ok:
             check_poll(self.model, Asked(op, 0, 0, sent.revision), told.result, Counter())
         moments = self._since(applied if may_be_old else sent.entry)
-        return any(Reading(self.model, moment, who).matches(op, told) for moment in moments)
+        return any(ReadModel(self.model, moment, who).matches(op, told) for moment in moments)
 
     def _explains_write(
-        self, message: Message, place: int, sent: Moment, applied: int, told: Outcome
+        self, message: Message, place: int, sent: ModelState, applied: int, told: Outcome
     ) -> bool:
         who = message.who
         op = message.ops[place]
@@ -167,7 +167,7 @@ class Judge:
         )
 
     def _fits(
-        self, who: Identity, op: RawOp, result: Any, later: list[Moment], told: Outcome
+        self, who: Identity, op: RawOp, result: Any, later: list[ModelState], told: Outcome
     ) -> bool:
         if isinstance(result, RejectedError):
             if result.code == CONFLICT:  # a move with a foreign lease may be noticed first

@@ -5,9 +5,9 @@ from functools import partial
 from random import Random
 
 from dkv.limits import MS, SECOND, LogRetention
-from tests.simulation.permissions.judge import Judge, Message
-from tests.simulation.permissions.named_world import ROOT, NamedWorld
-from tests.simulation.permissions.questions import Questions
+from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
+from tests.simulation.permissions.checker import Message, PermissionChecker
+from tests.simulation.permissions.request_generator import RequestGenerator
 from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
@@ -18,12 +18,12 @@ _MESSAGES = 180
 _PAUSE_US = 45 * MS  # between two messages, at most
 
 
-class Play:
+class Workload:
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"rights {seed}")
-        self._world = NamedWorld(seed, retention=LogRetention(2, 4, 1))
-        self._judge = Judge(self._world)
-        self._questions = Questions(self._rng, self._judge.model)
+        self._world = AuthenticatedWorld(seed, retention=LogRetention(2, 4, 1))
+        self._judge = PermissionChecker(self._world)
+        self._questions = RequestGenerator(self._rng, self._judge.model)
         self._serial = 1_000
         self._persons = [self._certify(name) for name in _NAMES]
         self._sessions: dict[str, int] = {}  # by name
@@ -124,11 +124,11 @@ class Play:
             self._judge.session_owners[told.result[0]] = message.who.name
 
 
-def play(seed: int) -> Counter[str]:
-    return Play(seed).run()
+def run_workload(seed: int) -> Counter[str]:
+    return Workload(seed).run()
 
 
-def missing(counts: Counter[str]) -> list[str]:
+def find_coverage_gaps(counts: Counter[str]) -> list[str]:
     """Return what has never happened in some seeds, although they are meant to test it."""
     names = "put add delete delete_range copy txn grant renew revoke get list read watch history"
     wanted = [f"{name} {code}" for name in (*names.split(), "space") for code in ("ok", "denied")]

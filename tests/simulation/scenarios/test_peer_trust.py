@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, ExitCode, FatalError
+from dkv.errors import Code, ExitCode
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local, Peer
 from dkv.messages.codec import decode_frame, encode_frame
@@ -27,15 +27,11 @@ from dkv.messages.messages import (
 )
 from dkv.raft.configuration import MemberRecord
 from dkv.release import CURRENT_RELEASE
+from tests.simulation.scenarios.helpers import get_exit_code, replace_disk
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.world import World, accept_all
-
-
-def ending_of(world: World, name: str) -> ExitCode | None:
-    ended = world.nodes[name].exit_error
-    return ended.exit_code if isinstance(ended, FatalError) else None
 
 
 def lies_change_nothing(world: World, *names: str, keys: tuple[MemberRecord, ...] = ()) -> None:
@@ -50,18 +46,6 @@ def lies_change_nothing(world: World, *names: str, keys: tuple[MemberRecord, ...
     assert {name: world.nodes[name].raft.term for name in names} == terms
     assert not world.get(names[0], b"forged").item
     assert world.put(names[0], b"k", b"v").ok
-
-
-def replace_disk(world: World, leader: str, lost: str, certificate: int = 0) -> None:
-    """Remove the lost disk, and let a node of the same name join with another."""
-    world.wipe(lost)
-    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
-    assert not isinstance(world.call_admin(leader, "member_add", name=lost), Code)
-    world.create_joining_node(lost, certificate)
-    world.start(lost)
-    assert not isinstance(world.request_join(lost, leader), Code)
-    world.run_until(lambda: lost in world.voters())
-    world.run(SECOND)
 
 
 # -- former members ------------------------------------------------------------------------------
@@ -114,7 +98,7 @@ def test_a_leader_being_removed_ignores_a_thief_with_a_replaced_nodes_key(seed: 
     world.heal()
     assert world.wait_for_admin_response(removal).code == Code.OK
     world.run_until(lambda: world.nodes[leader].exit_error is not None)
-    assert ending_of(world, leader) is ExitCode.REMOVED
+    assert get_exit_code(world, leader) is ExitCode.REMOVED
 
 
 def test_thieves_with_the_keys_of_two_replaced_nodes_change_nothing() -> None:
@@ -543,7 +527,7 @@ def test_a_node_ends_if_a_majority_says_so_and_not_for_one_member(seed: int) -> 
     assert f"{leader} says that {gone} was removed" in str(world.nodes[gone].log_lines)
     world.start(other)
     world.run_until(lambda: world.nodes[gone].exit_error is not None)
-    assert ending_of(world, gone) is ExitCode.REMOVED
+    assert get_exit_code(world, gone) is ExitCode.REMOVED
 
 
 def test_the_remaining_one_of_two_members_is_a_majority() -> None:
@@ -557,7 +541,7 @@ def test_the_remaining_one_of_two_members_is_a_majority() -> None:
     assert world.nodes[gone].exit_error is None
     world.peer_filter = accept_all
     world.run_until(lambda: world.nodes[gone].exit_error is not None)
-    assert ending_of(world, gone) is ExitCode.REMOVED
+    assert get_exit_code(world, gone) is ExitCode.REMOVED
 
 
 def test_a_node_that_joined_again_is_not_ended_by_news_of_its_earlier_removal() -> None:
@@ -586,4 +570,4 @@ def test_a_stolen_key_of_a_current_member_can_remove_another_member() -> None:
     request = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, "thief"))
     envelope, _messages = decode_frame(introduction(world, stolen, leader).frame)
     world.receive(stolen, leader, encode_frame(envelope, [AdminCall(0, 5_000, 2**40, request)]))
-    world.run_until(lambda: ending_of(world, victim) is ExitCode.REMOVED)
+    world.run_until(lambda: get_exit_code(world, victim) is ExitCode.REMOVED)

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, EvictedError, ExitCode, FatalError
+from dkv.errors import Code, EvictedError, ExitCode
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import (
     AdminCall,
@@ -19,6 +19,7 @@ from dkv.messages.messages import (
     RequestVote,
     TimeoutNow,
 )
+from tests.simulation.scenarios.helpers import get_exit_code
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.world import World, accept_all
@@ -34,11 +35,6 @@ def served(seed: int, *names: str) -> tuple[World, str]:
 def role_of(world: World, node: str, name: str) -> str:
     members = world.call_admin(node, "member_list")["members"]
     return next((m["role"] for m in members if m["name"] == name), "none")
-
-
-def ending_of(world: World, name: str) -> ExitCode | None:
-    ended = world.nodes[name].exit_error
-    return ended.exit_code if isinstance(ended, FatalError) else None
 
 
 # == adding members ==============================================================================
@@ -225,12 +221,12 @@ def test_a_removed_follower_ends_without_disturbing_the_others(seed: int) -> Non
         m["name"] for m in world.call_admin(leader, "member_remove", name=gone)["members"]
     ]
     world.run_until(lambda: world.nodes[gone].exit_error is not None)
-    assert ending_of(world, gone) is ExitCode.REMOVED
+    assert get_exit_code(world, gone) is ExitCode.REMOVED
     assert f"{gone} was removed" in str(world.nodes[gone].exit_error)
     for _ in range(2):
         world.start(gone)
         world.run_until(lambda: world.nodes[gone].exit_error is not None)
-        assert ending_of(world, gone) is ExitCode.REMOVED
+        assert get_exit_code(world, gone) is ExitCode.REMOVED
     world.run(5 * SECOND)
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
     assert world.put(leader, b"k", b"v").ok
@@ -249,7 +245,7 @@ def test_an_old_disk_whose_name_is_invited_again_is_disowned_by_a_majority_only(
     world.peer_filter = lambda a, b, x: b != gone or (a in heard and isinstance(x, Removed))
     world.start(gone)
     world.run(10 * SECOND)
-    assert ending_of(world, gone) is None
+    assert get_exit_code(world, gone) is None
     world.peer_filter = lambda _a, b, x: b != gone or isinstance(x, Removed)
     world.run_until(lambda: world.nodes[gone].exit_error is not None)
     assert isinstance(world.nodes[gone].exit_error, EvictedError)
@@ -273,7 +269,7 @@ def test_late_news_of_a_removal_does_not_end_the_next_node_of_that_name(seed: in
     for late in world.held_frames:
         world.receive(*late)
     world.run(100 * MS)
-    assert ending_of(world, gone) is None
+    assert get_exit_code(world, gone) is None
     world.request_join(gone, leader)
     world.run_until(lambda: world.is_serving(gone))
 
@@ -287,10 +283,10 @@ def test_a_removed_learner_ends(seed: int) -> None:
     term = world.nodes[leader].raft.term
     assert not isinstance(world.call_admin(leader, "member_remove", name="n4"), Code)
     world.run_until(lambda: world.nodes["n4"].exit_error is not None)
-    assert ending_of(world, "n4") is ExitCode.REMOVED
+    assert get_exit_code(world, "n4") is ExitCode.REMOVED
     world.start("n4")
     world.run_until(lambda: world.nodes["n4"].exit_error is not None)
-    assert ending_of(world, "n4") is ExitCode.REMOVED
+    assert get_exit_code(world, "n4") is ExitCode.REMOVED
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
 
@@ -323,7 +319,7 @@ def test_a_leader_that_removes_itself_does_not_count_itself(
     world.run_until(lambda: world.leader() in others)
     assert world.now_us - began < SECOND // 2
     world.run_until(lambda: world.nodes[leader].exit_error is not None)
-    assert ending_of(world, leader) is ExitCode.REMOVED
+    assert get_exit_code(world, leader) is ExitCode.REMOVED
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(others[0], b"k", b"v").ok
     assert world.voters() == sorted(others)
@@ -369,7 +365,7 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
     world.nodes[lost].disk = old
     world.start(lost)
     world.run_until(lambda: world.nodes[lost].exit_error is not None)
-    assert ending_of(world, lost) is ExitCode.REMOVED
+    assert get_exit_code(world, lost) is ExitCode.REMOVED
     world.nodes[lost].disk = new
     world.start(lost)
     world.run_until(world.is_serving)

@@ -21,7 +21,7 @@ from tests.support.outcome import Outcome
 _SHOWN_KEYS = 4  # of each lease in the list of all
 
 
-class Moment(NamedTuple):
+class ModelState(NamedTuple):
     """The model after an entry."""
 
     entry: int
@@ -31,10 +31,10 @@ class Moment(NamedTuple):
     rules: Rules
 
 
-class Reading:
+class ReadModel:
     """Each method of an operation says whether dkv's result is the model's, or raises `RejectedError`."""
 
-    def __init__(self, model: AccessControlledStore, moment: Moment, who: Identity) -> None:
+    def __init__(self, model: AccessControlledStore, moment: ModelState, who: Identity) -> None:
         self._model = model
         self._moment = moment
         self._who = who

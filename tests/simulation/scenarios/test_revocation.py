@@ -7,21 +7,19 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import AdminCall, Apply, CloseConnections, FromClient, Refused
+from dkv.messages.messages import AdminCall, FromClient, Refused
 from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import Role
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.gateway.admission import Verifier
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from dkv_actors.gateway.pending import BARRIER_TIMEOUT_US
-from dkv_actors.gateway.principal import Principal
-from tests.support.outcome import Outcome
-from tests.support.simulator.world import Node, World, accept_all
+from tests.simulation.scenarios.secured_world import (
+    EVE,
+    ROOT,
+    WEB,
+    SecuredWorld,
+    is_revoked,
+)
+from tests.support.simulator.world import accept_all
 
-ROOT = "root:admin:1"
-EVE = "eve:admin:1"
-WEB = "web:writer:1"
 CHANGES = {
     "member_add": {"name": "n4"},
     "member_remove": {"name": "n1"},
@@ -30,85 +28,9 @@ CHANGES = {
 }
 
 
-def verify(text: bytes, _user: str, _wall_s: int) -> Principal:
-    name, role, serial = text.decode().split(":")
-    return Principal(name, Role[role.upper()], INT_MAX, serial=int(serial))
-
-
-class Secured(World):
-    """A certificate is `name:role:serial`, and is also its key and the id of its connection."""
-
-    def __init__(self, verifier: Verifier = verify) -> None:
-        super().__init__(seed=3)
-        self.cut_off: list[tuple[str, frozenset[str], int]] = []  # node, keys, time
-        self._late: list[tuple[str, Apply]] = []
-        for node in self.nodes.values():
-            node.plan = node.plan._replace(verify=verifier)
-        self.first = self.serve()
-        self.follower = next(name for name in self.names if name != self.first)
-        self.run_until(
-            lambda: all(
-                n.raft.config.feature_level == CURRENT_RELEASE.level for n in self.nodes.values()
-            )
-        )
-        self.wait(200 * MS)
-        for name in self.names:
-            for who in (ROOT, EVE, WEB):
-                assert self.present(who, name).ok
-
-    def _post(self, node: Node, outbox: Any) -> None:
-        ends = [msg for _to, msg in outbox if type(msg) is CloseConnections]
-        self.cut_off += [(node.name, msg.user_ids, self.now_us) for msg in ends]
-        super()._post(node, outbox)
-
-    def begin(self, who: str, node: str, op: str, /, **values: Any) -> int:
-        self._last_request_id += 1
-        frame = pack_message(self._last_request_id, (operation(op, **values),))
-        self.deliver(node, Local.GATEWAY, FromClient(who.encode(), who, frame, "10.0.0.7"))
-        return self._last_request_id
-
-    def do(self, who: str, node: str, op: str, /, **values: Any) -> Outcome:
-        return self.wait_for_outcome(self.begin(who, node, op, **values))
-
-    def present(self, who: str, node: str) -> Outcome:
-        return self.do(who, node, "present", certificate=who.encode())
-
-    def change(self, op: str, /, **values: Any) -> None:
-        assert self.do(ROOT, self.first, op, **values).result is True
-
-    def revoke(self, name: str) -> None:
-        self.change("access_revoke", name=name, serial=1, until=INT_MAX)
-
-    def wait(self, us: int) -> None:
-        end_us = self.now_us + us
-        self.run_until(lambda: self.now_us >= end_us)
-
-    def lag(self) -> None:
-        """The follower applies nothing until `catch_up`."""
-
-        def passes(node: str, _actor: Local, msg: Any) -> bool:
-            is_late = node == self.follower and type(msg) is Apply
-            self._late += [(node, msg)] * is_late
-            return not is_late
-
-        self.message_filter = passes
-
-    def catch_up(self) -> None:
-        self.message_filter = accept_all
-        for node, msg in self._late:
-            self.deliver(node, Local.MACHINE, msg)
-
-    def said(self, node: str, reason: str) -> list[str]:
-        return [line.message for line in self.nodes[node].log_lines if line.reason == reason]
-
-
-def is_revoked(outcome: Outcome) -> bool:
-    return outcome.code == "denied" and "is revoked" in outcome.error["words"]
-
-
 # -- revocation ----------------------------------------------------------------------------------
 def test_a_revoked_key_is_told_so_whatever_it_sends_and_holds_no_share() -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.revoke("eve")
     for op in ("status", "members", "member_list", "tail", "leader_transfer", "open_session"):
         assert is_revoked(world.do(EVE, world.first, op)), op
@@ -122,7 +44,7 @@ def test_a_revoked_key_is_told_so_whatever_it_sends_and_holds_no_share() -> None
 
 
 def test_what_waits_is_denied_first_and_then_the_connections_end() -> None:
-    world = Secured()
+    world = SecuredWorld()
     tail = world.begin(EVE, world.follower, "tail", wait_ms=4_000)
     poll = world.begin(EVE, world.follower, "watch", revision=1, wait_ms=4_000)
     world.wait(50 * MS)
@@ -137,7 +59,7 @@ def test_what_waits_is_denied_first_and_then_the_connections_end() -> None:
 
 @pytest.mark.parametrize("op", [*CHANGES, "tail"])
 def test_a_revoked_admin_gets_nothing_from_a_follower_that_lags(op: str) -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.lag()
     world.revoke("eve")
     leader = world.nodes[world.first].raft
@@ -156,7 +78,7 @@ def test_a_revoked_admin_gets_nothing_from_a_follower_that_lags(op: str) -> None
 def test_a_change_that_has_waited_for_a_leader_is_confirmed_again() -> None:
     """1. The follower confirms the request. 2. It is refused for a passing reason. 3. The admin is
     revoked, which the follower does not apply."""
-    world = Secured()
+    world = SecuredWorld()
 
     def refuses_once(node: str, _actor: Local, msg: Any) -> bool:
         if type(msg) is not AdminCall:
@@ -172,7 +94,7 @@ def test_a_change_that_has_waited_for_a_leader_is_confirmed_again() -> None:
 
 
 def test_members_change_while_one_is_down_and_a_node_without_a_leader_shows_its_log() -> None:
-    world = Secured()
+    world = SecuredWorld()
     (third,) = set(world.names) - {world.first, world.follower}
     world.partition(third)
     assert world.do(EVE, world.follower, "member_remove", name=third).ok
@@ -181,7 +103,7 @@ def test_members_change_while_one_is_down_and_a_node_without_a_leader_shows_its_
 
 
 def test_a_revocation_holds_after_a_crash_before_the_log_is_applied_again() -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.wait(4 * SECOND)
     world.revoke("eve")
     world.wait(200 * MS)  # much less than the time between two commits of state.db
@@ -192,7 +114,7 @@ def test_a_revocation_holds_after_a_crash_before_the_log_is_applied_again() -> N
 
 
 def test_a_node_that_has_missed_a_revocation_ends_the_key_when_it_catches_up() -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.crash(world.follower)
     world.revoke("eve")
     world.start(world.follower)
@@ -203,13 +125,13 @@ def test_a_node_that_has_missed_a_revocation_ends_the_key_when_it_catches_up() -
 
 
 # -- watches -------------------------------------------------------------------------------------
-def watch(world: Secured, start: bytes) -> int:
+def watch(world: SecuredWorld, start: bytes) -> int:
     fields = {"start": start, "end": start + b"~", "revision": 1, "wait_ms": 4_000}
     return world.begin(WEB, world.follower, "watch", **fields)
 
 
 def test_a_watch_works_right_after_its_grant_at_a_follower_that_lags() -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.change("access_grant", name="web", prefix=b"a")
     world.wait(200 * MS)
     world.lag()
@@ -224,7 +146,7 @@ def test_a_watch_works_right_after_its_grant_at_a_follower_that_lags() -> None:
 
 
 def test_a_watch_ends_soon_after_its_grant_is_removed() -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.change("access_grant", name="web", prefix=b"a")
     poll = watch(world, b"a")
     world.wait(200 * MS)
@@ -236,7 +158,7 @@ def test_a_watch_ends_soon_after_its_grant_is_removed() -> None:
 
 # -- status and the log --------------------------------------------------------------------------
 def test_a_restricted_name_sees_nothing_of_other_keys_in_the_status() -> None:
-    world = Secured()
+    world = SecuredWorld()
     assert world.do(WEB, world.first, "status").result["machine"]["state_hash"]
     world.change("access_grant", name="web", prefix=b"a")
     asked = [world.begin(who, world.first, "status") for who in (WEB, ROOT)]
@@ -247,7 +169,7 @@ def test_a_restricted_name_sees_nothing_of_other_keys_in_the_status() -> None:
 
 
 def test_refusals_and_actions_are_logged_with_name_address_operation_and_key() -> None:
-    world = Secured()
+    world = SecuredWorld()
     value = b"the-secret"
     node = world.first
     world.change("access_grant", name="web", prefix=b"a/", write=True)
@@ -279,7 +201,7 @@ def test_refusals_and_actions_are_logged_with_name_address_operation_and_key() -
 
 
 def test_a_write_in_the_session_of_another_name_is_told_and_logged_why() -> None:
-    world = Secured()
+    world = SecuredWorld()
     session = world.do(EVE, world.first, "open_session").result[0]
     frame = pack_message(999, (("put", b"k", b"v"),), session=session, first=1, lowest=1)
     world.deliver(world.first, Local.GATEWAY, FromClient(WEB.encode(), WEB, frame))
@@ -288,7 +210,7 @@ def test_a_write_in_the_session_of_another_name_is_told_and_logged_why() -> None
 
 
 def test_a_revoked_key_gets_no_list_of_members_that_has_waited_for_a_leader() -> None:
-    world = Secured()
+    world = SecuredWorld()
     world.message_filter = lambda _node, _actor, msg: type(msg) is not AdminCall
     asked = world.begin(WEB, world.follower, "member_list")
     world.revoke("web")

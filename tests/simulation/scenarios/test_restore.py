@@ -1,62 +1,16 @@
 """A cluster restored from a backup has the same keys, and never talks to the original cluster."""
 
-import io
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import (
-    BackupReader,
-    BackupSummary,
-    parse_header,
-    save_backup,
-    verify_backup,
-)
-from dkv.ids import ClusterSeed
-from dkv.kv.version import Version
 from dkv.limits import SECOND
 from dkv.release import FEATURE_LEVEL_3
-from dkv_actors.storage.restore import create_log, write_state
-from tests.simulation.scenarios.test_held_level import hold
+from tests.simulation.scenarios.backups import restore_node, take_backup
+from tests.simulation.scenarios.helpers import set_max_feature_level
 from tests.support.simulator.world import World
-from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 
-SALT = b"s" * 16
 NAMES = ("n1", "n2", "n3")
-
-
-def save(
-    world: World,
-    node: Callable[[int], str],
-    between: Callable[[], Any] = int,
-    serializable: bool = False,
-) -> bytes:
-    """Save a backup as `dkvctl snapshot save` does. `node(n)` names the node for part n."""
-    file = io.BytesIO()
-    parts = []
-    versions, after, of = world.call(node(0), "snapshot", serializable=serializable).result
-    begun = {k: of[k] for k in ("cluster", "index", "revision", "compacted")}
-    begun["serializable"] = serializable
-    while versions:
-        parts.append([Version(*fields) for fields in versions])
-        between()
-        versions, after, _of = world.call(node(len(parts)), "snapshot", **begun, after=after).result
-    save_backup(file, parse_header(of, 1), parts)
-    return file.getvalue()
-
-
-def restore(world: World, name: str, data: bytes, salt: bytes = SALT) -> BackupSummary:
-    """Give a member of a new cluster a disk with the content of the backup."""
-    founding = ClusterSeed(b"", "", world.names, salt)
-    contents = verify_backup(BackupReader(io.BytesIO(data), "f"))
-    world.wipe(name)
-    disk = world.nodes[name].disk
-    number = 50 + world.names.index(name)
-    store = MemoryStateStore(disk, number)
-    write_state(store, founding, contents, BackupReader(io.BytesIO(data), "f").versions())
-    create_log(MemoryLogStore(disk), MemoryWatermarkStore(disk), name, number, founding, contents)
-    return contents
 
 
 def filled(seed: int, keys: int = 30) -> World:
@@ -78,8 +32,8 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
     world = filled(seed)
     named = world.call("n2", "hash").result
     expected = items(world, "n2")
-    data = save(world, lambda _: "n2")
-    contents = {restore(world, name, data) for name in world.names}
+    data = take_backup(world, lambda _: "n2")
+    contents = {restore_node(world, name, data) for name in world.names}
     assert len(contents) == 1
     assert {c.header.index for c in contents} == {named[0]}
     world.reset_history()
@@ -103,8 +57,8 @@ def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int |
         original.outcomes("n1", ("grant", lease, 60_000), ("put", key, b"v", None, lease))
     original.nodes["n1"].state.leases.remove(7)
     world = World(2, ["n1"])
-    assert restore(world, "n1", save(original, lambda _: "n1")).orphans == (b"orphan",)
-    hold(world, "n1", level)
+    assert restore_node(world, "n1", take_backup(original, lambda _: "n1")).orphans == (b"orphan",)
+    set_max_feature_level(world, "n1", level)
     world.serve()
     assert not world.get("n1", b"orphan").item
     assert world.get("n1", b"leased").item
@@ -114,9 +68,9 @@ def test_grants_are_restored() -> None:
     world = filled(3, keys=1)
     assert world.call("n1", "access_require", on=True).ok
     expected = world.call("n1", "access").result
-    data = save(world, lambda _: "n1")
+    data = take_backup(world, lambda _: "n1")
     for name in world.names:
-        restore(world, name, data)
+        restore_node(world, name, data)
     world.reset_history()
     world.serve()
     world.restart("n2")
@@ -134,9 +88,9 @@ def test_a_backup_continues_at_another_node_and_shows_its_first_moment() -> None
             world.run_until(lambda: world.is_serving("n2", "n3"))
         assert world.put("n2", b"meanwhile", b"v").ok
 
-    data = save(world, lambda part: ("n1", "n2", "n3", "n2", "n3")[part], trouble)
+    data = take_backup(world, lambda part: ("n1", "n2", "n3", "n2", "n3")[part], trouble)
     for name in world.names:
-        restore(world, name, data)
+        restore_node(world, name, data)
     world.reset_history()
     world.serve()
     assert items(world, "n2") == expected
@@ -152,9 +106,9 @@ def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
         world.crash(name)
     world.run(5 * SECOND)
     assert world.get("n1", b"last").code == "no_leader"
-    data = save(world, lambda _: "n1", serializable=True)
+    data = take_backup(world, lambda _: "n1", serializable=True)
     for name in world.names:
-        contents = restore(world, name, data)
+        contents = restore_node(world, name, data)
     world.reset_history()
     world.serve()
     assert world.get("n2", b"last").item.value == b"v"
@@ -164,9 +118,9 @@ def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
 
 def test_a_restored_cluster_forms_when_all_members_have_voted() -> None:
     world = filled(5)
-    data = save(world, lambda _: "n1")
+    data = take_backup(world, lambda _: "n1")
     for name in world.names:
-        restore(world, name, data)
+        restore_node(world, name, data)
     world.reset_history()
     world.start("n1", "n2")
     world.run(10 * SECOND)
@@ -179,21 +133,21 @@ def test_a_restored_cluster_forms_when_all_members_have_voted() -> None:
 @pytest.mark.parametrize("what", ["an old member", "an empty one", "another salt", "another file"])
 def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str) -> None:
     world = filled(6)
-    data = save(world, lambda _: "n1")
+    data = take_backup(world, lambda _: "n1")
     assert world.put("n1", b"later", b"v").ok
-    other = save(world, lambda _: "n1")
+    other = take_backup(world, lambda _: "n1")
     old = world.nodes["n3"].disk
     for name in world.names:
-        restore(world, name, data)
+        restore_node(world, name, data)
     match what:
         case "an old member":
             world.nodes["n3"].disk = old
         case "an empty one":
             world.wipe("n3")
         case "another salt":
-            restore(world, "n3", data, b"t" * 16)
+            restore_node(world, "n3", data, b"t" * 16)
         case "another file":
-            restore(world, "n3", other)
+            restore_node(world, "n3", other)
     world.reset_history()
     world.invariants.tampered_nodes.add("n3")  # it has another history
     world.start()
@@ -202,7 +156,7 @@ def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str)
     said = [s.message for s in world.nodes["n1"].log_lines if s.reason == "misfit"]
     assert any("n3 belongs to another cluster" in x and "restored from a backup" in x for x in said)
     assert all(node.exit_error is None for node in world.nodes.values())
-    restore(world, "n3", data)
+    restore_node(world, "n3", data)
     world.reset_history()
     world.start("n3")
     world.run_until(world.is_serving)
@@ -211,10 +165,10 @@ def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str)
 
 def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None:
     world = filled(7)
-    data = save(world, lambda _: "n1")
+    data = take_backup(world, lambda _: "n1")
     old = world.nodes["n3"].disk
     for name in world.names:
-        restore(world, name, data)
+        restore_node(world, name, data)
     world.reset_history()
     world.serve()
     world.crash("n3")
@@ -240,9 +194,9 @@ def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused(
     session = world.open_session("n1")
     header = {"session": session, "first": 1, "lowest": 1}
     assert world.call("n1", "put", header, key=b"once", value=b"v").ok
-    data = save(world, lambda _: "n1")
+    data = take_backup(world, lambda _: "n1")
     for name in world.names:
-        contents = restore(world, name, data)
+        contents = restore_node(world, name, data)
     assert contents.header.sessions == 1
     world.reset_history()
     world.serve()
