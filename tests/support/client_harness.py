@@ -1,4 +1,7 @@
-"""The client's core without a network: tests see what it sends and write the nodes' replies."""
+"""Drives the client's `RetryEngine` without a network.
+
+Tests inspect the requests that the engine sends, and supply the nodes' replies.
+"""
 
 from random import Random
 from typing import Any
@@ -23,24 +26,26 @@ _OPERATIONS: dict[str, tuple[Any, ...]] = {
 
 
 class SentOperation:
-    """An operation as a node reads it, with its place in its message."""
+    """An operation that the client has sent, with its index in the request message."""
 
-    def __init__(self, endpoint: int, message: RequestMessage, place: int) -> None:
+    def __init__(self, endpoint: int, message: RequestMessage, op_index: int) -> None:
         self.endpoint = endpoint
         self.message = message
-        self.op_index = place
-        self.op = message.ops[place]
+        self.op_index = op_index
+        self.op = message.ops[op_index]
         self.name = self.op[0]
 
     @property
     def sequence_numbers(self) -> tuple[int, int, int]:
-        """Its session, its sequence, and the lowest one without an answer."""
+        """The session id, this operation's sequence number, and the lowest pending number."""
         return self.message.session, self.message.first + self.op_index, self.message.lowest
 
 
 class ClientHarness:
-    """A core and its network. While `held`, nothing is sent before `flush`. Questions for the
-    members are answered at once, unless `silent`."""
+    """A `RetryEngine` with a fake transport.
+
+    The harness responds to the engine's `members` requests by itself, unless `silent` is set.
+    """
 
     def __init__(
         self,
@@ -51,16 +56,15 @@ class ClientHarness:
         silent: bool = False,
     ) -> None:
         self.sent: list[SentOperation] = []
-        self.messages: list[tuple[int, RequestMessage]] = []  # with the endpoint
-        self.full = self.defer_flush = False
+        self.messages: list[tuple[int, RequestMessage]] = []  # Each message with its endpoint.
+        self.full = False  # Simulates a full send queue.
+        self.defer_flush = False  # If true, nothing is sent until `flush`.
         self.leader = ""
-        self.renewed_certificate: bytes | None = (
-            None  # a newer certificate, as if found on the disk
-        )
+        self.renewed_certificate: bytes | None = None  # Returned by the next reload.
         self.outcomes: list[tuple[CallResult | None, RequestError | None]] = []
         self._silent = silent
-        self._checker = Validator(ClusterLimits(), CURRENT_RELEASE.level)
-        self._asked: list[SentOperation] = []  # questions for the members
+        self._validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+        self._members_requests: list[SentOperation] = []
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
         self.retries = RetryEngine(
             addresses, self, Random(1), certificate=certificate, pipeline=pipeline
@@ -74,85 +78,87 @@ class ClientHarness:
         _number, message = read_message(frame)
         assert not isinstance(message, InvalidRequestError), message.message
         for op in message.ops:
-            self._checker.check(op)
-        sent = [SentOperation(endpoint, message, place) for place in range(len(message.ops))]
+            self._validator.check(op)
+        sent = [SentOperation(endpoint, message, op_index) for op_index in range(len(message.ops))]
         if sent[0].name == "members" and not self._silent:
-            self._asked += sent
+            self._members_requests += sent
         else:
             self.messages.append((endpoint, message))
             self.sent += sent
         return True
 
     def reload_credentials(self) -> bytes | None:
-        renewed = self.renewed_certificate
+        certificate = self.renewed_certificate
         self.renewed_certificate = None
-        return renewed
+        return certificate
 
     def flush(self) -> None:
         self.defer_flush = False
-        self._end_turn()
+        self._flush_if_ready()
 
-    def _end_turn(self) -> None:
+    def _flush_if_ready(self) -> None:
         while not self.defer_flush and self.retries.ready:
             self.retries.flush()
-            asked = self._asked
-            self._asked = []
-            for sent in asked:
-                told = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
-                self.retries.received(sent.endpoint, pack_replies(build_reply(sent, told)))
+            requests = self._members_requests
+            self._members_requests = []
+            for sent in requests:
+                result = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
+                self.retries.received(sent.endpoint, pack_replies(build_reply(sent, result)))
 
     # -- the application -------------------------------------------------------------------------
     def start(
         self, op: str, timeout_us: int = 5 * SECOND, only: int | None = None, value: bytes = b"v"
     ) -> Call:
-        whole = ("put", b"k", value) if op == "put" else _OPERATIONS.get(op, (op,))
-        call = self.retries.start(whole, self._done, timeout_us, only)
-        self._end_turn()
+        raw_op = ("put", b"k", value) if op == "put" else _OPERATIONS.get(op, (op,))
+        call = self.retries.start(raw_op, self._on_done, timeout_us, only)
+        self._flush_if_ready()
         return call
 
     def start_together(self, *ops: str) -> list[SentOperation]:
-        """Start several calls in one turn, and return the operations that were sent."""
-        before = len(self.sent)
+        """Start several calls before one flush, and return the operations that were sent."""
+        sent_before = len(self.sent)
         self.defer_flush = True
         for op in ops:
             self.start(op)
         self.flush()
-        return self.sent[before:]
+        return self.sent[sent_before:]
 
-    def _done(self, answer: CallResult | None, error: RequestError | None) -> None:
-        self.outcomes.append((answer, error))
+    def _on_done(self, result: CallResult | None, error: RequestError | None) -> None:
+        self.outcomes.append((result, error))
 
     @property
     def error(self) -> RequestError:
-        (answer, error) = self.outcomes[-1]
-        assert answer is None
+        (result, error) = self.outcomes[-1]
+        assert result is None
         assert error is not None
         return error
 
     # -- the nodes -------------------------------------------------------------------------------
     def connect(self, endpoint: int) -> None:
         self.retries.connected(endpoint)
-        self._end_turn()
+        self._flush_if_ready()
 
-    def disconnect(self, endpoint: int, why: str = "gone") -> None:
-        self.retries.disconnected(endpoint, why)
-        self._end_turn()
+    def disconnect(self, endpoint: int, reason: str = "gone") -> None:
+        self.retries.disconnected(endpoint, reason)
+        self._flush_if_ready()
 
     def take(self, name: str = "") -> SentOperation:
-        """Return the oldest operation that no test has taken yet."""
+        """Remove and return the oldest sent operation, checking its name if one is given."""
         sent = self.sent.pop(0)
         assert name in ("", sent.name), (name, sent.name)
         return sent
 
     def respond(self, sent: SentOperation, *results: Any) -> None:
-        """Response an operation and those after it in its message; by default one, with 1. A `Code`
-        refuses its operation."""
+        """Reply to an operation and to the following operations of its message.
+
+        The default is a single result of 1. A `Code` among the results rejects that operation.
+        """
         self.send_replies(sent.endpoint, build_reply(sent, *(results or (1,))))
 
     def reject(
         self, sent: SentOperation, code: Code, applied: Applied = "no", leader: str = ""
     ) -> None:
-        """Refuse the whole message of an operation."""
+        """Reject the whole message that contains an operation."""
         self.send_replies(
             sent.endpoint, (sent.message.id, 0, (build_error(code, applied, leader),), 1, ())
         )
@@ -163,19 +169,19 @@ class ClientHarness:
 
     def send_frame(self, endpoint: int, frame: bytes) -> None:
         self.retries.received(endpoint, frame)
-        self._end_turn()
+        self._flush_if_ready()
 
     def wait(self, us: int) -> None:
-        """Let time pass. The core is woken when it asked to be."""
-        end = self.retries.now_us + us
-        while self.retries.wake_us is not None and self.retries.wake_us <= end:
+        """Advance time, running the engine's timers as they become due."""
+        end_us = self.retries.now_us + us
+        while self.retries.wake_us is not None and self.retries.wake_us <= end_us:
             self.retries.now_us = max(self.retries.now_us, self.retries.wake_us)
             self.retries.run_timers()
-            self._end_turn()
-        self.retries.now_us = end
+            self._flush_if_ready()
+        self.retries.now_us = end_us
 
     def open_session(self, session: int = 7) -> None:
-        """Response the request for a session."""
+        """Reply to the pending `open_session` request."""
         self.respond(self.take("open_session"), (session, 600_000))
 
     def put(self) -> SentOperation:
@@ -191,14 +197,15 @@ def pack_replies(*replies: Any) -> bytes:
 
 
 def build_reply(sent: SentOperation, *results: Any) -> tuple[Any, ...]:
-    """A node's reply to an operation and those after it in its message."""
+    """Build the wire form of a reply. See `ClientHarness.respond` for `results`."""
     errors = [
-        {"place": place, **build_error(result)}
-        for place, result in enumerate(results, sent.op_index)
+        {"place": op_index, **build_error(result)}
+        for op_index, result in enumerate(results, sent.op_index)
         if type(result) is Code
     ]
-    known = [None if type(result) is Code else result for result in results]
-    return sent.message.id, sent.op_index, errors or None, 9, known
+    wire_results = [None if type(result) is Code else result for result in results]
+    revision = 9
+    return sent.message.id, sent.op_index, errors or None, revision, wire_results
 
 
 def build_error(code: Code, applied: Applied = "no", leader: str = "") -> dict[str, Any]:

@@ -1,4 +1,7 @@
-"""A gateway without a network: tests pass in client messages, and see its replies and letters."""
+"""Drives a gateway actor without a network.
+
+Tests send client requests, and inspect the responses and the messages to the other actors.
+"""
 
 from typing import Any, NamedTuple
 
@@ -30,11 +33,11 @@ from tests.support.outcome import Outcome, parse_outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
 TTL_US = 5_000 * MS
-OK_RESPONSE = pack_response(5, (5,))  # the answer to one operation
+OK_RESPONSE = pack_response(5, (5,))  # The response to one successful operation.
 
 
 def verify(text: bytes, user: str, wall_s: int) -> Principal:
-    """In these tests a certificate is the text `name:role:key`."""
+    """Parse a fake certificate of the form `name:role:key`. `user` is the connection's key."""
     name, role, key = text.decode().split(":")
     if key != user:
         raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"at {wall_s} another connection's key")
@@ -50,7 +53,7 @@ def fake_member_key(_text: bytes, name: str, _wall_s: int) -> bytes:
 
 
 class ClientResponse(NamedTuple):
-    """What a client was told of one operation. `place` is None if its whole message was refused."""
+    """The response to one operation. `op_index` is None if the whole request was rejected."""
 
     client: bytes
     id: int
@@ -64,6 +67,8 @@ def fake_actor_status() -> dict[str, Any]:
 
 
 class GatewayHarness:
+    """The gateway of node n1, which starts as the leader."""
+
     def __init__(
         self,
         *,
@@ -83,36 +88,40 @@ class GatewayHarness:
             fake_member_key,
         )
         self.now_us = 1_000_000
-        self.actor_messages: list[Any] = []  # letters to the other actors
+        self.actor_messages: list[Any] = []  # Sent to the other actors.
         self.log_lines: list[LogLine] = []
         self.responses: list[ClientResponse] = []
-        self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
-        self._sent = 0
+        self.frames: list[tuple[bytes, bytes]] = []  # The raw replies, as (client, frame).
+        self._last_request_id = 0
         self.set_leader("n1")
         self.handle(AccessChanged(UNRESTRICTED.pack()))
 
-    def handle(self, *letters: Any) -> None:
-        for to, msg in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
-            if isinstance(to, ClientConnection):
-                self.frames.append((to.routing_id, msg))
+    def handle(self, *messages: Any) -> None:
+        for destination, msg in self.gateway.handle(
+            list(messages), Instant(self.now_us, 1_700_000_000)
+        ):
+            if isinstance(destination, ClientConnection):
+                self.frames.append((destination.routing_id, msg))
                 self.responses += [
-                    ClientResponse(to.routing_id, *told) for told in parse_outcomes(msg)
+                    ClientResponse(destination.routing_id, *response)
+                    for response in parse_outcomes(msg)
                 ]
             elif isinstance(msg, LogLine):
                 self.log_lines.append(msg)
             else:
-                assert isinstance(to, Local)
+                assert isinstance(destination, Local)
                 self.actor_messages.append(msg)
 
     def set_leader(self, leader: str, term: int = 1) -> None:
         self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))
 
     def wait(self, us: int) -> None:
-        end = self.now_us + us
-        while self.gateway.deadline <= end:
+        """Advance time, waking the gateway at each of its deadlines."""
+        end_us = self.now_us + us
+        while self.gateway.deadline <= end_us:
             self.now_us = max(self.now_us + 1, self.gateway.deadline)
             self.handle()
-        self.now_us = end
+        self.now_us = end_us
 
     # -- clients ---------------------------------------------------------------------------------
     def send_frame(self, frame: bytes, user: str = "insecure", client: bytes = b"c1") -> None:
@@ -121,48 +130,49 @@ class GatewayHarness:
     def send(
         self, *ops: RawOp, user: str = "insecure", client: bytes = b"c1", **header: int
     ) -> int:
-        """Send operations in one message, and return its id. `header` has session, first, lowest
-        and ttl_ms."""
-        self._sent += 1
-        self.send_frame(pack_message(self._sent, ops, **header), user, client)
-        return self._sent
+        """Send operations in one request, and return its id.
+
+        `header` takes the keyword arguments of `pack_message`, such as `session` and `ttl_ms`.
+        """
+        self._last_request_id += 1
+        self.send_frame(pack_message(self._last_request_id, ops, **header), user, client)
+        return self._last_request_id
 
     def present(self, name: str, role: str, user: str) -> None:
+        """Authenticate a connection by presenting a certificate."""
         self.send(("present", f"{name}:{role}:{user}".encode()), user=user)
         assert self.responses.pop().outcome.ok
 
-    # -- what came of it -------------------------------------------------------------------------
+    # -- assertions --------------------------------------------------------------------------------
     def error(self) -> tuple[str, str]:
-        """Return code and `applied` of the only outcome so far. No letter may have gone to an
-        actor."""
+        """Assert that the only output is one error, and return its `code` and `applied`."""
         assert self.actor_messages == []
-        (told,) = self.responses
+        (response,) = self.responses
         self.responses.clear()
-        assert not told.outcome.ok
-        return told.outcome.code, told.outcome.applied
+        assert not response.outcome.ok
+        return response.outcome.code, response.outcome.applied
 
     def codes(self) -> list[str]:
         """Return the code of each outcome since the last call."""
-        codes = [told.outcome.code for told in self.responses]
+        codes = [response.outcome.code for response in self.responses]
         self.responses.clear()
         return codes
 
     def expect_dropped(self) -> str:
-        """Check that a message was dropped: no reply, no letter. Returns the name of its
-        counter."""
+        """Assert that a request was dropped silently, and return the counter that recorded it."""
         assert (self.responses, self.actor_messages) == ([], [])
         ((name, count),) = self.counters.as_dict().items()
         assert count == 1
         return name
 
     def take_actor_message(self) -> Any:
-        """Return the only letter that went to another actor."""
+        """Remove and return the only message that was sent to another actor."""
         (msg,) = self.actor_messages
         self.actor_messages.clear()
         assert isinstance(msg, Propose | ReadIndex | Read)
         return msg
 
     def apply(self, batch: int, code: Code = Code.OK) -> None:
-        """Have the state machine answer the only request of a batch, which has one operation."""
-        answer = OK_RESPONSE if code is Code.OK else pack_rejection(code, 5)
-        self.handle(Applied(batch, (answer,)))
+        """Deliver the state machine's response to a batch that has a single operation."""
+        response = OK_RESPONSE if code is Code.OK else pack_rejection(code, 5)
+        self.handle(Applied(batch, (response,)))

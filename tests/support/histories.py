@@ -1,8 +1,10 @@
-"""Creates histories by running an atomic store, and changes them so that they are surely wrong.
+"""Generates linearizable and non-linearizable histories for testing the checker.
 
-Every operation takes effect at one moment between call and return, so a recorded history is
-linearizable. A mutation changes one answer so that no order can explain it. That is certain because
-each value is written only once, so a value tells which write it is from.
+Histories come from an atomic store on which every operation takes effect at one instant between its
+call and its return, so they are linearizable. A mutation changes one response so that no ordering
+can explain it. This is certain because values are unique, so each value identifies its write.
+
+Each mutation function yields (original, replacement) for every operation that it can change.
 """
 
 from collections.abc import Callable, Iterator
@@ -10,147 +12,176 @@ from random import Random
 
 from dkv.linearizability import Operation
 
+# The operations of each kind of history. "cas" compares the value, and "cap" the revision.
 KINDS = {
-    "revisions": ("get", "get", "put", "cap", "cap", "delete"),  # as in dkv
-    "values": ("get", "get", "put", "cas", "cas", "delete"),  # answers without revisions
+    "revisions": ("get", "get", "put", "cap", "cap", "delete"),
+    "values": ("get", "get", "put", "cas", "cas", "delete"),  # The responses have no revisions.
     "appends": ("get", "append"),
 }
 
 
 class Store:
-    """The atomic store: a map with one counter."""
+    """An atomic key-value store with a global revision."""
 
     def __init__(self) -> None:
         self.revision = 0
         self.values: dict[bytes, tuple[bytes, int]] = {}
 
-    def apply(self, o: Operation) -> Operation:
-        """Execute an operation, and return it with its answer."""
-        value, at = self.values.get(o.key, (None, 0))
-        if o.op == "get":
-            return o._replace(out=value, revision=at, store=self.revision)
-        if o.op == "cas" and value != o.source:
-            return o._replace(ok=False)
-        if o.op == "cap" and at != o.expected:
-            return o._replace(ok=False, revision=at, store=self.revision)
-        if o.op == "delete" and value is None:
-            return o._replace(found=False, store=self.revision)
+    def apply(self, operation: Operation) -> Operation:
+        """Execute an operation, and return a copy that includes the response."""
+        value, key_revision = self.values.get(operation.key, (None, 0))
+        if operation.op == "get":
+            return operation._replace(out=value, revision=key_revision, store=self.revision)
+        if operation.op == "cas" and value != operation.source:
+            return operation._replace(ok=False)
+        if operation.op == "cap" and key_revision != operation.expected:
+            return operation._replace(ok=False, revision=key_revision, store=self.revision)
+        if operation.op == "delete" and value is None:
+            return operation._replace(found=False, store=self.revision)
         self.revision += 1
-        if o.op == "delete":
-            del self.values[o.key]
-            return o._replace(found=True, revision=self.revision, store=self.revision)
-        new = (value or b"") + (o.value or b"") if o.op == "append" else o.value
+        if operation.op == "delete":
+            del self.values[operation.key]
+            return operation._replace(found=True, revision=self.revision, store=self.revision)
+        new = (
+            (value or b"") + (operation.value or b"")
+            if operation.op == "append"
+            else operation.value
+        )
         assert new is not None
-        self.values[o.key] = new, self.revision
-        return o._replace(revision=self.revision, store=self.revision)
+        self.values[operation.key] = new, self.revision
+        return operation._replace(revision=self.revision, store=self.revision)
 
 
 def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
-    """Return a history of several clients on a few keys. Intervals lie around the true moments."""
+    """Return a linearizable history of several concurrent clients on a few keys."""
     rng = Random(seed)
     store = Store()
-    unknown_share = rng.choice((0.0, 0.02, 0.1)) if kind != "appends" else 0.02
+    timeout_probability = rng.choice((0.0, 0.02, 0.1)) if kind != "appends" else 0.02
     keys = [b"k%d" % n for n in range(rng.randint(1, 3))]
     clients = rng.randint(2, 6)
-    free = {n: rng.randint(0, 20) for n in range(clients)}
+    idle_at = {n: rng.randint(0, 20) for n in range(clients)}
     history = []
-    moments = []
+    schedule = []
     for number in range(count):
-        client = rng.choice(list(free))
-        call = free[client] + rng.randint(0, 8)
-        moment = call + rng.randint(0, 30)
-        ret: int | None = moment + rng.randint(0, 30)
-        free[client] = (ret or 0) + 1
-        if rng.random() < unknown_share:
+        client = rng.choice(list(idle_at))
+        call = idle_at[client] + rng.randint(0, 8)
+        effect_time = call + rng.randint(0, 30)
+        ret: int | None = effect_time + rng.randint(0, 30)
+        idle_at[client] = (ret or 0) + 1
+        if rng.random() < timeout_probability:
             ret = None
-            moment += rng.choice((0, 0, 200))
-            free[len(free) + 100] = free.pop(client)
-        moments.append((moment, rng.random(), number, client, call, ret))
-    for _moment, _die, number, client, call, ret in sorted(moments, key=lambda m: m[:2]):
-        asked = _draw(rng, store, kind, rng.choice(keys), b"v%d." % number)
-        answered = asked if ret is None and rng.random() < 0.4 else store.apply(asked)
+            effect_time += rng.choice((0, 0, 200))
+            # A client whose operation never returns is replaced by a new client.
+            idle_at[len(idle_at) + 100] = idle_at.pop(client)
+        schedule.append((effect_time, rng.random(), number, client, call, ret))
+    for _effect_time, _tiebreaker, number, client, call, ret in sorted(schedule):
+        request = _generate_operation(rng, store, kind, rng.choice(keys), b"v%d." % number)
+        recorded_op = request if ret is None and rng.random() < 0.4 else store.apply(request)
         if ret is None:
-            answered = asked
-        history.append(answered._replace(client=client, call=call, ret=ret))
+            recorded_op = request
+        history.append(recorded_op._replace(client=client, call=call, ret=ret))
     if kind == "revisions":
-        return sorted(history, key=lambda o: o.call)
-    return [o._replace(revision=None, store=None) for o in sorted(history, key=lambda o: o.call)]
+        return sorted(history, key=lambda operation: operation.call)
+    return [
+        operation._replace(revision=None, store=None)
+        for operation in sorted(history, key=lambda operation: operation.call)
+    ]
 
 
-def _draw(rng: Random, store: Store, kind: str, key: bytes, value: bytes) -> Operation:
+def _generate_operation(
+    rng: Random, store: Store, kind: str, key: bytes, value: bytes
+) -> Operation:
     op = rng.choice(KINDS[kind])
-    asked = Operation(op, key, 0, None)
-    now, at = store.values.get(key, (None, 0))
-    guessed_right = rng.random() < 0.6
+    request = Operation(op, key, 0, None)
+    current_value, key_revision = store.values.get(key, (None, 0))
+    should_match = rng.random() < 0.6
     if op in ("put", "append", "cas", "cap"):
-        asked = asked._replace(value=value)
+        request = request._replace(value=value)
     if op == "cas":
-        return asked._replace(source=now if guessed_right else b"no such value")
+        return request._replace(source=current_value if should_match else b"no such value")
     if op == "cap":
-        return asked._replace(expected=at if guessed_right else rng.randint(0, store.revision + 1))
-    return asked
+        return request._replace(
+            expected=key_revision if should_match else rng.randint(0, store.revision + 1)
+        )
+    return request
 
 
 # -- mutations -----------------------------------------------------------------------------------
-def _ended(history: list[Operation], *ops: str) -> list[Operation]:
-    return [o for o in history if o.op in ops and o.ret is not None and o.ok]
+def _filter_successful(history: list[Operation], *ops: str) -> list[Operation]:
+    return [
+        operation
+        for operation in history
+        if operation.op in ops and operation.ret is not None and operation.ok
+    ]
 
 
-def _writes(history: list[Operation]) -> list[Operation]:
-    """Return the answered writes. Each set a value that no other write has set."""
-    return _ended(history, "put", "cas", "cap")
+def _filter_writes(history: list[Operation]) -> list[Operation]:
+    """Return the acknowledged writes, each of which has a unique value."""
+    return _filter_successful(history, "put", "cas", "cap")
 
 
-def _before(one: Operation, other: Operation) -> bool:
-    assert one.ret is not None
-    return one.key == other.key and one.ret < other.call
+def _precedes(first: Operation, second: Operation) -> bool:
+    assert first.ret is not None
+    return first.key == second.key and first.ret < second.call
 
 
 def stale_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read a value that another write had replaced before the read began."""
-    writes = _writes(history)
-    for read in _ended(history, "get"):
-        newer = [w for w in writes if _before(w, read)]
-        older = [w for w in writes if any(_before(w, n) for n in newer)]
-        for w in older:
-            yield read, read._replace(out=w.value, revision=w.revision, store=None)
+    writes = _filter_writes(history)
+    for read in _filter_successful(history, "get"):
+        newer = [write for write in writes if _precedes(write, read)]
+        older = [write for write in writes if any(_precedes(write, n) for n in newer)]
+        for write in older:
+            yield read, read._replace(out=write.value, revision=write.revision, store=None)
 
 
 def unwritten_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read a value that nobody wrote."""
-    for read in _ended(history, "get"):
+    for read in _filter_successful(history, "get"):
         yield read, read._replace(out=b"from nowhere")
 
 
 def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read a value whose write began after the read had ended."""
-    for read in _ended(history, "get"):
-        for w in history:
-            if w.op in ("put", "cas", "cap") and _before(read, w):
-                yield read, read._replace(out=w.value, revision=None, store=None)
+    for read in _filter_successful(history, "get"):
+        for write in history:
+            if write.op in ("put", "cas", "cap") and _precedes(read, write):
+                yield read, read._replace(out=write.value, revision=None, store=None)
 
 
 def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read nothing after an acknowledged write, although nobody can have deleted it meanwhile."""
-    for read in _ended(history, "get"):
-        deletes = [d for d in history if d.op == "delete" and d.key == read.key]
-        for w in _ended(history, "put", "append"):
-            apart = ((d.is_known and _before(d, w)) or _before(read, d) for d in deletes)
-            if _before(w, read) and all(apart):
+    for read in _filter_successful(history, "get"):
+        deletes = [delete for delete in history if delete.op == "delete" and delete.key == read.key]
+        for write in _filter_successful(history, "put", "append"):
+            cannot_interfere = (
+                (delete.is_known and _precedes(delete, write)) or _precedes(read, delete)
+                for delete in deletes
+            )
+            if _precedes(write, read) and all(cannot_interfere):
                 yield read, read._replace(out=None, revision=None, store=None)
 
 
 def double_swap(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Let two compare-and-puts succeed at the same revision."""
-    winners = {(o.key, o.expected) for o in _ended(history, "cap") if o.expected}
-    for o in history:
-        if o.op == "cap" and o.ret is not None and not o.ok and (o.key, o.expected) in winners:
-            yield o, o._replace(ok=True, revision=None, store=None)
+    winners = {
+        (operation.key, operation.expected)
+        for operation in _filter_successful(history, "cap")
+        if operation.expected
+    }
+    for operation in history:
+        if (
+            operation.op == "cap"
+            and operation.ret is not None
+            and not operation.ok
+            and (operation.key, operation.expected) in winners
+        ):
+            yield operation, operation._replace(ok=True, revision=None, store=None)
 
 
 def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
-    """Give a write the revision of one that had ended before it began, on any key."""
-    writes = [w for w in _writes(history) if w.revision]
+    """Give a write the revision of another write, on any key, that returned before it began."""
+    writes = [write for write in _filter_writes(history) if write.revision]
     for late in writes:
         for early in writes:
             if (early.ret or 0) < late.call:
@@ -158,11 +189,11 @@ def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Opera
 
 
 def lost_append(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
-    """Leave out a piece that was acknowledged before the read began."""
-    for read in _ended(history, "get"):
-        for piece in _ended(history, "append"):
-            if _before(piece, read) and read.out and piece.value and piece.value in read.out:
-                yield read, read._replace(out=read.out.replace(piece.value, b"", 1) or None)
+    """Omit an append that was acknowledged before the read began."""
+    for read in _filter_successful(history, "get"):
+        for append in _filter_successful(history, "append"):
+            if _precedes(append, read) and read.out and append.value and append.value in read.out:
+                yield read, read._replace(out=read.out.replace(append.value, b"", 1) or None)
 
 
 Mutation = Callable[[list[Operation]], Iterator[tuple[Operation, Operation]]]
@@ -183,9 +214,9 @@ MUTATIONS: dict[str, tuple[Mutation, ...]] = {
 def mutate_history(
     history: list[Operation], mutation: Mutation, rng: Random
 ) -> list[Operation] | None:
-    """Return the history with one answer changed, or None if it has no place for this mutation."""
-    places = list(mutation(history))
-    if not places:
+    """Return the history with one response changed, or None if the mutation does not apply."""
+    candidates = list(mutation(history))
+    if not candidates:
         return None
-    old, new = rng.choice(places)
-    return [new if o is old else o for o in history]
+    old, new = rng.choice(candidates)
+    return [new if operation is old else operation for operation in history]

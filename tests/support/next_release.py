@@ -1,11 +1,11 @@
-"""The next release of dkv, for tests of upgrades: today's source with two additions, which need the
-next feature level.
+"""A made-up next release of dkv, for upgrade tests.
 
-    put_new key value               a new operation: set a key if it is absent
-    delete key expected before      a new argument: delete only if the key's revision is lower
+It is the current source plus two features that require the next feature level: the operation
+`put_new`, which sets a key only if it is absent, and the argument `before` of `delete`, which
+deletes a key only if its revision is lower.
 
-`write` writes the additions, for real nodes. `assemble` builds its actors, for the simulator, where
-nodes of both releases run side by side.
+`write` produces the patches for real nodes. `assemble` builds the actors for the simulator, where
+both releases run in one process.
 """
 
 import ast
@@ -25,8 +25,8 @@ ROOT = Path(__file__).resolve().parents[2]
 NEXT = Release(CURRENT_RELEASE.level + 1, "99.0.0")
 
 
-# What it has at the end of a module.
-_ADDITIONS = {
+# The source that is appended to each module.
+_FEATURE_PATCHES = {
     "dkv.protocol.ops": f"""
 
 @register
@@ -56,7 +56,7 @@ class Applier(Applier):
         return 0 if op.before is not None and revision >= op.before else self._delete(op)
 """,
 }
-_NUMBERS = {
+_VERSION_PATCHES = {
     "dkv": f'\n__version__ = "{NEXT.version}"\n',
     "dkv.release": f"\nCURRENT_RELEASE = Release({NEXT.level}, __version__)\n",
 }
@@ -64,65 +64,72 @@ _NUMBERS = {
 
 # -- for real nodes --------------------------------------------------------------------------------
 def write(directory: Path) -> None:
-    """Write the additions into a folder, each under the path of its module. Appended to the modules
-    of an installation of this release, they make it the next one."""
-    for module, addition in (_ADDITIONS | _NUMBERS).items():
+    """Write each patch into `directory`, under the path of its module.
+
+    Appending the patches to an installation of the current release turns it into the next release.
+    """
+    for module, patch in (_FEATURE_PATCHES | _VERSION_PATCHES).items():
         origin = sys.modules[module].__file__
         assert origin is not None
         file = directory / Path(origin).relative_to(ROOT)
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(addition)
+        file.write_text(patch)
 
 
 # -- for the simulator -----------------------------------------------------------------------------
 def assemble(*settings: Any) -> Actors:
-    """Build the actors of a node, as `assembly.assemble` does. The plan has the release."""
-    made: Actors = _assembly().assemble(*settings)
-    return made
+    """Like `dkv_actors.assembly.assemble`, but with the code of the next release."""
+    actors: Actors = _import_patched_assembly().assemble(*settings)
+    return actors
 
 
 @cache
-def _assembly() -> ModuleType:
-    """Import `dkv_actors.assembly` once more, with `_importers`. All other modules, such as those
-    with letters and errors, are shared."""
-    own = {name: sys.modules[name] for name in _importers()}
-    finder = _Finder()
-    for name in own:
-        _take_out(name)
+def _import_patched_assembly() -> ModuleType:
+    """Import a patched second copy of `dkv_actors.assembly` and the affected modules.
+
+    All other modules, such as those that define messages and errors, are shared by both releases.
+    """
+    originals = {name: sys.modules[name] for name in _find_affected_modules()}
+    finder = _PatchingFinder()
+    for name in originals:
+        _unload(name)
     sys.meta_path.insert(0, finder)
     try:
         return import_module("dkv_actors.assembly")
     finally:
         sys.meta_path.remove(finder)
-        for name, module in own.items():
+        for name, module in originals.items():
             sys.modules[name] = module
-            package, _, last = name.rpartition(".")
-            setattr(sys.modules[package], last, module)
+            package, _, basename = name.rpartition(".")
+            setattr(sys.modules[package], basename, module)
 
 
-def _take_out(name: str) -> None:
+def _unload(name: str) -> None:
     del sys.modules[name]
-    package, _, last = name.rpartition(".")
-    delattr(sys.modules[package], last)
+    package, _, basename = name.rpartition(".")
+    delattr(sys.modules[package], basename)
 
 
-def _importers() -> set[str]:
-    """Return the names of the modules with additions, and of those modules of a node that import
-    them, directly or not."""
+def _find_affected_modules() -> set[str]:
+    """Return the patched modules and all modules of a node that import them, even indirectly."""
     imports: dict[str, set[str]] = {}
-    found = set[str]()
-    more = {"dkv_actors.assembly"}
-    while more:
-        imports |= {name: _imports_of(name) for name in more}
-        more = {name for wanted in imports.values() for name in wanted} - imports.keys()
-    more = {*_ADDITIONS}
-    while more:
-        found |= more
-        more = {name for name, wanted in imports.items() if wanted & found} - found
-    return found
+    affected = set[str]()
+    frontier = {"dkv_actors.assembly"}
+    while frontier:
+        imports |= {name: _find_imports(name) for name in frontier}
+        frontier = {
+            name for dependencies in imports.values() for name in dependencies
+        } - imports.keys()
+    frontier = {*_FEATURE_PATCHES}
+    while frontier:
+        affected |= frontier
+        frontier = {
+            name for name, dependencies in imports.items() if dependencies & affected
+        } - affected
+    return affected
 
 
-def _imports_of(module: str) -> set[str]:
+def _find_imports(module: str) -> set[str]:
     """Return the modules of dkv that a module imports."""
     file = sys.modules[module].__file__
     assert file is not None
@@ -133,18 +140,18 @@ def _imports_of(module: str) -> set[str]:
     return {n for n in names & sys.modules.keys() if n.startswith("dkv")}
 
 
-class _Loader(SourceFileLoader):
+class _PatchingLoader(SourceFileLoader):
     def get_code(self, fullname: str) -> Any:
-        source = Path(self.path).read_text() + _ADDITIONS.get(fullname, "")
+        source = Path(self.path).read_text() + _FEATURE_PATCHES.get(fullname, "")
         return compile(source, self.path, "exec")
 
 
-class _Finder(MetaPathFinder):
+class _PatchingFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Any, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and fullname.startswith("dkv"):
             assert spec.origin is not None
-            spec.loader = _Loader(fullname, spec.origin)
+            spec.loader = _PatchingLoader(fullname, spec.origin)
         return spec

@@ -1,4 +1,4 @@
-"""What a client is told of one operation, read from the frames that a node sends."""
+"""Parses a node's reply frames into one outcome per operation."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -7,7 +7,7 @@ from dkv.protocol.frames import read_replies
 
 
 class GetResult(NamedTuple):
-    """What a get returns of a key, by the names in the table of operations."""
+    """The result of a get, with the field names of the protocol. `wall` is Unix time in ms."""
 
     value: bytes
     key_revision: int
@@ -19,7 +19,14 @@ class GetResult(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """`error` is None if the operation succeeded."""
+    """The result or error of one operation.
+
+    Attributes:
+        result: The result as it is on the wire.
+        error: The error as it is on the wire, or None if the operation succeeded.
+        revision: The store's revision.
+        lag_ms: How stale the node may be, if the reply states it.
+    """
 
     result: Any
     error: dict[str, Any] | None
@@ -36,23 +43,26 @@ class Outcome(NamedTuple):
 
     @property
     def applied(self) -> str:
+        """Whether the operation took effect: "yes", "no" or "unknown"."""
         return "yes" if self.error is None else self.error["applied"]
 
     @property
     def item(self) -> Any:
-        """What a get has found, or None if the key is absent. The get must have succeeded."""
+        """The `GetResult` of a successful get, or None if the key does not exist."""
         assert self.ok, self.error
         return self.result and GetResult(*self.result)
 
 
 def parse_outcomes(frame: bytes) -> Iterator[tuple[int, int | None, Outcome]]:
-    """Yield (message id, place, outcome) of each operation in a node's frame. The place is None if
-    the whole message was refused."""
+    """Yield (request id, operation index, outcome) for each operation in a reply frame.
+
+    The index, which the protocol calls "place", is None if the whole request was rejected.
+    """
     for reply in read_replies(frame):
         errors = {error.get("place"): error for error in reply.errors or ()}
         if None in errors:
             yield reply.id, None, Outcome(None, errors[None], reply.revision, reply.lag_ms)
             continue
-        for place, result in enumerate(reply.results, reply.place):
-            error = errors.get(place)
-            yield reply.id, place, Outcome(result, error, reply.revision, reply.lag_ms)
+        for index, result in enumerate(reply.results, reply.place):
+            error = errors.get(index)
+            yield reply.id, index, Outcome(result, error, reply.revision, reply.lag_ms)

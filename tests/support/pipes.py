@@ -1,4 +1,4 @@
-"""Client connections without sockets: what a node has sent, and what the client has received."""
+"""Fake client connections for testing backpressure from clients that read slowly."""
 
 from collections import deque
 
@@ -6,33 +6,35 @@ from dkv_actors.unsent import UnsentResponses
 
 
 class FakeTracker:
-    """Stands for ZeroMQ's tracker of a message."""
+    """Replaces `zmq.MessageTracker`."""
 
     def __init__(self) -> None:
         self.done = False
 
 
 class Pipe:
-    """One connection, used as the client port uses `unsent`."""
+    """A connection's send queue, which reports to `UnsentResponses` as the client port does."""
 
     def __init__(self, unsent: UnsentResponses, client: bytes) -> None:
         self._unsent = unsent
         self._client = client
         unsent.principals.setdefault(client, "")
         self._messages: deque[tuple[int, FakeTracker]] = deque()
-        self.size = 0
+        self.size = 0  # The number of queued bytes.
 
     def send(self, size: int) -> None:
-        mark = FakeTracker()
+        """Queue a response of `size` bytes."""
+        tracker = FakeTracker()
         if self._unsent.add(self._client, size):
-            self._unsent.track(self._client, mark)
-        self._messages.append((size, mark))
+            self._unsent.track(self._client, tracker)
+        self._messages.append((size, tracker))
         self.size += size
 
     def take(self, messages: int) -> None:
+        """Have the client receive up to this many responses."""
         for _ in range(min(messages, len(self._messages))):
-            size, mark = self._messages.popleft()
-            mark.done = True
+            size, tracker = self._messages.popleft()
+            tracker.done = True
             self.size -= size
 
     def take_all(self) -> None:

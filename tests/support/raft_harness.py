@@ -1,4 +1,7 @@
-"""One node's Raft without a network: tests pass in letters, and see what it sends."""
+"""Drives one node's Raft core without a network or disk.
+
+Tests deliver messages and inspect the outbox, a list of (destination, message) pairs.
+"""
 
 from random import Random
 from typing import Any
@@ -28,11 +31,11 @@ N2 = Peer("n2", 12, 102)
 N3 = Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
 BOOTSTRAP_CHECKSUM = bytes(7) + b"f"
-CONFIG = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, BOOTSTRAP_CHECKSUM, 1)
+CONFIG = Configuration(tuple(MemberRecord(*member) for member in MEMBERS), 1, BOOTSTRAP_CHECKSUM, 1)
 
 
 def build_log(*terms: int) -> list[Entry]:
-    """Return a log: the same first entry for all, then one entry of each term."""
+    """Return a log with the genesis entry followed by one entry for each of `terms`."""
     entries = [
         create_entry(
             bytes(8),
@@ -66,9 +69,9 @@ def build_entry(term: int, payload: bytes = b"") -> ReplicatedEntry:
 def build_recovered_state(
     *terms: int, term: int = 0, commit: int = 1, bootstrapped: bool = True
 ) -> RecoveredState:
-    """Return the start of n1 from a disk whose log has these terms."""
+    """Return the state that n1 recovers from a log with these terms."""
     entries = build_log(*terms)
-    unformed = initial_configuration(name for name, _disk in MEMBERS)
+    initial_config = initial_configuration(name for name, _disk in MEMBERS)
     return RecoveredState(
         name="n1",
         disk_id=11,
@@ -76,9 +79,9 @@ def build_recovered_state(
         term=term or max(terms, default=0),
         voted_for=0,
         base=LogPosition(0, 0, bytes(8)),
-        term_runs=tuple((e.index, e.term) for e in entries),
+        term_runs=tuple((entry.index, entry.term) for entry in entries),
         entries=tuple(entries),
-        config_history=(CONFIG if bootstrapped else unformed,),
+        config_history=(CONFIG if bootstrapped else initial_config,),
         commit_index=commit,
         applied_index=1,
         cluster_time_ms=0,
@@ -86,7 +89,7 @@ def build_recovered_state(
 
 
 class RaftHarness:
-    """The Raft of node n1."""
+    """The Raft core of n1 in a cluster of three, starting from a log with the given terms."""
 
     def __init__(
         self,
@@ -99,13 +102,13 @@ class RaftHarness:
         start = build_recovered_state(*terms, term=term, commit=commit, bootstrapped=bootstrapped)
         self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
         self.counters = self.raft.counters
-        self.raft.peers = {"n2": N2, "n3": N3}  # as the peer filter remembers them
+        self.raft.peers = {"n2": N2, "n3": N3}  # Normally set by the peer filter.
         self.raft.start()
         self.finish_turn()
 
-    def receive(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
-        """Handle these letters in one turn, and return the outbox."""
-        for msg in letters:
+    def receive(self, peer: Peer, *messages: Any) -> list[tuple[Any, Any]]:
+        """Handle these messages in one turn, and return the outbox."""
+        for msg in messages:
             handlers.receive(self.raft, peer, msg)
         return self.finish_turn()
 
@@ -120,17 +123,17 @@ class RaftHarness:
         return self.finish_turn()
 
     def persist(self) -> list[tuple[Any, Any]]:
-        """Let the log acknowledge every `Write` so far."""
+        """Acknowledge all pending log writes, and return the outbox."""
         return self.receive(N1, Persisted(self.raft.log_writer.sequence))
 
     def append(
         self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0
     ) -> AppendEntries:
-        """Return an Append whose previous entry is the one in this node's log."""
+        """Build an AppendEntries that follows index `prev` of this node's log."""
         tail = self.raft.tail
-        at = tail.get(prev)
-        prev_checksum = at.checksum if at else bytes(8)
-        prev_term = at.term if at else term
+        prev_entry = tail.get(prev)
+        prev_checksum = prev_entry.checksum if prev_entry else bytes(8)
+        prev_term = prev_entry.term if prev_entry else term
         return AppendEntries(
             term, prev, prev_term, prev_checksum, tuple(map(build_entry, terms)), commit, match, 0
         )
@@ -148,14 +151,15 @@ class RaftHarness:
         assert isinstance(self.raft.role, Leader)
 
 
-def sent_to(peer: Any, out: list[tuple[Any, Any]]) -> list[Any]:
-    return [msg for who, msg in out if who == peer]
+def sent_to(peer: Any, outbox: list[tuple[Any, Any]]) -> list[Any]:
+    return [msg for destination, msg in outbox if destination == peer]
 
 
-def persist_requests(out: list[tuple[Any, Any]]) -> list[Persist]:
-    return [msg.persist for msg in sent_to(Local.LOG, out) if isinstance(msg, WriteRequest)]
+def persist_requests(outbox: list[tuple[Any, Any]]) -> list[Persist]:
+    return [msg.persist for msg in sent_to(Local.LOG, outbox) if isinstance(msg, WriteRequest)]
 
 
-def sent_after_sync(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-    requests = [msg for msg in sent_to(Local.LOG, out) if isinstance(msg, WriteRequest)]
+def sent_after_sync(outbox: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    """Return the (peer, message) pairs that are sent only once the log has synced."""
+    requests = [msg for msg in sent_to(Local.LOG, outbox) if isinstance(msg, WriteRequest)]
     return [pair for write in requests for pair in write.send_after_sync]

@@ -1,5 +1,7 @@
-"""Draws operations from their table, sound and damaged. They have few keys and leases, so that they
-meet what earlier ones did."""
+"""Generates valid and corrupt operations from the protocol's schema, for fuzzing.
+
+The operations use only a few keys and leases, so that they interact with each other.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -18,53 +20,60 @@ WRITES = (*CHANGES, "put", "txn", "txn", "renew")
 
 
 class RandomOperations:
-    """`revision` returns the store's. Add to `tokens`, by operation, those that it may get."""
+    """A generator of random operations.
 
-    def __init__(self, dice: Random, revision: Callable[[], int]) -> None:
-        self.rng = dice
+    `revision` must return the store's current revision. Callers add the page tokens and watch
+    cursors that they receive to `tokens`, by operation name, so that later operations can use them.
+    """
+
+    def __init__(self, rng: Random, revision: Callable[[], int]) -> None:
+        self.rng = rng
         self._revision = revision
         self.tokens: dict[str, list[bytes]] = defaultdict(lambda: [b""])
 
     def op(self, names: tuple[str, ...], depth: int = 0) -> RawOp:
+        """Return one of the named operations with random arguments."""
         name = self.rng.choice(names)
-        return name, *(self._argument(name, each, depth) for each in OPERATIONS[name].arguments)
+        return name, *(
+            self._argument(name, argument, depth) for argument in OPERATIONS[name].arguments
+        )
 
     def _argument(self, name: str, argument: Argument, depth: int) -> Any:
-        dice = self.rng
-        if not argument.required and dice.random() < (0.85 if depth or name == "put" else 0.5):
+        rng = self.rng
+        if not argument.required and rng.random() < (0.85 if depth or name == "put" else 0.5):
             return None
         if argument.name == "body":
             return self.maybe_corrupt(self._body(() if name == "read" else CHANGES, depth + 1), 0.1)
         if argument.name in ("token", "cursor"):
-            return self.maybe_corrupt(dice.choice(self.tokens[name][-5:]), 0.4)
-        if argument.name == "revision" and dice.random() < 0.9:
-            return max(self._revision() + dice.randint(-20, 1), 0)
+            return self.maybe_corrupt(rng.choice(self.tokens[name][-5:]), 0.4)
+        if argument.name == "revision" and rng.random() < 0.9:
+            return max(self._revision() + rng.randint(-20, 1), 0)
         if argument.type is int:
-            return dice.choice((1, 1, 1, 2, 2, 3, argument.minimum, argument.maximum))
+            return rng.choice((1, 1, 1, 2, 2, 3, argument.minimum, argument.maximum))
         keys = (b"", b"7", b"x", b"%d" % INT_MAX) if argument.name == "value" else KEYS
         values: dict[Any, Any] = {bytes: keys, str: ("puts", "deletes", "x"), bool: (True, False)}
-        return dice.choice(values[argument.type])
+        return rng.choice(values[argument.type])
 
     def _body(self, changes: tuple[str, ...], depth: int) -> bytes:
-        count = self.rng.randrange
         names = (*changes, "get", "list")
-        branches = [[self.op(names, depth) for _ in range(count(4))] for _ in range(2)]
-        return pack(([self._compare() for _ in range(count(3))], *branches))
+        branches = [[self.op(names, depth) for _ in range(self.rng.randrange(4))] for _ in range(2)]
+        return pack(([self._compare() for _ in range(self.rng.randrange(3))], *branches))
 
     def _compare(self) -> RawOp:
-        dice = self.rng
-        target = dice.choice([*TARGETS])
-        keys = sorted(dice.sample(KEYS, dice.randint(1, 2)))
+        rng = self.rng
+        target = rng.choice([*TARGETS])
+        keys = sorted(rng.sample(KEYS, rng.randint(1, 2)))
         return (
             target,
-            dice.choice(RELATIONS),
-            b"7" if target == "value" else dice.randrange(3),
+            rng.choice(RELATIONS),
+            b"7" if target == "value" else rng.randrange(3),
             *keys,
         )
 
-    def maybe_corrupt(self, sound: bytes, chance: float) -> bytes:
-        dice = self.rng
-        if dice.random() >= chance:
-            return sound
-        place = dice.randint(0, len(sound))
-        return sound[:place] + dice.randbytes(dice.choice((0, 1, 1, 1, 2))) + sound[place + 1 :]
+    def maybe_corrupt(self, data: bytes, chance: float) -> bytes:
+        """With probability `chance`, replace one byte by up to two random bytes."""
+        rng = self.rng
+        if rng.random() >= chance:
+            return data
+        offset = rng.randint(0, len(data))
+        return data[:offset] + rng.randbytes(rng.choice((0, 1, 1, 1, 2))) + data[offset + 1 :]

@@ -1,4 +1,4 @@
-"""One state machine with a disk in memory, without log and network."""
+"""A single state machine on an in-memory disk, without Raft or a network."""
 
 from typing import Any, NamedTuple
 
@@ -29,7 +29,7 @@ from tests.support.stores import MemoryStateStore, SimDisk
 
 
 class OpResponse(NamedTuple):
-    """What came of one operation. `revision` is the store's after the whole request."""
+    """The response to one operation. `revision` is the store's revision after the whole request."""
 
     code: Code
     revision: int
@@ -39,22 +39,24 @@ class OpResponse(NamedTuple):
 
 
 def unpack_op_responses(packed: bytes) -> list[OpResponse]:
-    """Return the answer to each operation of a request."""
+    """Split a request's packed response into one response per operation."""
     errors, revision, results = unpack_response(packed)
-    refused = {error.op_index: error for error in errors}
-    answers = []
-    for place, result in enumerate(results):
-        error = refused.get(place) or refused.get(None)
+    errors_by_index = {error.op_index: error for error in errors}
+    responses = []
+    for index, result in enumerate(results):
+        error = errors_by_index.get(index) or errors_by_index.get(None)
         if error is None:
-            answers.append(OpResponse(Code.OK, revision, result))
+            responses.append(OpResponse(Code.OK, revision, result))
         else:
-            rest = error.key_revision, error.message
-            answers.append(OpResponse(Code(error.code), revision, None, *rest))
-    return answers
+            responses.append(
+                OpResponse(Code(error.code), revision, None, error.key_revision, error.message)
+            )
+    return responses
 
 
-def _answer(state: State, ops: tuple[RawOp, ...]) -> Steps[bytes]:
-    if ops[0][0] == "get" and not any(ops[0][3:]):
+def _execute_reads(state: State, ops: tuple[RawOp, ...]) -> Steps[bytes]:
+    if ops[0][0] == "get" and not Get.from_wire(ops[0]).revision:
+        # Gets of the current revision have a fast path.
         return get(state, tuple(map(Get.from_wire, ops)), NO_CERTIFICATE, INT_MAX)[0]
     return (yield from execute_read(state, decode_reads(pack(ops))[0], NO_CERTIFICATE))
 
@@ -63,17 +65,19 @@ class SteppedRead:
     """A read that a test advances step by step."""
 
     def __init__(self, state: State, ops: tuple[RawOp, ...]) -> None:
-        self._steps = _answer(state, ops)
+        self._steps = _execute_reads(state, ops)
 
     def step(self) -> bytes | None:
-        """Return the packed answer, or None if another step is needed."""
+        """Return the packed response, or None if another step is needed."""
         try:
             return next(self._steps)
-        except StopIteration as end:
-            return bytes(end.value)
+        except StopIteration as stop:
+            return bytes(stop.value)
 
 
 class Replica:
+    """A state machine to which a test applies entries directly."""
+
     def __init__(self, limits: ClusterLimits | None = None, disk: SimDisk | None = None) -> None:
         self.disk = disk or SimDisk()
         self.limits = limits or ClusterLimits()
@@ -103,50 +107,58 @@ class Replica:
         first: int = 0,
         lowest: int = 1,
     ) -> list[OpResponse]:
-        """Apply a request, packed as the gateway packs it."""
+        """Apply a request, packed as the gateway packs it.
+
+        `first` is the session's sequence number for the first operation, and `lowest` is the lowest
+        sequence number for which the client still awaits a response.
+        """
         packed = pack_request(author, session, first, lowest, ops)
         outcome = self.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
-        (answer,) = outcome.responses
-        return unpack_op_responses(answer)
+        (response,) = outcome.responses
+        return unpack_op_responses(response)
 
-    def execute(self, op: str, place: dict[str, Any] | None = None, **values: Any) -> OpResponse:
-        """Apply one operation. `place` has author, session, first and lowest."""
-        return self.request(operation(op, **values), **(place or {}))[0]
+    def execute(
+        self, op: str, header: dict[str, Any] | None = None, **arguments: Any
+    ) -> OpResponse:
+        """Apply one operation. `header` holds keyword arguments for `request`."""
+        return self.request(operation(op, **arguments), **(header or {}))[0]
 
     def put(self, key: bytes, value: bytes, expected: int | None = None) -> OpResponse:
         return self.execute("put", key=key, value=value, expected=expected)
 
     def session(self, author: str = "anna") -> int:
-        number, _ttl_ms = self.execute("open_session", {"author": author}).result
-        assert isinstance(number, int)
-        return number
+        """Open a session and return its id."""
+        session_id, _ttl_ms = self.execute("open_session", {"author": author}).result
+        assert isinstance(session_id, int)
+        return session_id
 
-    def read(self, op: str, **values: Any) -> OpResponse:
+    def read(self, op: str, **arguments: Any) -> OpResponse:
         """Execute a read, in as many steps as it needs."""
-        reading = SteppedRead(self.state, (operation(op, **values),))
+        stepped_read = SteppedRead(self.state, (operation(op, **arguments),))
         while True:
-            packed = reading.step()
+            packed = stepped_read.step()
             if packed is not None:
                 return unpack_op_responses(packed)[0]
 
     def value(self, key: bytes) -> Any:
-        found = self.read("get", key=key).result
-        return found and found[0]
+        """Return a key's value, or None if the key does not exist."""
+        item = self.read("get", key=key).result
+        return item and item[0]
 
     def run_compaction(self) -> int:
-        """Run compaction to its end, and return how many versions it deleted."""
+        """Run compaction to completion, and return the number of deleted versions."""
         return sum(compact(self.state))
 
     def restart(self) -> "Replica":
         """Return a replica with what the disk holds. Uncommitted changes are lost."""
         self.disk.lose_unsynced()
-        again = Replica(self.limits, self.disk)
-        again.scan()
-        again.cluster_time_ms = self.cluster_time_ms
-        return again
+        replica = Replica(self.limits, self.disk)
+        replica.scan()
+        replica.cluster_time_ms = self.cluster_time_ms
+        return replica
 
     def scan(self) -> None:
-        """Run the startup check, which comes before the first entry and read."""
+        """Verify and index the store, as a node does at startup before it serves anything."""
         run_to_completion(check_store(self.state.store, self.state.keys))
         self.state.mark_loaded()
 

@@ -1,4 +1,4 @@
-"""Short ways for tests to send transactions and polls."""
+"""Shorthands for building operations and sending them to a simulated cluster."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -12,6 +12,7 @@ from tests.support.simulator.world import World
 def txn(
     *then: RawOp, when: Sequence[RawOp] = (), otherwise: Sequence[RawOp] = (), name: str = "txn"
 ) -> RawOp:
+    """Build a transaction. Pass `name="read"` for the read-only variant."""
     return name, pack((when, then, otherwise))
 
 
@@ -25,18 +26,20 @@ def execute_op(world: World, node: str, op: RawOp, **header: int) -> Outcome:
 
 def execute_writes(world: World, node: str, ops: list[RawOp]) -> None:
     """Execute many writes, which must succeed."""
-    for at in range(0, len(ops), 128):
-        assert execute_op(world, node, txn(*ops[at : at + 128])).ok
+    for start in range(0, len(ops), 128):
+        assert execute_op(world, node, txn(*ops[start : start + 128])).ok
 
 
 def poll(world: World, node: str, **fields: Any) -> int:
-    """Send a poll that waits for up to a minute, and return the id of its message."""
+    """Send a watch request that long-polls for up to a minute, and return its id."""
     return world.submit(node, "watch", {"ttl_ms": 61_000}, **{"wait_ms": 60_000, **fields})
 
 
-def event_keys(polled: Outcome) -> list[bytes]:
-    assert polled.ok, polled.error
-    return [event[0] for event in polled.result[0]]
+def event_keys(outcome: Outcome) -> list[bytes]:
+    """Return the keys of the events in a watch response."""
+    assert outcome.ok, outcome.error
+    events, *_position = outcome.result
+    return [key for key, *_fields in events]
 
 
 def pick_follower(world: World) -> str:

@@ -137,7 +137,8 @@ class Churn:
     def _remove(self, name: str, then: Callable[[], None]) -> None:
         if name not in self.lost and self._could_strand():
             return
-        self.busy = self.removing = True
+        self.busy = True
+        self.removing = True
         self.ever_removed.add(name)
         self.doubtful.add(name)
 
@@ -182,7 +183,8 @@ class Churn:
             self._end("rejoined")
 
         if name in self.lost:
-            self.busy = self.removing = True
+            self.busy = True
+            self.removing = True
             self.ever_removed.add(name)
             self._ask("member_replace", {"name": name}, opened)
         else:
@@ -195,7 +197,8 @@ class Churn:
             self._ask("leader_transfer", {"name": name}, lambda: self._end("transferred"))
 
     def _end(self, what: str = "") -> None:
-        self.busy = self.removing = False
+        self.busy = False
+        self.removing = False
         if what:
             self.made[what] += 1
 

@@ -316,7 +316,8 @@ class Faults:
     # -- the end ---------------------------------------------------------------------------------
     def end(self) -> None:
         """End all faults. Nodes that are down stay down."""
-        self.over = self.churn.over = True
+        self.over = True
+        self.churn.over = True
         self._cuts.clear()
         self.calm()
         for name, node in self.world.nodes.items():

@@ -165,7 +165,7 @@ def test_a_key_that_was_replaced_takes_no_members_place(seed: int, disk_is_lost:
         ("join", {"disk": 4711, **THIEFS}),
         ("member_update", {"certificate": b"old"}),
     ):
-        refused = world.call_admin(leader, op, shown=0, name=name, **fields)
+        refused = world.call_admin(leader, op, certificate_number=0, name=name, **fields)
         assert refused is Code.CERTIFICATE_REFUSED
     assert record_of(world, leader, name) == before
     assert world.is_serving()

@@ -23,7 +23,9 @@ def check_revoked_key_cannot_join(seed: int) -> None:
     assert not isinstance(world.call_admin(leader, "member_remove", name=name), Code)
     revoke(world, leader, name)
     assert world.join(name, leader) is Code.CERTIFICATE_REFUSED
-    updated = world.call_admin(leader, "member_update", name=name, certificate=b"-", shown=0)
+    updated = world.call_admin(
+        leader, "member_update", name=name, certificate=b"-", certificate_number=0
+    )
     assert updated is Code.CERTIFICATE_REFUSED
     world.wipe(name)
     world.create_joining_node(name, 1)

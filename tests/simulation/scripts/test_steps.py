@@ -92,7 +92,7 @@ def test_a_seed_and_its_script_have_the_same_faults() -> None:
 def test_a_failing_seed_prints_a_script_without_needless_steps() -> None:
     with with_bug(BY_NAME["applied_before_saved"]):
         text = explain_seed(7, tries_max=8)
-        with pytest.raises(AssertionError, match="has not saved"):
+        with pytest.raises(AssertionError, match="has not persisted"):
             run_script(text)
     assert text.startswith("Seed 7 fails; 0 of ")
     run_script(text)

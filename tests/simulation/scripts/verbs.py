@@ -350,7 +350,8 @@ class Interpreter:
         self.defuse()
         self.candidates("all")
         self.cluster.release(self.cluster.take_held(rule_of(self.cluster, [])))
-        world.loss = world.duplication = 0.0
+        world.loss = 0.0
+        world.duplication = 0.0
         world.delay_us = (30, 300)
         for name, node in world.nodes.items():
             node.sync_us = (200, 3_000)

@@ -94,7 +94,7 @@ def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
     for seed in range(20):
         disk = made()
         ends: list[Callable[[], None]] = []
-        table = MemoryStateStore(disk, 7, later=ends.append)
+        table = MemoryStateStore(disk, 7, schedule_commit=ends.append)
         table.add(VERSION)
         table.commit(Meta(7, applied_index=5), [(3, b"session")], [])
         assert not table.poll_commit()
@@ -108,7 +108,7 @@ def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
 def test_a_commit_of_the_state_is_durable_when_it_has_ended() -> None:
     disk = made()
     ends: list[Callable[[], None]] = []
-    table = MemoryStateStore(disk, 7, later=ends.append)
+    table = MemoryStateStore(disk, 7, schedule_commit=ends.append)
     for revision in (1, 2):
         table.add(replace(VERSION, id=id_at(revision, 0)))
         table.commit(Meta(7, applied_index=revision), (), ())  # waits for the one before

@@ -1,8 +1,10 @@
-"""A naive model of the store, to compare dkv with. It shares no code with `dkv/kv`.
+"""A naive reference model of the store, for differential testing.
 
-store          keys, leases and history; what a log entry does to them
-interpreter    executes a transaction, one operation after the other
-comparison     gives each entry to the model and to a real state, and compares them
-rights         the rules of access, and a store that obeys them
-drawing        draws transactions at random
+The model does not use the logic of `dkv.kv`.
+
+- `store` holds keys, leases and history.
+- `interpreter` executes a transaction, one operation at a time.
+- `comparison` checks a real replica against the model after each log entry.
+- `permissions` models access control.
+- `generator` generates random transactions.
 """

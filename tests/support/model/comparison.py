@@ -1,10 +1,9 @@
-"""Gives each entry of a log to the model, and compares it with a real state that has applied it.
+"""Applies log entries to the reference model, and compares the model with a real replica.
 
-Answers, versions, leases and their deadlines must be equal. The real state only decides whether a
-session still exists; the model itself recognises retries.
+Responses, key versions, leases and lease deadlines must be equal. The model relies on the replica
+only to know whether a session still exists, and detects retries by itself.
 """
 
-from itertools import starmap
 from typing import Any
 
 from dkv.errors import Code
@@ -16,73 +15,84 @@ from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica
 
-_OF_SESSIONS = ("open_session", "keep_alive", "close_session")
+_SESSION_OPS = ("open_session", "keep_alive", "close_session")
 
 
 class Comparison:
-    """After each entry, `executed` has its operations with the model's results, and `expired` the
-    leases that it has ended."""
+    """A reference model that is kept in step with a replica.
+
+    Attributes:
+        model: The reference model.
+        executed: The operations of the last entry, each with the model's result.
+        expired: The ids of the leases that the last entry expired.
+    """
 
     def __init__(self) -> None:
         self.model = ModelStore()
         self.executed: list[tuple[tuple[Any, ...], Any]] = []
         self.expired: list[int] = []
-        self._answers: dict[tuple[int, int], bytes] = {}  # by session and first sequence
+        # Keyed by session and first sequence number.
+        self._responses: dict[tuple[int, int], bytes] = {}
 
     def check_entry(self, entry: Entry, replica: Replica, results: EntryResults) -> None:
+        """Apply an entry that `replica` has just applied, and compare the effects."""
         model = self.model
-        before = self.model.revision
+        previous_revision = self.model.revision
         self.executed = []
         self.expired = []
         if entry.kind == EntryKind.COMMANDS:
-            requests = starmap(Request, read_batch(entry.payload).requests)
-            for request, answer in zip(requests, results.responses, strict=True):
-                if not is_rejection(answer) and not self._is_retry(request, answer):
-                    self._execute(request, answer, entry)
+            requests = read_batch(entry.payload).requests
+            for request, response in zip(requests, results.responses, strict=True):
+                if not is_rejection(response) and not self._is_retry(request, response):
+                    self._execute(request, response, entry)
         elif entry.kind == EntryKind.EXPIRE:
             self.expired = model.expire(entry)
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
             model.set_level(read_level(entry.payload))
-        self._compare(replica, before)
+        self._compare(replica, previous_revision)
 
-    def _is_retry(self, request: Request, answer: bytes) -> bool:
-        place = request.session, request.first
-        if place in self._answers:
-            assert self._answers[place] == answer, f"a retry has another answer: {request}"
+    def _is_retry(self, request: Request, response: bytes) -> bool:
+        dedup_key = request.session, request.first
+        if dedup_key in self._responses:
+            assert self._responses[dedup_key] == response, (
+                f"a retry has a different response: {request}"
+            )
             return True
         if request.session:
-            self._answers[place] = answer
+            self._responses[dedup_key] = response
         return False
 
-    def _execute(self, request: Request, answer: bytes, entry: Entry) -> None:
-        errors, _revision, results = unpack_response(answer)
-        refusals = {
+    def _execute(self, request: Request, response: bytes, entry: Entry) -> None:
+        errors, _revision, results = unpack_response(response)
+        rejections = {
             error.op_index: (Code(error.code).name.lower(), error.txn_index) for error in errors
         }
-        for place, op in enumerate(request.ops):
-            if op[0] in _OF_SESSIONS:
+        for index, op in enumerate(request.ops):
+            if op[0] in _SESSION_OPS:
                 continue
             result = self.model.write(op, request.author, entry)
-            refusal = refusals.get(place)
+            rejection = rejections.get(index)
             if isinstance(result, RejectedError):
-                fits = refusal and result.matches(*refusal)
+                is_match = rejection and result.matches(*rejection)
             else:
-                fits = not refusal and results_match(result, results[place], with_reads=False)
-            assert fits, f"the model answers {result!r}, dkv {refusal or results[place]}: {op}"
+                is_match = not rejection and results_match(result, results[index], with_reads=False)
+            assert is_match, (
+                f"the model returns {result!r}, dkv {rejection or results[index]}: {op}"
+            )
             self.executed.append((op, result))
 
-    def _compare(self, replica: Replica, before: int) -> None:
+    def _compare(self, replica: Replica, previous_revision: int) -> None:
         model = self.model
         state = replica.state
         deadlines = {lease: record.deadline for lease, record in state.leases.by_id.items()}
-        ours = model.revision, model.compacted, model.deadlines
-        theirs = state.revision, state.compacted_revision, deadlines
-        assert ours == theirs, f"the model is at {ours}, dkv at {theirs}"
-        for revision in range(before + 1, model.revision + 1):
-            written: list[Any] = []
+        expected = model.revision, model.compacted, model.deadlines
+        actual = state.revision, state.compacted_revision, deadlines
+        assert expected == actual, f"the model is at {expected}, dkv at {actual}"
+        for revision in range(previous_revision + 1, model.revision + 1):
+            stored_items: list[Any] = []
             while version := replica.disk.all_versions.get(
-                revision * MAX_SUB_REVISIONS + len(written)
+                revision * MAX_SUB_REVISIONS + len(stored_items)
             ):
-                written.append(version.to_item())
+                stored_items.append(version.to_item())
             changes = model.changes[revision]
-            assert written == changes, f"the model writes {changes}, dkv {written}"
+            assert stored_items == changes, f"the model writes {changes}, dkv {stored_items}"

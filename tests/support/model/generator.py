@@ -1,6 +1,6 @@
-"""Draws transactions on few keys and leases, so that their operations meet each other.
+"""Generates random transactions over a few keys and leases, so that operations often conflict.
 
-It looks at the model to choose operands that are nearly right.
+Operands are derived from the reference model's state, so that conditions are often true.
 """
 
 from random import Random
@@ -20,78 +20,91 @@ KEYS = [prefix + name for prefix in PREFIXES for name in (b"1", b"2", b"3", b"4"
 _VALUES = (b"", b"text", b"1", b"2", b"7", b"-3", b"40", b"500", b"%d" % (2**63 - 1))
 _TARGETS = ("value", "version", "created", "revision", "lease", "count")
 _READS = ("get", "get", "list")
-_SINGLE = (*["put"] * 8, "add", "add", "delete", "delete", "copy", "grant", "grant", "revoke")
+_STANDALONE_WRITES = (
+    *["put"] * 8,
+    "add",
+    "add",
+    "delete",
+    "delete",
+    "copy",
+    "grant",
+    "grant",
+    "revoke",
+)
 _LEASES = (1, 2, 3)
 
 
 class TxnGenerator:
-    def __init__(self, dice: Random, model: ModelStore) -> None:
-        self._rng = dice
+    def __init__(self, rng: Random, model: ModelStore) -> None:
+        self._rng = rng
         self._model = model
 
     def single(self) -> RawOp:
-        """Return a write that needs no transaction."""
-        return self._operation(self._rng.choice((*_SINGLE, "renew")))
+        """Return a standalone write operation."""
+        return self._operation(self._rng.choice((*_STANDALONE_WRITES, "renew")))
 
     def body(self, *, writes: bool = True, tag: bytes = b"", depth: int = 1) -> bytes:
-        """Return a transaction. `tag` makes it differ from all others, and changes nothing."""
-        dice = self._rng
-        names = (*_SINGLE, "delete_range", *_READS, *_READS) if writes else _READS
+        """Return a packed transaction. `tag` makes it unique without changing its effect."""
+        rng = self._rng
+        names = (*_STANDALONE_WRITES, "delete_range", *_READS, *_READS) if writes else _READS
 
-        def one() -> RawOp:
-            if depth < 4 and dice.random() < 0.15:
+        def generate_op() -> RawOp:
+            if depth < 4 and rng.random() < 0.15:
                 return "txn", self.body(writes=writes, depth=depth + 1)
-            return self._operation(dice.choice(names))
+            return self._operation(rng.choice(names))
 
-        compares = [self._compare() for _ in range(dice.choice((0, 1, 1, 2)))]
+        compares = [self._compare() for _ in range(rng.choice((0, 1, 1, 2)))]
         compares += [("version", "=", 0, tag)] if tag else []
-        branches = [[one() for _ in range(dice.randint(depth == 1, 5 - depth))] for _ in range(2)]
+        branches = [
+            [generate_op() for _ in range(rng.randint(depth == 1, 5 - depth))] for _ in range(2)
+        ]
         return bytes(msgpack.packb((compares, *branches)))
 
     def _compare(self) -> RawOp:
-        dice = self._rng
+        rng = self._rng
         item = self._item()
-        target = dice.choice(_TARGETS)
-        operand = dice.randint(0, 3) if target == "count" else getattr(item, target)
-        keys = self._range() if dice.random() < 0.4 else (item.key,)
-        relation = dice.choice(("=", "=", "=", "!=", "<", ">"))
+        target = rng.choice(_TARGETS)
+        operand = rng.randint(0, 3) if target == "count" else getattr(item, target)
+        keys = self._range() if rng.random() < 0.4 else (item.key,)
+        relation = rng.choice(("=", "=", "=", "!=", "<", ">"))
         return target, relation, b"1" if operand is None else operand, *keys
 
     def _operation(self, name: str) -> RawOp:
-        dice = self._rng
+        rng = self._rng
         item = self._item()
-        expected = self._maybe(dice.choice((item.revision, item.revision, 0)))
+        expected = self._maybe(rng.choice((item.revision, item.revision, 0)))
         match name:
             case "put":
                 return operation(name, key=item.key, expected=expected, **self._put_options())
             case "add":
-                return name, item.key, dice.choice((None, 5, -2, -(2**63)))
+                return name, item.key, rng.choice((None, 5, -2, -(2**63)))
             case "delete":
                 return name, item.key, expected
             case "delete_range":
                 return name, *self._range()
             case "copy":
-                prefix, to = self._copy_prefixes()
-                return name, prefix, self._maybe(ROOT) or to, dice.random() < 0.5
+                prefix, destination = self._copy_prefixes()
+                return name, prefix, self._maybe(ROOT) or destination, rng.random() < 0.5
             case "grant":
-                return name, self._lease(exists=False), dice.choice((1, 2_500, 3_000))
+                return name, self._lease(exists=False), rng.choice((1, 2_500, 3_000))
             case "revoke" | "renew":
                 return name, self._lease(exists=True)
             case "get":
                 return operation(name, key=item.key, revision=self._revision())
         start, end = self._range()
         flags = {flag: self._maybe(True) for flag in ("keys_only", "count_only")}
-        flags |= {"full": dice.random() < 0.5, "limit": self._maybe(2)}
+        flags |= {"full": rng.random() < 0.5, "limit": self._maybe(2)}
         return operation("list", start=start, end=end, revision=self._revision(), **flags)
 
     def _put_options(self) -> dict[str, Any]:
-        dice = self._rng
+        rng = self._rng
         options = {flag: self._maybe(True, 0.05) for flag in ("keep_lease", "keep_value", "stamp")}
         options["lease"] = self._maybe(self._lease(exists=True), 0.3)
-        is_empty = options["keep_value"] and dice.random() < 0.9
-        return options | {"value": b"" if is_empty else dice.choice(_VALUES)}
+        is_empty = options["keep_value"] and rng.random() < 0.9
+        return options | {"value": b"" if is_empty else rng.choice(_VALUES)}
 
     def _maybe(self, value: Any, chance: float = 0.1) -> Any:
+        """Return `value` with the given probability, and otherwise None."""
         return value if self._rng.random() < chance else None
 
     def _item(self) -> Item:
@@ -99,6 +112,7 @@ class TxnGenerator:
         return self._model.keys.get(key, Item(key))
 
     def _copy_prefixes(self) -> list[bytes]:
+        """Return the source and destination of a copy."""
         return self._rng.sample(PREFIXES, 2)
 
     def _range(self) -> tuple[bytes, ...]:
@@ -108,8 +122,9 @@ class TxnGenerator:
         return prefix, end_of_prefix(prefix)
 
     def _lease(self, *, exists: bool) -> int:
-        fitting = [lease for lease in _LEASES if (lease in self._model.ttls) == exists]
-        return int(self._rng.choice(self._maybe(_LEASES) or fitting or _LEASES))
+        """Return a lease id that usually does or does not exist, as requested."""
+        candidates = [lease for lease in _LEASES if (lease in self._model.ttls) == exists]
+        return int(self._rng.choice(self._maybe(_LEASES) or candidates or _LEASES))
 
     def _revision(self) -> int | None:
         return self._maybe(max(self._model.revision - self._rng.randint(-1, 8), 0), 0.15)

@@ -1,7 +1,7 @@
-"""Executes a transaction as the protocol describes it: one operation after the other, on a copy.
+"""Executes a transaction as the protocol specifies, one operation at a time, on a copy of the keys.
 
-Each operation and each read sees what those before it did. Compares and `expected` see the store as
-it was before the transaction. The limits of sizes are not modelled.
+Each operation sees the effects of the earlier ones. Compares and `expected` revisions see the store
+as it was before the transaction. Size limits are not modelled.
 """
 
 import re
@@ -11,7 +11,9 @@ import msgpack
 
 from dkv.protocol.ops import named_arguments
 
-CONFLICT = "conflict"  # any refusal is right: dkv may notice another mistake first
+# Two operations of a transaction conflict. This matches any error code, because dkv may detect a
+# different error first.
+CONFLICT = "conflict"
 
 
 class Item(NamedTuple):
@@ -28,19 +30,25 @@ class Item(NamedTuple):
 
 
 class RejectedError(Exception):
-    """`at` is the place of the refused operation in the outermost branch."""
+    """The model rejects an operation.
+
+    Attributes:
+        code: The name of the error code.
+        txn_index: The index of the rejected operation in the outermost branch.
+    """
 
     def __init__(self, code: str) -> None:
         super().__init__(code)
         self.code = code
-        self.at = None
+        self.txn_index = None
 
-    def matches(self, code: str, at: int | None) -> bool:
-        return self.code == CONFLICT or (code == self.code and at in (None, self.at))
+    def matches(self, code: str, txn_index: int | None) -> bool:
+        """Return whether dkv's error is consistent with this rejection."""
+        return self.code == CONFLICT or (code == self.code and txn_index in (None, self.txn_index))
 
 
-def reject_if(is_wrong: object, code: str) -> None:
-    if is_wrong:
+def reject_if(condition: object, code: str) -> None:
+    if condition:
         raise RejectedError(code)
 
 
@@ -53,29 +61,37 @@ def items_within(keys: dict[bytes, Item], start: bytes, end: bytes) -> list[Item
 
 
 class Interpreter:
-    """`past` has the keys as of each revision; the last are those before the transaction. `ttls`
-    has the leases, of which those in `foreign` belong to others. Afterwards `keys`, `ttls` and
-    `changes` say what the transaction has done."""
+    """Executes one transaction, and leaves its effects in `keys`, `ttls` and `changes`.
+
+    Args:
+        snapshots: The keys at each revision, ending with the current revision.
+        compacted: The oldest revision that can be read.
+        ttls: The TTL of each lease, in milliseconds.
+        author: The principal that sends the transaction.
+        wall: The Unix time of the transaction, in milliseconds.
+        foreign_leases: The leases that other principals own.
+    """
 
     def __init__(
         self,
-        past: list[dict[bytes, Item]],
+        snapshots: list[dict[bytes, Item]],
         compacted: int,
         ttls: dict[int, int],
         author: str = "",
         wall: int = 0,
-        foreign: frozenset[int] = frozenset(),
+        foreign_leases: frozenset[int] = frozenset(),
     ) -> None:
-        self._foreign = foreign
-        self._past = past
+        self._foreign_leases = foreign_leases
+        self._snapshots = snapshots
         self._compacted = compacted
-        self._signature = (author, wall)
-        self._before = past[-1]
-        self._revision = len(past)
+        self._author = author
+        self._wall = wall
+        self._before = snapshots[-1]
+        self._revision = len(snapshots)
         self.keys = dict(self._before)
         self.ttls = dict(ttls)
         self.changes: list[Item] = []
-        self._claimed: list[tuple[bytes, bytes]] = []  # ranges that were deleted or copied
+        self._claimed: list[tuple[bytes, bytes]] = []  # Ranges that were deleted or copied.
         self._revoked: list[int] = []
 
     def execute(self, op: tuple[Any, ...]) -> Any:
@@ -84,27 +100,32 @@ class Interpreter:
 
     def _txn(self, body: bytes) -> tuple[bool, tuple[Any, ...]]:
         compares, then, otherwise = msgpack.unpackb(body, use_list=False)
-        succeeded = all(self._holds(*compare) for compare in compares)
+        succeeded = all(self._evaluate_compare(*compare) for compare in compares)
         results = []
-        for place, op in enumerate(then if succeeded else otherwise):
+        for index, op in enumerate(then if succeeded else otherwise):
             try:
                 results.append(self.execute(op))
-            except RejectedError as refused:
-                refused.at = place
+            except RejectedError as error:
+                error.txn_index = index
                 raise
         return succeeded, tuple(results)
 
-    def _holds(
+    def _evaluate_compare(
         self, target: str, relation: str, operand: Any, start: bytes, end: bytes | None = None
     ) -> bool:
         items = items_within(self._before, start, start + b"\0" if end is None else end)
         if target == "count":
-            found = [len(items)]
+            values = [len(items)]
         else:
-            found = [getattr(item, target) for item in items or [Item(start)]]
-        return None not in found and all(
-            {"=": x == operand, "!=": x != operand, "<": x < operand, ">": x > operand}[relation]
-            for x in found
+            values = [getattr(item, target) for item in items or [Item(start)]]
+        return None not in values and all(
+            {
+                "=": value == operand,
+                "!=": value != operand,
+                "<": value < operand,
+                ">": value > operand,
+            }[relation]
+            for value in values
         )
 
     # -- writes ----------------------------------------------------------------------------------
@@ -116,16 +137,16 @@ class Interpreter:
         reject_if((keep_lease and lease) or (keep_value and value), "invalid")
         if flags["stamp"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode()
-        old = self._writable(key)
+        old = self._get_for_write(key)
         reject_if(lease in self._revoked, CONFLICT)
-        self._expect(key, expected)
+        self._check_revision(key, expected)
         reject_if((keep_lease or keep_value) and not old.version, "condition_failed")
         reject_if(lease and lease not in self.ttls, "no_such_lease")
         self._set(old, old.value if keep_value else value, old.lease if keep_lease else lease)
         return 1
 
     def _add(self, key: bytes, by: int) -> int:
-        old = self._writable(key)
+        old = self._get_for_write(key)
         text = b"0" if old.value is None else old.value
         reject_if(not re.fullmatch(rb"-?\d+", text), "condition_failed")
         total = int(text) + by
@@ -134,7 +155,7 @@ class Interpreter:
         return total
 
     def _delete(self, key: bytes, expected: int | None) -> int:
-        self._expect(key, expected)
+        self._check_revision(key, expected)
         return self._delete_range(key, key + b"\0")
 
     def _delete_range(self, start: bytes, end: bytes, **_limit: int) -> int:
@@ -142,10 +163,10 @@ class Interpreter:
 
     def _copy(self, prefix: bytes, to: bytes, move: bool) -> int:
         reject_if(prefix.startswith(to) or to.startswith(prefix), "invalid")
-        items = self._claim(prefix, prefix + b"\xff")  # no key of the tests has this byte
+        items = self._claim(prefix, prefix + b"\xff")  # No test key contains the byte 0xff.
         for item in items:
-            reject_if(move and item.lease in self._foreign, "denied")
-            target = self._writable(to + item.key.removeprefix(prefix))
+            reject_if(move and item.lease in self._foreign_leases, "denied")
+            target = self._get_for_write(to + item.key.removeprefix(prefix))
             self._set(target, item.value, item.lease if move else 0)
             self._remove([item] if move else [])
         return len(items)
@@ -162,77 +183,102 @@ class Interpreter:
         for item in (*self._before.values(), *self.keys.values()):
             if item.lease == lease:
                 self._claim(item.key, item.key + b"\0")
-        return self._remove(sorted(x for x in self.keys.values() if x.lease == lease), lease)
+        return self._remove(
+            sorted(item for item in self.keys.values() if item.lease == lease), lease
+        )
 
-    def _expect(self, key: bytes, expected: int | None) -> None:
-        at = self._before.get(key, Item(key)).revision
-        reject_if(expected not in (None, at), "condition_failed")
+    def _check_revision(self, key: bytes, expected: int | None) -> None:
+        revision = self._before.get(key, Item(key)).revision
+        reject_if(expected not in (None, revision), "condition_failed")
 
-    def _writable(self, key: bytes) -> Item:
-        """Return a key as it is, unless an earlier operation has changed, deleted or copied it."""
+    def _get_for_write(self, key: bytes) -> Item:
+        """Return a key's item. Reject if an earlier operation changed, deleted or copied it."""
         reject_if(any(change.key == key for change in self.changes), CONFLICT)
         reject_if(any(is_within(key, *claimed) for claimed in self._claimed), CONFLICT)
         return self.keys.get(key, Item(key))
 
     def _claim(self, start: bytes, end: bytes) -> list[Item]:
-        """Return the keys of a range, unless an earlier operation has written one of them."""
+        """Reserve a range and return its items. Reject if an earlier operation wrote to it."""
         items = items_within(self.keys, start, end)
         reject_if(any(item.revision == self._revision for item in items), CONFLICT)
         self._claimed.append((start, end))
         return items
 
     def _set(self, old: Item, value: bytes | None, lease: int) -> None:
-        numbers = self._revision, old.created or self._revision, old.version + 1
-        self.keys[old.key] = Item(old.key, value, *numbers, *self._signature, lease)
+        self.keys[old.key] = Item(
+            key=old.key,
+            value=value,
+            revision=self._revision,
+            created=old.created or self._revision,
+            version=old.version + 1,
+            author=self._author,
+            wall=self._wall,
+            lease=lease,
+        )
         self.changes.append(self.keys[old.key])
 
     def _remove(self, items: list[Item], lease: int = 0) -> int:
         for item in items:
             del self.keys[item.key]
-            self.changes.append(Item(item.key, None, self._revision, 0, 0, *self._signature, lease))
+            tombstone = Item(
+                item.key, revision=self._revision, author=self._author, wall=self._wall, lease=lease
+            )
+            self.changes.append(tombstone)
         return len(items)
 
     # -- reads -----------------------------------------------------------------------------------
     def _as_of(self, revision: int) -> dict[bytes, Item]:
         reject_if(revision >= self._revision, "future_revision")
         reject_if(0 < revision < self._compacted, "compacted")
-        return self._past[revision] if revision else self.keys
+        return self._snapshots[revision] if revision else self.keys
 
-    def _get(self, key: bytes, revision: int, **_level: bool) -> "Read":
+    def _get(self, key: bytes, revision: int, **_consistency: bool) -> "Read":
         item = self._as_of(revision).get(key)
-        return Read(item and item[1:], len(self.changes))
+        return Read(item and item[1:], len(self.changes))  # A get omits the key.
 
     def _list(self, start: bytes, end: bytes, limit: int, revision: int, **flags: Any) -> "Read":
         items = items_within(self._as_of(revision), start, end)
         if flags["count_only"]:
             return ReadPage(((), len(items), False), len(self.changes))
-        shown = [x._replace(value=None) if flags["keys_only"] else x for x in items[:limit]]
-        rows = tuple(item if flags["full"] or item.lease else item[:5] for item in shown)
+        page = [item._replace(value=None) if flags["keys_only"] else item for item in items[:limit]]
+        # The short form of an item omits author, time and lease.
+        rows = tuple(item if flags["full"] or item.lease else item[:5] for item in page)
         return ReadPage((rows, len(rows), len(items) > limit), len(self.changes))
 
 
 class Read(NamedTuple):
-    """What a client gets, and what replicas record instead: the number of changes before it."""
+    """The expected outcome of a read inside a transaction.
 
-    found: Any
+    Attributes:
+        result: What the client receives.
+        changes_before: The number of earlier changes in the transaction. Replicas record this
+            number instead of the result, and compute the result only for the reply.
+    """
+
+    result: Any
     changes_before: int
 
-    def is_told_by(self, told: Any) -> bool:
-        return bool(told == self.found)
+    def matches(self, actual: Any) -> bool:
+        return bool(actual == self.result)
 
 
 class ReadPage(Read):
-    def is_told_by(self, told: Any) -> bool:
-        """A token is needed if there are more keys. It may also lead to an empty page."""
-        return told[:2] == self.found[:2] and bool(told[2]) >= self.found[2]
+    def matches(self, actual: Any) -> bool:
+        """Compare a page. A page token is required if more keys exist, and optional otherwise."""
+        rows, count, has_more = self.result
+        actual_rows, actual_count, token = actual
+        return (actual_rows, actual_count) == (rows, count) and (bool(token) or not has_more)
 
 
-def results_match(result: Any, told: Any, *, with_reads: bool = True) -> bool:
-    """Return whether dkv has told the model's result."""
+def results_match(result: Any, actual: Any, *, with_reads: bool = True) -> bool:
+    """Return whether dkv's result equals the model's.
+
+    Pass `with_reads=False` for a result as replicas record it (see `Read`).
+    """
     if isinstance(result, Read):
-        return result.is_told_by(told) if with_reads else told == result.changes_before
-    if isinstance(result, tuple) and isinstance(told, tuple) and len(result) == len(told):
+        return result.matches(actual) if with_reads else actual == result.changes_before
+    if isinstance(result, tuple) and isinstance(actual, tuple) and len(result) == len(actual):
         return all(
-            results_match(*pair, with_reads=with_reads) for pair in zip(result, told, strict=True)
+            results_match(*pair, with_reads=with_reads) for pair in zip(result, actual, strict=True)
         )
-    return bool(result == told)
+    return bool(result == actual)

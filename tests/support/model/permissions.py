@@ -1,6 +1,6 @@
-"""The rules of access, as docs/security.md says them, and a store that obeys them.
+"""A reference model of access control, as docs/security.md specifies it.
 
-Nothing here reads what the table of operations declares: each operation is written out by hand.
+The permissions of each operation are spelled out here, independently of dkv's declarations.
 """
 
 from collections.abc import Iterator
@@ -16,16 +16,18 @@ from tests.support.model.store import ModelStore
 from tests.support.simulator.admin import fake_key
 
 _ROLES = ("reader", "writer", "admin")
-_OF_READERS = ("get", "list", "read", "watch", "history", "leases", "space", "hash", "access")
-_OF_WRITERS = (
+_READER_OPS = ("get", "list", "read", "watch", "history", "leases", "space", "hash", "access")
+_WRITER_OPS = (
     *("put", "add", "delete", "delete_range", "copy", "txn"),
     *("grant", "renew", "revoke", "open_session"),
 )
 
 
 class Identity(NamedTuple):
-    """The holder of a certificate. Persons with the same `key_name` have the same key; without one,
-    the key is the name's first."""
+    """The holder of a client certificate.
+
+    Identities with the same `key_name` share a key pair. `key_name` defaults to `name`.
+    """
 
     name: str
     role: str = "writer"
@@ -38,93 +40,114 @@ class Identity(NamedTuple):
 
     @property
     def certificate(self) -> bytes:
-        """The text that `tests.support.simulator.intruder.verify` reads."""
+        """The simulated certificate that `tests.support.simulator.intruder.verify` parses."""
         return ":".join(map(str, self)).encode()
 
     def has_role_for(self, op: tuple[Any, ...]) -> bool:
-        needed = 0 if op[0] in _OF_READERS else 1 if op[0] in _OF_WRITERS else 2
-        return _ROLES.index(self.role) >= needed
+        if op[0] in _READER_OPS:
+            required_role = "reader"
+        elif op[0] in _WRITER_OPS:
+            required_role = "writer"
+        else:
+            required_role = "admin"
+        return _ROLES.index(self.role) >= _ROLES.index(required_role)
 
 
 class Rules(NamedTuple):
-    """Who may do what, at one moment. Nobody changes the dictionaries."""
+    """An immutable snapshot of the access rules.
+
+    Attributes:
+        required: Whether principals without any grant are denied, instead of unrestricted.
+        grants: The (prefix, writable) pairs of each principal.
+        revoked: The (principal, highest serial, key) of each revocation. The key may be empty.
+        owners: The principal that owns each lease.
+    """
 
     required: bool
-    grants: dict[str, frozenset[tuple[bytes, bool]]]  # name → prefix, and whether it may write
-    revoked: frozenset[tuple[str, int, bytes]]  # name, serial, key or nothing
-    owners: dict[int, str]  # by lease
+    grants: dict[str, frozenset[tuple[bytes, bool]]]
+    revoked: frozenset[tuple[str, int, bytes]]
+    owners: dict[int, str]
 
-    def is_revoked(self, who: Identity) -> bool:
+    def is_revoked(self, caller: Identity) -> bool:
         return any(
-            (name == who.name and who.serial <= serial) or key == who.key
+            (name == caller.name and caller.serial <= serial) or key == caller.key
             for name, serial, key in self.revoked
         )
 
-    def is_restricted(self, who: Identity) -> bool:
-        return who.role != "admin" and (self.required or who.name in self.grants)
+    def is_restricted(self, caller: Identity) -> bool:
+        return caller.role != "admin" and (self.required or caller.name in self.grants)
 
-    def owns(self, who: Identity, lease: int) -> bool:
-        """A lease that does not exist is anybody's."""
-        return who.role == "admin" or self.owners.get(lease, who.name) == who.name
+    def owns(self, caller: Identity, lease: int) -> bool:
+        """Return whether the caller may use a lease. Anyone may use an unallocated lease id."""
+        return caller.role == "admin" or self.owners.get(lease, caller.name) == caller.name
 
-    def can_access_key(self, who: Identity, key: bytes, write: bool = False) -> bool:
-        grants = self.grants.get(who.name, ())
-        fits = any(key.startswith(prefix) and (may or not write) for prefix, may in grants)
-        return fits or not self.is_restricted(who)
+    def can_access_key(self, caller: Identity, key: bytes, write: bool = False) -> bool:
+        grants = self.grants.get(caller.name, ())
+        is_granted = any(
+            key.startswith(prefix) and (writable or not write) for prefix, writable in grants
+        )
+        return is_granted or not self.is_restricted(caller)
 
     def can_access_range(
-        self, who: Identity, start: bytes, end: bytes, write: bool = False
+        self, caller: Identity, start: bytes, end: bytes, write: bool = False
     ) -> bool:
-        """If a range has a key without a grant, the first one is its start or a prefix's end."""
-        ends = [end_of_prefix(prefix) for prefix, _write in self.grants.get(who.name, ())]
+        """Return whether the caller may access every key in a range."""
+        # The first key without a grant is either the start of the range or the end of a granted
+        # prefix, so only those keys need checking.
+        ends = [end_of_prefix(prefix) for prefix, _write in self.grants.get(caller.name, ())]
         keys = [start, *(key for key in ends if key and is_within(key, start, end))]
-        return all(self.can_access_key(who, key, write) for key in keys)
+        return all(self.can_access_key(caller, key, write) for key in keys)
 
-    def can_access_prefix(self, who: Identity, prefix: bytes, write: bool = False) -> bool:
-        return self.can_access_range(who, prefix, end_of_prefix(prefix), write)
+    def can_access_prefix(self, caller: Identity, prefix: bytes, write: bool = False) -> bool:
+        return self.can_access_range(caller, prefix, end_of_prefix(prefix), write)
 
-    def allows(self, who: Identity, op: tuple[Any, ...]) -> bool:
-        return who.has_role_for(op) and not self.is_revoked(who) and all(self._needs(who, op))
+    def allows(self, caller: Identity, op: tuple[Any, ...]) -> bool:
+        return (
+            caller.has_role_for(op)
+            and not self.is_revoked(caller)
+            and all(self._check_permissions(caller, op))
+        )
 
-    def _needs(self, who: Identity, op: tuple[Any, ...]) -> Iterator[bool]:
+    def _check_permissions(self, caller: Identity, op: tuple[Any, ...]) -> Iterator[bool]:
+        """Yield the result of each permission check that an operation requires."""
         fields = named_arguments(op)
         match op[0]:
             case "get" | "history":
-                yield self.can_access_key(who, fields["key"])
+                yield self.can_access_key(caller, fields["key"])
             case "list" | "watch":
-                yield self.can_access_range(who, fields["start"], fields["end"])
+                yield self.can_access_range(caller, fields["start"], fields["end"])
             case "space":
-                yield self.can_access_prefix(who, fields["prefix"])
+                yield self.can_access_prefix(caller, fields["prefix"])
             case "hash":
-                yield self.can_access_prefix(who, b"")
+                yield self.can_access_prefix(caller, b"")
             case "put":
-                has = self.can_access_prefix if fields["stamp"] else self.can_access_key
-                yield has(who, fields["key"], True)
-                yield self.owns(who, fields["lease"])
+                can_access = self.can_access_prefix if fields["stamp"] else self.can_access_key
+                yield can_access(caller, fields["key"], True)
+                yield self.owns(caller, fields["lease"])
             case "add" | "delete":
-                yield self.can_access_key(who, fields["key"], True)
+                yield self.can_access_key(caller, fields["key"], True)
             case "delete_range":
-                yield self.can_access_range(who, fields["start"], fields["end"], True)
+                yield self.can_access_range(caller, fields["start"], fields["end"], True)
             case "copy":
-                yield self.can_access_prefix(who, fields["prefix"], fields["move"])
-                yield self.can_access_prefix(who, fields["to"], True)
+                yield self.can_access_prefix(caller, fields["prefix"], fields["move"])
+                yield self.can_access_prefix(caller, fields["to"], True)
             case "grant" | "renew" | "revoke":
-                writes = any(write for _prefix, write in self.grants.get(who.name, ()))
-                yield writes or not self.is_restricted(who)
-                yield self.owns(who, fields["lease"])
+                has_write_grant = any(write for _prefix, write in self.grants.get(caller.name, ()))
+                yield has_write_grant or not self.is_restricted(caller)
+                yield self.owns(caller, fields["lease"])
             case "txn" | "read":
                 compares, then, otherwise = msgpack.unpackb(fields["body"], use_list=False)
                 for _target, _relation, _operand, *keys in compares:
                     yield (
-                        self.can_access_range(who, *keys)
+                        self.can_access_range(caller, *keys)
                         if keys[1:]
-                        else self.can_access_key(who, *keys)
+                        else self.can_access_key(caller, *keys)
                     )
                 for inner in then + otherwise:
-                    yield from self._needs(who, inner)
+                    yield from self._check_permissions(caller, inner)
 
     def after(self, op: tuple[Any, ...]) -> "Rules":
-        """Return the rules after an admin's operation."""
+        """Return the rules that result from an access control operation."""
         fields = named_arguments(op)
         grants = dict(self.grants)
         if op[0] == "access_require":
@@ -132,13 +155,13 @@ class Rules(NamedTuple):
         name = fields["name"]
         if op[0] == "access_revoke":
             return self._replace(revoked=self.revoked | {(name, fields["serial"], fields["key"])})
-        had = grants.pop(name, None)
+        old_grants = grants.pop(name, None)
         if op[0] == "access_grant":
-            grants[name] = (had or frozenset()) | {(fields["prefix"], fields["write"])}
+            grants[name] = (old_grants or frozenset()) | {(fields["prefix"], fields["write"])}
         elif op[0] == "access_remove" and fields["prefix"] is None:
             grants[name] = frozenset()
-        elif op[0] == "access_remove" and had is not None:
-            grants[name] = had - {(fields["prefix"], fields["write"])}
+        elif op[0] == "access_remove" and old_grants is not None:
+            grants[name] = old_grants - {(fields["prefix"], fields["write"])}
         return self._replace(grants=grants)
 
 
@@ -147,16 +170,18 @@ class AccessControlledStore(ModelStore):
         super().__init__()
         self.rules = Rules(False, {}, frozenset(), {})
 
-    def write_as(self, who: Identity, op: tuple[Any, ...], entry: Entry) -> Any:
+    def write_as(self, caller: Identity, op: tuple[Any, ...], entry: Entry) -> Any:
         """Execute a write if the rules allow it. Returns its result, or a `RejectedError`."""
-        before = self.rules
-        if not before.allows(who, op):
+        old_rules = self.rules
+        if not old_rules.allows(caller, op):
             return RejectedError("denied")
         if op[0].startswith("access_"):
-            self.rules = before.after(op)
-            return self.rules != before
-        self.foreign_leases = frozenset(lease for lease in self.ttls if not before.owns(who, lease))
-        return self.write(op, who.name, entry)
+            self.rules = old_rules.after(op)
+            return self.rules != old_rules
+        self.foreign_leases = frozenset(
+            lease for lease in self.ttls if not old_rules.owns(caller, lease)
+        )
+        return self.write(op, caller.name, entry)
 
     def _transact(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
         result = super()._transact(op, author, entry)

@@ -9,13 +9,14 @@ from tests.support.model.interpreter import Interpreter, Item, RejectedError, re
 
 class ModelStore:
     def __init__(self) -> None:
-        self.snapshots: list[dict[bytes, Item]] = [{}]  # by revision
-        self.changes: list[list[Item]] = [[]]  # by revision
-        self.ttls: dict[int, int] = {}  # by lease
-        self.deadlines: dict[int, int] = {}
-        self.foreign_leases: frozenset[int] = frozenset()  # leases that the next write may not move
-        self.compacted = 0
-        self.level = 1
+        self.snapshots: list[dict[bytes, Item]] = [{}]  # Indexed by revision.
+        self.changes: list[list[Item]] = [[]]  # Indexed by revision.
+        self.ttls: dict[int, int] = {}  # Milliseconds, by lease id.
+        self.deadlines: dict[int, int] = {}  # Cluster time, by lease id.
+        # The leases of other principals, whose keys the next write must not move.
+        self.foreign_leases: frozenset[int] = frozenset()
+        self.compacted = 0  # The compacted revision.
+        self.level = 1  # The cluster's feature level.
 
     @property
     def revision(self) -> int:
@@ -26,66 +27,69 @@ class ModelStore:
         return self.snapshots[-1]
 
     def write(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
-        """Execute a write of a request. Returns its result, or a `RejectedError`."""
+        """Execute a write, and return its result or a `RejectedError`."""
         try:
             reject_if(self.level < 4 and op[0] == "access_unrevoke", "unsupported")
             if op[0] == "compact":
                 return self._compact(**named_arguments(op))
             if op[0] == "renew":
-                return self._renew(op[1], entry.cluster_time_ms)
+                return self._renew(named_arguments(op)["lease"], entry.cluster_time_ms)
             return self._transact(op, author, entry)
-        except RejectedError as refused:
-            refused.at = refused.at or 0
-            return refused.with_traceback(None)
+        except RejectedError as error:
+            error.txn_index = error.txn_index or 0
+            return error.with_traceback(None)
 
     def read(self, body: bytes, revision: int, compacted: int = 0) -> Any:
-        """Return the result of a transaction without writes as of a revision, or a `RejectedError`."""
+        """Run a read-only transaction at a revision. Return its result or a `RejectedError`."""
         try:
             result = Interpreter(self.snapshots[: revision + 1], compacted, {}).execute(
                 ("txn", body)
             )
-        except RejectedError as refused:
-            return refused
+        except RejectedError as error:
+            return error
         return *result, revision, 0
 
     def expire(self, entry: Entry) -> list[int]:
-        """End the leases that are due at a TICK, and return them."""
+        """Revoke the leases that are due at an EXPIRE entry, and return their ids."""
         due = sorted(
-            (tick, lease) for lease, tick in self.deadlines.items() if tick <= entry.cluster_time_ms
+            (deadline, lease)
+            for lease, deadline in self.deadlines.items()
+            if deadline <= entry.cluster_time_ms
         )
-        for _tick, lease in due:
+        for _deadline, lease in due:
             self._transact(("revoke", lease), "", entry)
-        return [lease for _tick, lease in due]
+        return [lease for _deadline, lease in due]
 
     def set_level(self, level: int) -> None:
-        """Note the cluster's feature level."""
+        """Set the cluster's feature level."""
         self.level = level
 
     def _compact(self, revision: int | None, keep: int | None) -> tuple[int]:
-        wanted = self.revision - (keep or 0) if revision is None else revision
-        reject_if(wanted > self.revision, "future_revision")
-        self.compacted = max(self.compacted, wanted)
+        target = self.revision - (keep or 0) if revision is None else revision
+        reject_if(target > self.revision, "future_revision")
+        self.compacted = max(self.compacted, target)
         return (self.compacted,)
 
-    def _renew(self, lease: int, tick: int) -> int:
+    def _renew(self, lease: int, now_ms: int) -> int:
         if lease in self.ttls:
-            self.deadlines[lease] = tick + self.ttls[lease]
+            self.deadlines[lease] = now_ms + self.ttls[lease]
         return self.ttls.get(lease, 0)
 
     def _transact(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
-        run = Interpreter(
+        interpreter = Interpreter(
             self.snapshots, self.compacted, self.ttls, author, entry.wall_ms, self.foreign_leases
         )
-        result = run.execute(op)
-        if run.changes:
-            self.snapshots.append(run.keys)
-            self.changes.append(run.changes)
-        self.ttls = run.ttls
+        result = interpreter.execute(op)
+        if interpreter.changes:
+            self.snapshots.append(interpreter.keys)
+            self.changes.append(interpreter.changes)
+        self.ttls = interpreter.ttls
         self.deadlines = {
-            x: self.deadlines.get(x, entry.cluster_time_ms + ms) for x, ms in run.ttls.items()
+            lease: self.deadlines.get(lease, entry.cluster_time_ms + ttl_ms)
+            for lease, ttl_ms in interpreter.ttls.items()
         }
         if op[0] == "txn":
-            return *result, self.revision, len(run.changes)
+            return *result, self.revision, len(interpreter.changes)
         if op[0] == "delete_range":
-            return result, False  # its limit is not modelled
+            return result, False  # The deletion limit is not modelled, so no keys remain.
         return self.revision if op[0] in ("put", "delete") and result else result

@@ -1,7 +1,7 @@
-"""What an operator does with the members of a simulated cluster: add, join, remove, transfer,
-upgrade.
+"""Membership changes, leadership transfers and upgrades in a simulated cluster.
 
-It sends requests to consensus as a gateway does. `tests.support.simulator.world.World` inherits it.
+Requests bypass the client protocol: they go straight to a node's consensus actor, as if its gateway
+had forwarded them.
 """
 
 from hashlib import blake2b
@@ -21,7 +21,8 @@ from tests.support import next_release
 from tests.support.next_release import NEXT
 from tests.support.simulator.plans import update_plan
 
-FIRST_ADMIN_BATCH = 1 << 40  # batch numbers that no gateway uses
+# Request ids start here so that they cannot collide with the batch numbers of a gateway.
+FIRST_ADMIN_BATCH = 1 << 40
 _DEFAULTS: dict[str, dict[str, Any]] = {
     "member_add": {"peer_address": "", "client_address": "", "learner": False},
     "join": {"level": CURRENT_RELEASE.level},
@@ -33,21 +34,21 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
 
 
 def fake_key(name: str, certificate: int = 0) -> bytes:
-    """Return the CURVE key of a node's first certificate, or of a later one."""
+    """Return the CURVE key of a node's certificate. Certificates are numbered from 0."""
     return blake2b(f"{name} {certificate}".encode(), digest_size=32).digest()
 
 
 def fake_certificate(name: str, certificate: int = 0) -> bytes:
-    """The text of that certificate."""
+    """Return a simulated node certificate, which consists of the name and a serial number."""
     return f"{name} {certificate + 1}".encode()
 
 
-def parse_serial(text: bytes) -> int:
-    return int(text.split()[1]) if text else 0
+def parse_serial(certificate: bytes) -> int:
+    return int(certificate.split()[1]) if certificate else 0
 
 
 class AdminMixin:
-    """The part of `World` that manages members."""
+    """The administrative methods of `World`, which provides the attributes declared here."""
 
     names: tuple[str, ...]
     nodes: dict[str, Any]
@@ -61,78 +62,92 @@ class AdminMixin:
     leader: Any
 
     def create_joining_node(self, name: str, certificate: int = 0) -> None:
-        """Create a node with an empty disk. It knows the addresses of the others, but is not a
-        member. `certificate`: use another key than the node of this name had before."""
-        keys = {n: self.nodes[n].key for n in self.names} | {name: fake_key(name, certificate)}
-        texts = {n: self.nodes[n].certificate for n in self.names}
-        texts[name] = fake_certificate(name, certificate)
-        members = tuple(MemberAddress(n, f"{n}:2380", key, f"{n}:3000") for n, key in keys.items())
-        peer_list = PeerList(members, certificates=tuple(texts.items()))
+        """Create a node that has an empty disk and the others' addresses, but is not a member.
+
+        A nonzero `certificate` selects a later certificate, and thus a new key, for this name.
+        """
+        keys = {peer: self.nodes[peer].key for peer in self.names} | {
+            name: fake_key(name, certificate)
+        }
+        certificates = {peer: self.nodes[peer].certificate for peer in self.names}
+        certificates[name] = fake_certificate(name, certificate)
+        members = tuple(
+            MemberAddress(peer, f"{peer}:2380", key, f"{peer}:3000") for peer, key in keys.items()
+        )
+        peer_list = PeerList(members, certificates=tuple(certificates.items()))
         plan = next(iter(self.nodes.values())).plan
         plan = update_plan(
             plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
         )
         plan = plan._replace(joined=None)
-        before = self.nodes.get(name)
+        old_node = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
-        if before is not None:
-            self.nodes[name].incarnation = before.incarnation
+        if old_node is not None:
+            self.nodes[name].incarnation = old_node.incarnation
         if name not in self.names:
             self.names = (*self.names, name)
 
-    def submit_admin(self, node: str, op: str, shown: int | None = None, **fields: Any) -> int:
-        """Send an admin request as a gateway does, and return the number of its answer. `shown`:
-        the sender has this certificate of the name, and not the node's present one."""
+    def submit_admin(
+        self, node: str, op: str, certificate_number: int | None = None, **fields: Any
+    ) -> int:
+        """Send an admin request to `node`, and return the request id.
+
+        `certificate_number` selects which of the member's certificates the request presents,
+        instead of the current certificate.
+        """
         self._last_request_id += 1
-        number = FIRST_ADMIN_BATCH + self._last_request_id
-        key = text = b""
+        request_id = FIRST_ADMIN_BATCH + self._last_request_id
+        key = certificate = b""
         if op == "join":
             key = self.nodes[fields["name"]].key
-            text = self.nodes[fields["name"]].certificate
+            certificate = self.nodes[fields["name"]].certificate
         if fields.get("certificate"):
-            shown = 1 if shown is None else shown
-            fields["certificate"] = fake_certificate(fields["name"], shown)
-        if shown is not None:
-            key = fake_key(fields["name"], shown)
-            text = fake_certificate(fields["name"], shown)
+            certificate_number = 1 if certificate_number is None else certificate_number
+            fields["certificate"] = fake_certificate(fields["name"], certificate_number)
+        if certificate_number is not None:
+            key = fake_key(fields["name"], certificate_number)
+            certificate = fake_certificate(fields["name"], certificate_number)
         fields = {**_DEFAULTS.get(op, {}), **fields}
-        request = pack_request(AdminRequest(op, fields, "", key, text))
-        self.deliver(node, Local.CONSENSUS, AdminCall(number, 5_000, 0, request))
-        return number
+        request = pack_request(AdminRequest(op, fields, "", key, certificate))
+        self.deliver(node, Local.CONSENSUS, AdminCall(request_id, 5_000, 0, request))
+        return request_id
 
-    def wait_for_admin_response(self, number: int, within_us: int = 20 * SECOND) -> AdminResponse:
-        self.run_until(lambda: number in self.admin_responses, within_us)
-        return self.admin_responses[number]
+    def wait_for_admin_response(
+        self, request_id: int, within_us: int = 20 * SECOND
+    ) -> AdminResponse:
+        self.run_until(lambda: request_id in self.admin_responses, within_us)
+        return self.admin_responses[request_id]
 
     def call_admin(self, node: str, op: str, **fields: Any) -> Any:
-        """Return the answer of an admin request: a map, or the error code. Retries while that may
-        help."""
+        """Send an admin request, retrying transient errors. Return its result or error code."""
         while True:
-            told = self.wait_for_admin_response(self.submit_admin(node, op, **fields))
-            if told.code not in (Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING):
+            response = self.wait_for_admin_response(self.submit_admin(node, op, **fields))
+            if response.code not in (Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING):
                 break
             self.run(50 * MS)
-        return msgpack.unpackb(told.result) if told.code == Code.OK else Code(told.code)
+        return msgpack.unpackb(response.result) if response.code == Code.OK else Code(response.code)
 
-    def join(self, name: str, by: str, *, learner: bool = False) -> Any:
-        """Let `by` add the member, start it, and let it join as a learner."""
-        invited = self.call_admin(by, "member_add", name=name, learner=learner)
-        if isinstance(invited, Code):
-            return invited
+    def join(self, name: str, via: str, *, learner: bool = False) -> Any:
+        """Add a member through the node `via`, start it, and have it join as a learner."""
+        result = self.call_admin(via, "member_add", name=name, learner=learner)
+        if isinstance(result, Code):
+            return result
         self.create_joining_node(name)
         self.start_node(name)
-        return self.request_join(name, by)
+        return self.request_join(name, via)
 
-    def request_join(self, name: str, by: str) -> Any:
-        """Let a running newcomer announce its disk."""
+    def request_join(self, name: str, via: str) -> Any:
+        """Register a running new node's disk id with the cluster, through the node `via`."""
         actors = self.nodes[name].actors
         assert actors is not None
-        where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
+        addresses = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
         level = self.nodes[name].plan.settings.raft.release.level
-        return self.call_admin(by, "join", name=name, disk=actors.disk_id, level=level, **where)
+        return self.call_admin(
+            via, "join", name=name, disk=actors.disk_id, level=level, **addresses
+        )
 
     def install(self, name: str, release: Release) -> None:
-        """Give a node that is down the code of this release or of the next one."""
+        """Install a release on a stopped node."""
         node = self.nodes[name]
         node.plan = update_plan(node.plan, release=release)
         node.assemble = next_release.assemble if release == NEXT else assemble
@@ -144,10 +159,10 @@ class AdminMixin:
         self.start_node(name)
 
     def feature_levels(self) -> set[int]:
-        """Return the feature levels that the running nodes know the cluster to have."""
+        """Return the cluster's feature level as each running node sees it."""
         return {node.raft.config.feature_level for node in self.nodes.values() if node.actors}
 
     def voters(self) -> list[str]:
-        """Return the voters that the leader knows."""
+        """Return the voters in the leader's configuration."""
         leader = self.leader()
         return sorted(self.nodes[leader].raft.config.voters) if leader else []

@@ -1,12 +1,13 @@
-"""A process that uses the real client library in a simulated world.
+"""A simulated process that runs the real client library against a simulated cluster.
 
+Only sockets and clocks are simulated. `AsyncClient`, `RetryEngine`, watches, leases and locks are
+the real implementations.
+
+Example:
     with ClientProcess(world, "anna") as anna:
         lock = anna.kv.lock("job")
-        token = anna.run(lock.acquire())      # the world runs until it returns
+        token = anna.run(lock.acquire())  # Runs the simulation until the call returns.
         anna.loop.suspend(30 * SECOND)
-
-Only the engine's sockets and the clocks are simulated. `AsyncClient`, `RetryEngine`, watches, leases and
-locks are the real ones.
 """
 
 import asyncio
@@ -27,17 +28,19 @@ from tests.support.simulator.virtual_loop import VirtualLoop
 from tests.support.simulator.world import World
 
 T = TypeVar("T")
-_LOOK_US = 250 * MS  # how often it notices that connections have ended, and makes new ones
+_RECONNECT_INTERVAL_US = 250 * MS  # How often the client detects closed connections and reconnects.
 
 
 class SimulatedEngine:
-    """Stands for `Engine` and its connections, which keep the order of their frames.
+    """Replaces the client's `Engine` with simulated connections that deliver frames in order.
 
-    While `sends` or `hears` is false, requests or replies are lost. A connection that has lost a
-    frame ends when both are true again. `request_us` and `reply_us` are the times that they
-    travel."""
+    Requests are lost while `can_send` is false, and replies while `can_receive` is false. A
+    connection that has lost a frame is reset once both are true again. `request_us` and `reply_us`
+    are the one-way latencies.
+    """
 
-    sockets_changed = is_closed = False
+    sockets_changed = False
+    is_closed = False
     connections = True
 
     def __init__(self, world: World, loop: VirtualLoop, name: str, certificate: bytes) -> None:
@@ -46,18 +49,29 @@ class SimulatedEngine:
         self._name = name
         rng = Random(f"core {world.seed} {name}")
         self.retries = RetryEngine([*world.names], self, rng, certificate=certificate)
-        self.can_send = self.can_receive = True
-        self.request_us = self.reply_us = 200
-        self.on_activity: Any = None  # tells the driver that the core may have something to send
-        self._lives: dict[int, int] = {}  # endpoint → life of the node that it is connected to
+        self.can_send = True
+        self.can_receive = True
+        self.request_us = 200
+        self.reply_us = 200
+        self.on_activity: Any = None  # Notifies the client that there may be requests to flush.
+        # The incarnation of the node behind each endpoint, or 0 while disconnected.
+        self._incarnations: dict[int, int] = {}
         self._broken: set[int] = set()
-        self._arrivals: dict[tuple[int, bool], int] = {}  # of the last frame in each direction
-        world.at(0, self._look)
+        # The arrival time of the latest frame, by endpoint and direction.
+        self._arrivals: dict[tuple[int, bool], int] = {}
+        world.at(0, self._update_connections)
 
-    # -- for the driver --------------------------------------------------------------------------
+    # -- the Engine interface ----------------------------------------------------------------------
     def call(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> Call:
         self.retries.now_us = self._loop.now_us
-        return Call(request.op, done, self.retries.now_us + int(timeout_s * SECOND), *request[2:5])
+        return Call(
+            request.op,
+            done,
+            self.retries.now_us + int(timeout_s * SECOND),
+            request.endpoint,
+            request.kind,
+            request.wait_us,
+        )
 
     def begin(self, call: Call) -> None:
         if not self.is_closed:
@@ -95,86 +109,94 @@ class SimulatedEngine:
 
     def release(self) -> None:
         self.connections = False
-        self.can_send = self.can_receive = False
+        self.can_send = False
+        self.can_receive = False
 
     # -- connections -----------------------------------------------------------------------------
     def send(self, endpoint: int, frame: bytes) -> bool:
         if not self.can_send:
             self._broken.add(endpoint)
         if endpoint not in self._broken:
-            arrival_us = self._arrival(endpoint, is_reply=False)
-            self._world.at(arrival_us, self._deliver, endpoint, self._lives[endpoint], frame)
+            arrival_us = self._next_arrival_us(endpoint, is_reply=False)
+            self._world.at(arrival_us, self._deliver, endpoint, self._incarnations[endpoint], frame)
         return True
 
     def reload_credentials(self) -> None:
         return None
 
-    def _arrival(self, endpoint: int, *, is_reply: bool) -> int:
-        way = endpoint, is_reply
+    def _next_arrival_us(self, endpoint: int, *, is_reply: bool) -> int:
+        direction = endpoint, is_reply
         when_us = self._world.now_us + (self.reply_us if is_reply else self.request_us)
-        self._arrivals[way] = max(self._arrivals.get(way, 0), when_us)
-        return self._arrivals[way]
+        self._arrivals[direction] = max(self._arrivals.get(direction, 0), when_us)
+        return self._arrivals[direction]
 
-    def _deliver(self, endpoint: int, life: int, frame: bytes) -> None:
+    def _deliver(self, endpoint: int, incarnation: int, frame: bytes) -> None:
         world = self._world
         node = self._world.names[endpoint]
-        if world.nodes[node].incarnation == life:
+        if world.nodes[node].incarnation == incarnation:
             routing_id = f"{self._name} {node}".encode()
-            world.connections[routing_id] = partial(self._replied, endpoint)
+            world.connections[routing_id] = partial(self._on_reply, endpoint)
             world.deliver(node, Local.GATEWAY, FromClient(routing_id, self._name, frame))
 
-    def _replied(self, endpoint: int, frame: bytes) -> None:
+    def _on_reply(self, endpoint: int, frame: bytes) -> None:
         if not self.can_receive:
             self._broken.add(endpoint)
         else:
-            arrival_us = self._arrival(endpoint, is_reply=True)
-            self._world.at(arrival_us, self._tell, self.retries.received, endpoint, frame)
+            arrival_us = self._next_arrival_us(endpoint, is_reply=True)
+            self._world.at(arrival_us, self._call_in_loop, self.retries.received, endpoint, frame)
 
-    def _look(self) -> None:
+    def _update_connections(self) -> None:
         for endpoint, name in enumerate(self._world.names):
             if endpoint not in self.retries.nodes.endpoints:
                 self.retries.add_endpoint(name)
             node = self._world.nodes[name]
-            life = node.incarnation if node.actors else 0
-            before = self._lives.get(endpoint, 0)
-            if life != before or (endpoint in self._broken and self.can_send and self.can_receive):
+            incarnation = node.incarnation if node.actors else 0
+            old_incarnation = self._incarnations.get(endpoint, 0)
+            if incarnation != old_incarnation or (
+                endpoint in self._broken and self.can_send and self.can_receive
+            ):
                 self._broken.discard(endpoint)
-                self._lives[endpoint] = life
-                if before:
-                    self._tell(self.retries.disconnected, endpoint, "the connection has ended")
-                if life:
-                    self._tell(self.retries.connected, endpoint)
+                self._incarnations[endpoint] = incarnation
+                if old_incarnation:
+                    self._call_in_loop(
+                        self.retries.disconnected, endpoint, "the connection has ended"
+                    )
+                if incarnation:
+                    self._call_in_loop(self.retries.connected, endpoint)
         if not self._loop.is_closed():
-            self._world.after(_LOOK_US, self._look)
+            self._world.after(_RECONNECT_INTERVAL_US, self._update_connections)
 
-    def _tell(self, method: Any, *values: Any) -> None:
-        """Call a method of the core when the process runs."""
+    def _call_in_loop(self, method: Any, *args: Any) -> None:
+        """Call a method of the `RetryEngine` from the process's event loop."""
 
-        def tell() -> None:
+        def invoke() -> None:
             self.retries.now_us = self._loop.now_us
-            method(*values)
+            method(*args)
             self.on_activity()
 
-        self._loop.call_soon(tell)
+        self._loop.call_soon(invoke)
 
 
 class ClientProcess:
-    """`kv` is its client, of the class `kind`. `clock_rate` is the speed of the clock by which it
-    judges its leases. That clock goes on while the process is suspended."""
+    """A client process that can be paused, partitioned and killed.
+
+    `kv` is the client, an instance of `client_class`. `clock_rate` is the speed of the clock that
+    times its leases. That clock keeps running while the process is suspended.
+    """
 
     def __init__(
         self,
         world: World,
         name: str,
         *,
-        kind: type[AsyncClient] = AsyncClient,
+        client_class: type[AsyncClient] = AsyncClient,
         certificate: bytes = b"",
         clock_rate: float = 1.0,
     ) -> None:
         self._world = world
         self.loop = VirtualLoop(world)
         self.engine = SimulatedEngine(world, self.loop, name, certificate)
-        self.kv: Any = kind._from_engine(self.engine)  # type: ignore[arg-type]
+        self.kv: Any = client_class._from_engine(self.engine)  # type: ignore[arg-type]
         self.kv.timeout = 5.0
         self.kv.consistency = CONSISTENCY_LEVELS[0]
         self.kv._rng = Random(f"leases {world.seed} {name}")
@@ -187,22 +209,24 @@ class ClientProcess:
     def __exit__(self, *_error: object) -> None:
         self.kill()
 
-    def start(self, work: Awaitable[T]) -> asyncio.Future[T]:
-        return asyncio.ensure_future(work, loop=self.loop)
+    def start(self, awaitable: Awaitable[T]) -> asyncio.Future[T]:
+        return asyncio.ensure_future(awaitable, loop=self.loop)
 
-    def run(self, work: Awaitable[T], within_us: int = 30 * SECOND) -> T:
-        """Run the world until a coroutine or task of this process ends, and return its result."""
-        task = self.start(work)
+    def run(self, awaitable: Awaitable[T], within_us: int = 30 * SECOND) -> T:
+        """Run the simulation until a coroutine or task completes, and return its result."""
+        task = self.start(awaitable)
         self._world.run_until(task.done, within_us)
         return task.result()
 
     def partition(self) -> None:
-        self.engine.can_send = self.engine.can_receive = False
+        self.engine.can_send = False
+        self.engine.can_receive = False
 
     def heal(self) -> None:
-        self.engine.can_send = self.engine.can_receive = True
+        self.engine.can_send = True
+        self.engine.can_receive = True
 
     def kill(self) -> None:
-        """End the process. It sends nothing more."""
+        """Kill the process without letting it send anything more."""
         self.partition()
         self.loop.close()

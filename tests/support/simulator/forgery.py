@@ -1,9 +1,9 @@
-"""A thief with the key of a former member, or of a node that never was one.
+"""Simulates an attacker who holds the key of a removed member, or of a node that never joined.
 
-The thief knows everything that a member knows. It sends one lie of each kind of letter, as harmful
-as possible for the receiving node. Nodes that have not heard of a removal still take the removed
-node for a member, as Raft does; they get no lies here. A node that bootstraps knows no disk ids, so
-it gets no lies under a key that a member still uses.
+The attacker knows the target's Raft state, and forges a maximally harmful message of each type. Two
+cases are outside the threat model and are skipped. A node that has not learned of a removal still
+treats the removed node as a member, as Raft requires. A bootstrapping node knows no disk ids yet,
+so it cannot distinguish the attacker from a member that still uses the same key.
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.ids import generate_id
 from dkv.messages.codec import encode_frame
 from dkv.messages.entries import EntryKind, pack_batch
-from dkv.messages.entries import pack_request as pack_request_of_writes
+from dkv.messages.entries import pack_request as pack_write_request
 from dkv.messages.messages import (
     AdminCall,
     AdminResponse,
@@ -25,6 +25,8 @@ from dkv.messages.messages import (
     ChunkRequest,
     ClusterMismatched,
     Commit,
+    DiskAck,
+    DiskMember,
     DiskReplaced,
     Envelope,
     FromPeer,
@@ -32,6 +34,7 @@ from dkv.messages.messages import (
     HeartbeatResponse,
     Hello,
     InstallSnapshot,
+    MemberAddress,
     PreVote,
     PreVoteResponse,
     Propose,
@@ -39,6 +42,7 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     Refused,
     Removed,
+    ReplicatedEntry,
     RequestVote,
     StateHashed,
     TimeoutNow,
@@ -48,17 +52,18 @@ from dkv.raft.configuration import MemberRecord
 from tests.support.simulator.admin import fake_key
 
 ATTACKER = "thief"
-_FAR = 2**40
-_SPARE = MemberRecord("n0", 7, key=fake_key("n0"))  # it has a certificate, but was never invited
+_HUGE = 2**40
+# A node that has a valid certificate but was never added to the cluster.
+_NON_MEMBER = MemberRecord("n0", 7, key=fake_key("n0"))
 
 
-def forge_messages(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
-    """Return the lies for the node that has this `raft`."""
+def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> list[Any]:
+    """Return forged messages that are tailored to the target's Raft state."""
     term = raft.term
     last = raft.tail.last
-    batch = dice.randint(1, 50)
-    request = pack_request_of_writes(ATTACKER, 0, 0, 0, (("put", b"forged", b"forged"),))
-    entry = (
+    batch = rng.randint(1, 50)
+    request = pack_write_request(ATTACKER, 0, 0, 0, (("put", b"forged", b"forged"),))
+    entry = ReplicatedEntry(
         term + 1,
         int(EntryKind.COMMANDS),
         raft.cluster_time_ms,
@@ -66,86 +71,108 @@ def forge_messages(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
         pack_batch("", 0, 0, (request,)),
     )
     victim = raft.config.names[0] if raft.config.names else raft.name
-    remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, ATTACKER))
-    held = ((raft.disk_id, _FAR),)
-    seat = (7, (stolen.name, "elsewhere:1", stolen.key, ""))
+    removal = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, ATTACKER))
+    acks = (DiskAck(raft.disk_id, _HUGE),)
+    member = DiskMember(
+        7, MemberAddress(stolen_identity.name, "elsewhere:1", stolen_identity.key, "")
+    )
     return [
         AppendEntries(
             term + 1, last.index, last.term, last.checksum, (entry,), last.index + 1, 0, 0
         ),
-        AppendEntries(term, last.index, last.term, last.checksum, (), last.index, _FAR, 0),
-        Heartbeat(term + 1, 1, last.index, _FAR, last.index, held),
+        AppendEntries(term, last.index, last.term, last.checksum, (), last.index, _HUGE, 0),
+        Heartbeat(term + 1, 1, last.index, _HUGE, last.index, acks),
         Commit(term + 1, last.index),
-        RequestVote(term + 1, _FAR, term + 1, True, held),
-        PreVote(term + 1, _FAR, term + 1, held),
-        PreVoteResponse(term + 1, term + 1, True, held),
+        RequestVote(term + 1, _HUGE, term + 1, True, acks),
+        PreVote(term + 1, _HUGE, term + 1, acks),
+        PreVoteResponse(term + 1, term + 1, True, acks),
         VoteResponse(term, True),
         AppendAccepted(term, last.index, last.checksum),
         AppendRejected(term + 1, last.index, last.index, 0, 0),
-        HeartbeatResponse(term, _FAR, 0),
+        HeartbeatResponse(term, _HUGE, 0),
         TimeoutNow(term),
         InstallSnapshot(term + 1, last.index + 100),
         ChunkRequest(0, 0, 0, b""),
         Chunk(0, 0, b"", b"", (), b"", False),
-        Propose(1, 5_000, _FAR, True, (request,)),
+        Propose(1, 5_000, _HUGE, True, (request,)),
         ReadIndex(1),
-        AdminCall(1, 5_000, _FAR, remove),
+        AdminCall(1, 5_000, _HUGE, removal),
         StateHashed(last.index, 7),
         ReadIndexResponse(batch, 0),
         Refused(batch, 0),
         AdminResponse(batch, 0, b"\x80", "yes"),
-        Hello(_FAR, (seat,)),
+        Hello(_HUGE, (member,)),
         DiskReplaced(True),
-        Removed(_FAR),
+        Removed(_HUGE),
         ClusterMismatched((), b"", b"", ()),
     ]
 
 
-def send_forged_messages(world: Any, dice: Random, *others: MemberRecord) -> bool:
-    """Send the lies to all running nodes. Returns whether there were any. The thief also has the
-    keys of `others`."""
-    told = False
+def send_forged_messages(world: Any, rng: Random, *others: MemberRecord) -> bool:
+    """Attack all running nodes, and return whether any message was sent.
+
+    `others` are additional members whose keys the attacker has stolen.
+    """
+    has_sent = False
     for name in world.running():
         node = world.nodes[name]
         if hasattr(node.raft, "role"):
-            for stolen in (
-                *_newest(node, node.raft.config_history.committed).removed,
-                _SPARE,
+            for stolen_identity in (
+                *_get_effective_config(node, node.raft.config_history.committed).removed,
+                _NON_MEMBER,
                 *others,
             ):
-                if _passes_for_a_member(node, stolen):
+                if _can_impersonate_member(node, stolen_identity):
                     continue
-                for frame in _frames(node, stolen, dice):
-                    told = True
-                    world.deliver(name, *frame)
-    return told
+                for delivery in _forge_frames(node, stolen_identity, rng):
+                    has_sent = True
+                    world.deliver(name, *delivery)
+    return has_sent
 
 
-def _newest(node: Any, config: Any) -> Any:
-    """A new member must know better than the configurations that it replays."""
-    return max(config, node.plan.joined or config, key=lambda each: each.index)
+def _get_effective_config(node: Any, config: Any) -> Any:
+    """Return `config`, or the configuration that the node received on joining if that is newer."""
+    return max(config, node.plan.joined or config, key=lambda candidate: candidate.index)
 
 
-def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
+def _can_impersonate_member(node: Any, stolen_identity: MemberRecord) -> bool:
     if node.plan.settings.joining:
         return False
     book = node.address_book
     config = node.raft.config
-    is_in_use = stolen.name in book.names(config) and book.lookup_key(stolen.name) == stolen.key
-    disk = node.actors.disk_id  # not `book.is_bootstrapping`, whose bugs the thief shall find
-    is_known = config.is_member(node.name, disk) or config.has_removed(disk)
+    is_in_use = (
+        stolen_identity.name in book.names(config)
+        and book.lookup_key(stolen_identity.name) == stolen_identity.key
+    )
+    # Do not use `book.is_bootstrapping` here: the attack is meant to expose bugs in that method.
+    disk_id = node.actors.disk_id
+    is_known = config.is_member(node.name, disk_id) or config.has_removed(disk_id)
     return bool(is_in_use and not (config.is_formed and is_known))
 
 
-def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any, FromPeer]]:
+def _forge_frames(
+    node: Any, stolen_identity: MemberRecord, rng: Random
+) -> Iterator[tuple[Any, FromPeer]]:
     raft = node.raft
     identity = node.actors.consensus._peer_filter.identity
-    seat = _newest(node, raft.config).record(stolen.name)
-    disks = [stolen.disk_id or generate_id(dice), generate_id(dice)]
-    if seat is not None and seat.key != stolen.key and seat.disk_id:
-        disks.append(seat.disk_id)  # with the same key it would really be the member
-    for lie in forge_messages(raft, stolen, dice):
-        boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot_id))
-        about = identity.cluster_id, identity.genesis_checksum, stolen.name, dice.choice(disks)
-        envelope = Envelope(*about, *boots, raft.config.initial_config_checksum)
-        yield node.actors.consensus.name, FromPeer(stolen.key, encode_frame(envelope, [lie]))
+    member = _get_effective_config(node, raft.config).record(stolen_identity.name)
+    disk_ids = [stolen_identity.disk_id or generate_id(rng), generate_id(rng)]
+    if member is not None and member.key != stolen_identity.key and member.disk_id:
+        # Also claim the member's current disk id. With both the current key and the current disk
+        # id, the attacker would be indistinguishable from the member.
+        disk_ids.append(member.disk_id)
+    for msg in forge_messages(raft, stolen_identity, rng):
+        envelope = Envelope(
+            cluster_id=identity.cluster_id,
+            genesis_checksum=identity.genesis_checksum,
+            name=stolen_identity.name,
+            boot_id=generate_id(rng),
+            to_disk_id=rng.choice((0, raft.disk_id)),
+            to_boot_id=rng.choice((0, raft.me.boot_id)),
+            disk_id=rng.choice(disk_ids),
+            bootstrap_checksum=raft.config.initial_config_checksum,
+        )
+        yield (
+            node.actors.consensus.name,
+            FromPeer(stolen_identity.key, encode_frame(envelope, [msg])),
+        )

@@ -1,34 +1,34 @@
-"""What must be true in every simulated world, checked after every event.
+"""Safety invariants that the simulator checks after every event.
 
-    election safety       one leader per term; one sender of Append per term; one vote per disk and
-                          term, even after restarts
-    log matching          an index and a term name one entry, on every disk and at any time
-    leader completeness   an entry that any state machine has received is in the log of every leader
-                          of a later term, and is never removed from a disk
-    state machine safety  an index has the same entry, and leaves the same state, on every node
-    majority              when the first state machine receives an entry, it is on the disks of a
-                          majority
-    disk first            an entry is in the node's own log before its state machine receives it; a
-                          vote, a candidacy or an acknowledgement is on disk before it leaves
-    only forward          term, commit and applied index of one run of a node; durable term and
-                          applied index of a disk
-    remembered            if a member says that another's disk holds an index, it does
+- Election safety: each term has at most one leader, and each disk votes at most once per term,
+  even across restarts.
+- Log matching: an index and a term identify the same entry on every disk, at all times.
+- Leader completeness: an applied entry is in the log of every leader of a later term, and is never
+  truncated.
+- State machine safety: every node applies the same entry at an index and reaches the same state.
+- Quorum durability: an entry is on a majority of disks before any node applies it.
+- Write-ahead: a node persists an entry before applying or acknowledging it, and a vote or
+  candidacy before announcing it.
+- Monotonicity: term, commit index and applied index never decrease while a node runs. The durable
+  term and applied index of a disk never decrease.
+- Rollback detection: members gossip the highest index that each disk has acknowledged. Such a
+  report never exceeds what the disk holds.
 
-A letter may be older than its node's term: the disk has then moved on, as if the network had been
-slow. Disks that were tampered with (`distrusted`) are not checked, but their letters still are.
+A message may carry an older term than its sender's disk, which is equivalent to a network delay.
+The disks of `tampered_nodes` are exempt from the checks, but their messages are not.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import starmap
 from typing import Any
 
 from dkv.messages.address import Local
-from dkv.messages.codec import TAGS
-from dkv.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind, Request, read_batch
+from dkv.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind, read_batch
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
     Commit,
+    DiskAck,
+    Envelope,
     Heartbeat,
     Persist,
     PreVote,
@@ -39,85 +39,83 @@ from dkv.messages.messages import (
 from dkv.raft.configuration import Configuration, apply_entry, initial_configuration
 from tests.support.simulator.forgery import ATTACKER
 
-_SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (AppendEntries, Heartbeat, Commit)}
-_REMEMBERING = {TAGS[x] for x in (Heartbeat, PreVote, PreVoteResponse, RequestVote)}
-# looking them up is slow
+_MESSAGES_WITH_ACKS = (Heartbeat, PreVote, PreVoteResponse, RequestVote)
+# Enum lookups are slow, and these are used after every event.
 _CONSENSUS = Local.CONSENSUS
 _MACHINE = Local.MACHINE
-# places in an envelope
-_NAME = 2
-_DISK = 3
-_BOOT = 4
-_TO_DISK = 5
 
 
 class Invariants:
+    """Observes the nodes of a simulated cluster and raises AssertionError on a violation."""
+
     def __init__(self, seed: int, nodes: Mapping[str, Any]) -> None:
         self._seed = seed
         self._nodes = nodes
-        self.tampered_nodes: set[str] = set()  # nodes whose disks were tampered with
-        self.leaders: dict[int, str] = {}  # term → its leader
-        self._config = initial_configuration(nodes)  # the newest that any node has applied
-        self.applied: dict[int, bytes] = {}  # index → checksum, as passed to any state machine
-        self.retry_count = 0  # requests of a session that came in more than one entry
-        self.on_commit: Callable[[Entry], None] = lambda _entry: None  # once for each, in order
+        self.tampered_nodes: set[str] = set()  # Nodes whose disks a test has tampered with.
+        self.leaders: dict[int, str] = {}  # The leader of each term.
+        self._config = initial_configuration(nodes)  # The latest applied configuration.
+        self.applied: dict[int, bytes] = {}  # The checksum of each applied entry, by index.
+        self.retry_count = 0  # How often a session's request was committed again.
+        # Called once per committed entry, in log order.
+        self.on_commit: Callable[[Entry], None] = lambda _entry: None
         self.on_election: Callable[[int], None] = lambda _term: None
-        self._turned: dict[str, tuple[Any, ...]] = {}  # node → what was checked after its last turn
-        self._known: dict[tuple[int, int], bytes] = {}  # (index, term) → checksum
-        self._states: dict[int, tuple[Any, ...]] = {}  # index → the state after it
-        self._senders: dict[int, tuple[str, int, int]] = {}  # term → name, disk, boot
-        self._votes: dict[tuple[int, int], int] = {}  # (disk, term) → chosen disk
-        self._reached: dict[int, int] = {}  # term of the first node that applied it → highest index
-        self._forward: dict[tuple[Any, ...], int] = {}
-        self._places: set[tuple[int, int]] = set()  # (session, sequence) executed
-        self._checks: dict[int, Callable[[Any, Any, tuple[Any, ...]], None]] = {
-            TAGS[AppendAccepted]: self._acknowledges,
-            TAGS[RequestVote]: self._asks_for_votes,
-            TAGS[VoteResponse]: self._votes_for,
-            **dict.fromkeys(_SPOKEN_BY_LEADERS, self._speaks_as_leader),
-        }
+        # Each node's Raft state at the last check, so that an unchanged state can be skipped.
+        self._last_checked: dict[str, tuple[Any, ...]] = {}
+        self._entry_checksums: dict[tuple[int, int], bytes] = {}  # Keyed by (index, term).
+        self._states: dict[int, tuple[Any, ...]] = {}  # The state after each index.
+        # The (name, disk id, boot id) of the process that has sent leader messages in each term.
+        self._leader_processes: dict[int, tuple[str, int, int]] = {}
+        # Maps (voter's disk id, term) to the candidate's disk id.
+        self._votes: dict[tuple[int, int], int] = {}
+        # For each term, the highest index that was first applied by a node in that term.
+        self._committed_by_term: dict[int, int] = {}
+        self._maximums: dict[tuple[Any, ...], int] = {}
+        # The (session, sequence number) of each committed request.
+        self._dedup_keys: set[tuple[int, int]] = set()
 
-    def _hold(self, holds: bool, *words: object) -> None:
-        if not holds:
+    def _require(self, condition: bool, *message_parts: object) -> None:
+        if not condition:
             __tracebackhide__ = True
-            raise AssertionError(f"seed {self._seed}: {' '.join(map(str, words))}")
+            raise AssertionError(f"seed {self._seed}: {' '.join(map(str, message_parts))}")
 
-    def _never_back(self, what: tuple[Any, ...], value: int) -> None:
-        """Check that a value does not fall. `what` begins with a node's name."""
-        before = self._forward.get(what, 0)
-        if value > before:
-            self._forward[what] = value
-        elif value < before:
-            self._hold(False, *what, "went back from", before, "to", value)
+    def _check_monotonic(self, key: tuple[Any, ...], value: int) -> None:
+        """Check that a value never decreases. The first element of `key` is the node's name."""
+        previous = self._maximums.get(key, 0)
+        if value > previous:
+            self._maximums[key] = value
+        elif value < previous:
+            self._require(False, *key, "decreased from", previous, "to", value)
 
     def forget(self, name: str) -> None:
-        """Forget a node's values, because the test put its disk back to an earlier, valid image."""
-        self._forward = {what: v for what, v in self._forward.items() if what[0] != name}
+        """Reset a node's monotonicity checks after a test has restored an older, valid disk."""
+        self._maximums = {key: v for key, v in self._maximums.items() if key[0] != name}
 
     # -- after a turn ----------------------------------------------------------------------------
-    def after_turn(self, node: Any, which: Local) -> None:
+    def after_turn(self, node: Any, address: Local) -> None:
+        """Check a node after one of its actors has handled a batch of messages."""
         name = node.name
-        if which is _CONSENSUS:
+        if address is _CONSENSUS:
             raft = node.raft
-            now = node.incarnation, raft.term, raft.commit_index, getattr(raft, "role", None)
-            if now != self._turned.get(name):
-                self._turned[name] = now
-                self._never_back((name, node.incarnation, "term"), raft.term)
-                self._never_back((name, node.incarnation, "commit"), raft.commit_index)
+            current = node.incarnation, raft.term, raft.commit_index, getattr(raft, "role", None)
+            if current != self._last_checked.get(name):
+                self._last_checked[name] = current
+                self._check_monotonic((name, node.incarnation, "term"), raft.term)
+                self._check_monotonic((name, node.incarnation, "commit"), raft.commit_index)
                 if node.is_leader:
                     self._check_new_leader(node)
-        elif which is _MACHINE and name not in self.tampered_nodes:
-            self._is_like_others(node)
+        elif address is _MACHINE and name not in self.tampered_nodes:
+            self._check_state_agreement(node)
 
     def after_sync(self, node: Any, part: str) -> None:
-        """The log or the state machine has ended a turn, so its commits are on disk."""
+        """Check a node's disk after a commit of `part` ("log" or "state") has become durable."""
         name = node.name
         if name in self.tampered_nodes:
             return
         if part == "log":
-            self._never_back((name, node.actors.disk_id, "durable term"), node.disk.term)
-        elif not node.disk.state.committing:  # else the next commit has begun, and may still fail
-            self._never_back(
+            self._check_monotonic((name, node.actors.disk_id, "durable term"), node.disk.term)
+        # A commit that is still in progress may fail, so its index is not durable yet.
+        elif not node.disk.state.committing:
+            self._check_monotonic(
                 (name, node.actors.disk_id, "durable applied"), node.disk.meta.applied_index
             )
 
@@ -127,156 +125,188 @@ class Invariants:
         other = self.leaders.get(term)
         if other == name:
             return
-        self._hold(other is None, "two leaders of term", term, other, name)
+        self._require(other is None, "two leaders of term", term, other, name)
         self.leaders[term] = name
         self.on_election(term)
-        index = max((i for t, i in self._reached.items() if t < term), default=0)
-        self._has(node, index)
+        index = max((i for t, i in self._committed_by_term.items() if t < term), default=0)
+        self._check_leader_completeness(node, index)
 
-    def _has(self, leader: Any, index: int) -> None:
-        """Check the leader's log up to `index`. One checksum covers all entries before it."""
+    def _check_leader_completeness(self, leader: Any, index: int) -> None:
+        """Check the leader's log up to `index`. Checksums are chained, so comparing one suffices."""
         tail = leader.raft.tail
         if index <= tail.base.index:
             return
         term = leader.raft.term
         name = leader.name
-        self._hold(index <= tail.last.index, name, "leads", term, "without entry", index)
-        check = tail.checksum_at(index)
-        self._hold(check in (None, self.applied[index]), name, "leads with another entry", index)
+        self._require(index <= tail.last.index, name, "leads", term, "without entry", index)
+        checksum = tail.checksum_at(index)
+        self._require(
+            checksum in (None, self.applied[index]), name, "leads with another entry", index
+        )
 
-    def _is_like_others(self, node: Any) -> None:
-        if node.runners[_MACHINE].actor._entries.applying is not None:  # in the midst of an entry
+    def _check_state_agreement(self, node: Any) -> None:
+        # Skip the check while an entry is partly applied.
+        if node.runners[_MACHINE].actor._entries.applying is not None:
             return
         state = node.state
-        now = state.checksum, state.revision, state.state_hash, state.sessions.last_id
-        known = self._states.setdefault(state.applied_index, now)
-        self._hold(known == now, node.name, "differs at", state.applied_index, known, now)
-        self._never_back((node.name, node.incarnation, "applied"), state.applied_index)
+        current = state.checksum, state.revision, state.state_hash, state.sessions.last_id
+        expected = self._states.setdefault(state.applied_index, current)
+        self._require(
+            expected == current, node.name, "differs at", state.applied_index, expected, current
+        )
+        self._check_monotonic((node.name, node.incarnation, "applied"), state.applied_index)
 
-    # -- letters inside a node -------------------------------------------------------------------
+    # -- messages between actors -------------------------------------------------------------------
     def on_apply(self, node: Any, entries: Iterable[Entry]) -> None:
+        """Check entries that are being delivered to a node's state machine."""
         name = node.name
         for entry in entries:
             if entry.index not in self.applied:
-                self._first_applied(node, entry)
-            check = self.applied[entry.index]
-            self._hold(check == entry.checksum, name, "applies another entry", entry.index)
+                self._check_new_commit(node, entry)
+            checksum = self.applied[entry.index]
+            self._require(checksum == entry.checksum, name, "applies another entry", entry.index)
             if name not in self.tampered_nodes:
                 if entry.kind in CONFIGURATION_KINDS and entry.index > self._config.index:
                     self._config = apply_entry(entry, self._config)
-                held = node.disk.has_durable_entry(entry.index, entry.checksum)
-                self._hold(held, name, "has not saved", entry.index)
+                is_durable = node.disk.has_durable_entry(entry.index, entry.checksum)
+                self._require(is_durable, name, "has not persisted", entry.index)
 
-    def _first_applied(self, node: Any, entry: Entry) -> None:
+    def _check_new_commit(self, node: Any, entry: Entry) -> None:
         index = entry.index
         term = node.raft.term
         self.applied[index] = entry.checksum
-        self._reached[term] = max(self._reached.get(term, 0), index)
-        is_of_this_history = node.name not in self.tampered_nodes
-        enough = self._is_on_majority(self._config, entry) or any(
-            self._is_on_majority(c, entry) for c in self._coming()
+        self._committed_by_term[term] = max(self._committed_by_term.get(term, 0), index)
+        is_trusted = node.name not in self.tampered_nodes
+        has_quorum = self._is_on_majority(self._config, entry) or any(
+            self._is_on_majority(config, entry) for config in self._pending_configs()
         )
-        words = "is committed and not on a majority's disks"
-        self._hold(enough or not is_of_this_history, "entry", index, words)
+        message = "is committed and not on a majority's disks"
+        self._require(has_quorum or not is_trusted, "entry", index, message)
         for other in self._nodes.values():
             if other.is_leader and other.raft.term > term:
-                self._has(other, index)
+                self._check_leader_completeness(other, index)
         if entry.kind == EntryKind.COMMANDS:
-            self._count_retries(entry)
+            self._check_requests(entry)
         self.on_commit(entry)
 
     def _is_on_majority(self, config: Configuration, entry: Entry) -> bool:
-        """Count the disks of a configuration's voters. dkv's own count is not used: it may be
-        wrong."""
-        disks = {
-            x.disk.hard_state.disk_id: x.disk for x in self._nodes.values() if x.disk.hard_state
-        }
-        names = {name: x.disk for name, x in self._nodes.items()}  # before FORMED
-        voting = [seat for seat in config.records if seat.is_voter]
-        holding = [
-            seat
-            for seat in voting
-            if seat.name in self.tampered_nodes
-            or _holds(disks.get(seat.disk_id) if seat.disk_id else names.get(seat.name), entry)
-        ]
-        return 2 * len(holding) > len(voting)
+        """Return whether a majority of the voters' disks has the entry.
 
-    def _coming(self) -> Iterable[Configuration]:
+        This inspects the disks instead of using Raft's match indexes, which may be wrong.
+        """
+        disks_by_id = {
+            peer.disk.hard_state.disk_id: peer.disk
+            for peer in self._nodes.values()
+            if peer.disk.hard_state
+        }
+        # Before bootstrap, members have no disk ids and are identified by name.
+        disks_by_name = {name: peer.disk for name, peer in self._nodes.items()}
+        voters = [member for member in config.records if member.is_voter]
+        replicas = [
+            member
+            for member in voters
+            if member.name in self.tampered_nodes
+            or _has_entry(
+                disks_by_id.get(member.disk_id)
+                if member.disk_id
+                else disks_by_name.get(member.name),
+                entry,
+            )
+        ]
+        return 2 * len(replicas) > len(voters)
+
+    def _pending_configs(self) -> Iterable[Configuration]:
         """Yield the configurations that are in any node's log but not applied yet."""
         for node in self._nodes.values():
             for index, entry in node.disk.entries.items():
                 if index > self._config.index and entry.kind in CONFIGURATION_KINDS:
                     yield apply_entry(entry, self._config)
-            if node.actors is not None:  # a configuration counts before its entry is on disk
+            # A configuration takes effect before its entry is persisted.
+            if node.actors is not None:
                 newest = node.raft.tail.get(node.raft.config.index)
                 if newest is not None and newest.index > self._config.index:
                     yield apply_entry(newest, self._config)
 
-    def _count_retries(self, entry: Entry) -> None:
-        for request in starmap(Request, read_batch(entry.payload).requests):
-            self._hold(request.author != ATTACKER, "a thief's request was committed")
-            place = request.session, request.first
+    def _check_requests(self, entry: Entry) -> None:
+        for request in read_batch(entry.payload).requests:
+            self._require(request.author != ATTACKER, "an attacker's request was committed")
+            dedup_key = request.session, request.first
             if request.session:
-                self.retry_count += place in self._places
-                self._places.add(place)
+                self.retry_count += dedup_key in self._dedup_keys
+                self._dedup_keys.add(dedup_key)
 
     def on_persist(self, node: Any, msg: Persist) -> None:
+        """Check a write that is being delivered to a node's log."""
         for entry in msg.entries:
-            check = self._known.setdefault((entry.index, entry.term), entry.checksum)
-            self._hold(check == entry.checksum, "two entries", entry.index, "of term", entry.term)
+            checksum = self._entry_checksums.setdefault((entry.index, entry.term), entry.checksum)
+            self._require(
+                checksum == entry.checksum, "two entries", entry.index, "of term", entry.term
+            )
         if msg.truncate_from:
             for index, entry in node.disk.entries.items():
-                kept = index < msg.truncate_from or self.applied.get(index) != entry.checksum
-                self._hold(kept, node.name, "drops entry", index, "that was applied")
+                is_safe = index < msg.truncate_from or self.applied.get(index) != entry.checksum
+                self._require(is_safe, node.name, "drops entry", index, "that was applied")
 
-    # -- letters to other nodes ------------------------------------------------------------------
-    def on_send(self, node: Any, frame: tuple[Any, ...]) -> None:
-        """Check that what a frame promises is on disk. `frame` is as msgpack returns it."""
-        for fields in frame[2]:
-            check = self._checks.get(fields[0])
-            if check is not None:
-                check(node, frame[1], fields[1:])
-            if fields[0] in _REMEMBERING and fields[-1]:
-                self._remembers(node, fields[-1])
+    # -- messages between nodes ------------------------------------------------------------------
+    def on_send(self, node: Any, envelope: Envelope, messages: Iterable[Any]) -> None:
+        """Check that a node's outgoing messages claim nothing that is not durable."""
+        for msg in messages:
+            match msg:
+                case AppendAccepted():
+                    self._check_ack(node, msg)
+                case RequestVote():
+                    self._check_vote(node, envelope.disk_id, msg.term, envelope.disk_id)
+                case VoteResponse(granted=True):
+                    self._check_vote(node, envelope.disk_id, msg.term, envelope.to_disk_id)
+                case AppendEntries() | Heartbeat() | Commit():
+                    self._check_single_leader(envelope, msg.term)
+            if isinstance(msg, _MESSAGES_WITH_ACKS) and msg.acknowledged:
+                self._check_reported_acks(node, msg.acknowledged)
 
-    def _remembers(self, node: Any, acknowledged: tuple[tuple[int, int], ...]) -> None:
-        trusted = [x.disk for x in self._nodes.values() if x.name not in self.tampered_nodes]
+    def _check_reported_acks(self, node: Any, acknowledged: Iterable[DiskAck]) -> None:
+        trusted = [
+            peer.disk for peer in self._nodes.values() if peer.name not in self.tampered_nodes
+        ]
         disks = {disk.hard_state.disk_id: disk for disk in trusted if disk.hard_state}
-        for disk, index in acknowledged:
-            held = (
-                disk not in disks or index in disks[disk].entries or index <= disks[disk].last_index
+        for disk_id, index in acknowledged:
+            disk = disks.get(disk_id)
+            is_durable = disk is None or index in disk.entries or index <= disk.last_index
+            self._require(
+                is_durable, node.name, "wrongly reports that disk", disk_id, "has index", index
             )
-            self._hold(held, node.name, "remembers more than disk", disk, "holds", index)
 
-    def _acknowledges(self, node: Any, _envelope: Any, fields: tuple[Any, ...]) -> None:
-        term, index, check = fields
+    def _check_ack(self, node: Any, msg: AppendAccepted) -> None:
         if node.name not in self.tampered_nodes:
-            held = node.disk.has_durable_entry(index, check) or node.disk.term > term
-            self._hold(held, node.name, "acknowledges", index, "of term", term)
+            is_durable = (
+                node.disk.has_durable_entry(msg.index, msg.checksum) or node.disk.term > msg.term
+            )
+            self._require(is_durable, node.name, "acknowledges an unsynced entry:", msg)
 
-    def _asks_for_votes(self, node: Any, envelope: Any, fields: tuple[Any, ...]) -> None:
-        self._promised(node, envelope[_DISK], fields[0], envelope[_DISK])
-
-    def _votes_for(self, node: Any, envelope: Any, fields: tuple[Any, ...]) -> None:
-        if fields[1]:
-            self._promised(node, envelope[_DISK], fields[0], envelope[_TO_DISK])
-
-    def _promised(self, node: Any, disk: int, term: int, chosen: int) -> None:
-        """Check that log and watermark have this vote of this term, or a newer term."""
-        before = self._votes.setdefault((disk, term), chosen)
+    def _check_vote(self, node: Any, disk_id: int, term: int, candidate: int) -> None:
+        """Check that a vote is unique in its term, and that it or a later term is durable."""
+        previous = self._votes.setdefault((disk_id, term), candidate)
         name = node.name
-        self._hold(before == chosen, name, "votes twice in term", term, before, chosen)
+        self._require(previous == candidate, name, "votes twice in term", term, previous, candidate)
         if name in self.tampered_nodes:
             return
-        for place, (held, vote) in node.disk.durable_votes().items():
-            kept = held > term or (held, vote) == (term, chosen)
-            self._hold(kept, name, "votes in term", term, "but its", place, "has", (held, vote))
+        for file, (durable_term, vote) in node.disk.durable_votes().items():
+            is_durable = durable_term > term or (durable_term, vote) == (term, candidate)
+            self._require(
+                is_durable,
+                name,
+                "votes in term",
+                term,
+                "but its",
+                file,
+                "has",
+                (durable_term, vote),
+            )
 
-    def _speaks_as_leader(self, _node: Any, envelope: Any, fields: tuple[Any, ...]) -> None:
-        sender = envelope[_NAME], envelope[_DISK], envelope[_BOOT]
-        before = self._senders.setdefault(fields[0], sender)
-        self._hold(before == sender, "two leaders in term", fields[0], before, sender)
+    def _check_single_leader(self, envelope: Envelope, term: int) -> None:
+        sender = envelope.name, envelope.disk_id, envelope.boot_id
+        previous = self._leader_processes.setdefault(term, sender)
+        self._require(previous == sender, "two leaders in term", term, previous, sender)
 
 
-def _holds(disk: Any, entry: Entry) -> bool:
+def _has_entry(disk: Any, entry: Entry) -> bool:
     return disk is not None and disk.has_durable_entry(entry.index, entry.checksum)

@@ -1,30 +1,47 @@
-"""The simulated network, and the queue of events that drives the simulation.
+"""The simulated network, and the event queue that drives the simulation.
 
-    world.loss, duplication, delay_us     what happens to each frame
-    world.blocked                         pairs (sender, receiver) whose frames are stopped
-    world.queues_frames                          frames that are stopped, or sent to a node that is down,
-                                          are queued and delivered afterwards, as a ZeroMQ pipe does
-
-Time is virtual and advances from event to event.
+Time is virtual: it jumps from one event to the next.
 """
 
 import heapq
 from collections.abc import Callable, Iterable
 from random import Random
+from typing import NamedTuple
 
 from dkv_actors.net.sockets import PEER_HWM
 
-Link = tuple[str, str]  # sender, receiver
+Link = tuple[str, str]  # (sender, receiver)
+
+
+class Event(NamedTuple):
+    """A scheduled call. `sequence` keeps simultaneous events in the order of their scheduling."""
+
+    when_us: int
+    sequence: int
+    callback: Callable[..., object]
+    args: tuple[object, ...]
 
 
 class Network:
+    """An event queue with lossy links. A subclass provides the nodes.
+
+    Attributes:
+        now_us: The current virtual time.
+        blocked: The links that currently deliver nothing.
+        loss: The probability that a frame is lost.
+        duplication: The probability that a frame is duplicated.
+        delay_us: The minimum and maximum latency of a frame.
+        queues_frames: Whether frames for a blocked link or a stopped node are delivered later,
+            as ZeroMQ does, instead of being dropped.
+    """
+
     def __init__(self, seed: int, names: Iterable[str]) -> None:
         self.seed = seed
         self.rng = Random(seed)
         self.names = tuple(names)
         self.now_us = 1_000_000
-        self.events: list[tuple[int, int, Callable[..., object], tuple[object, ...]]] = []
-        self._count = 0
+        self.events: list[Event] = []
+        self._event_count = 0
         self.blocked: set[Link] = set()
         self.loss = 0.0
         self.duplication = 0.0
@@ -33,64 +50,75 @@ class Network:
         self._queued: dict[Link, list[bytes]] = {}
 
     # -- events ----------------------------------------------------------------------------------
-    def at(self, when_us: int, do: Callable[..., object], *values: object) -> None:
-        self._count += 1
-        when_us = when_us if when_us > self.now_us else self.now_us
-        heapq.heappush(self.events, (when_us, self._count, do, values))
+    def at(self, when_us: int, callback: Callable[..., object], *args: object) -> None:
+        """Schedule a call at a virtual time, or as soon as possible if that time has passed."""
+        self._event_count += 1
+        heapq.heappush(
+            self.events, Event(max(when_us, self.now_us), self._event_count, callback, args)
+        )
 
-    def after(self, us: int, do: Callable[[], object]) -> None:
-        self.at(self.now_us + us, do)
+    def after(self, delay_us: int, callback: Callable[[], object]) -> None:
+        self.at(self.now_us + delay_us, callback)
 
-    def run(self, for_us: int) -> None:
-        end = self.now_us + for_us
-        events = self.events
-        while events and events[0][0] <= end:
-            self.now_us, _count, do, values = heapq.heappop(events)
-            do(*values)
-        self.now_us = end
+    def run(self, duration_us: int) -> None:
+        """Advance virtual time, running all events that become due."""
+        end_us = self.now_us + duration_us
+        while self.events and self.events[0].when_us <= end_us:
+            self._run_next_event()
+        self.now_us = end_us
+
+    def _run_next_event(self) -> None:
+        event = heapq.heappop(self.events)
+        self.now_us = event.when_us
+        event.callback(*event.args)
 
     def random_int(self, low: int, high: int) -> int:
-        """Return what randint returns, in a third of the time."""
+        """Return a random integer in [low, high], three times as fast as `Random.randint`."""
         return low + int(self.rng.random() * (high - low + 1))
 
     # -- frames ----------------------------------------------------------------------------------
     def receive(self, sender: str, receiver: str, frame: bytes) -> None:
-        raise NotImplementedError  # implemented by the world, which has the nodes
+        """Pass a frame that has arrived to its node."""
+        raise NotImplementedError
 
     def is_running(self, name: str) -> bool:
         raise NotImplementedError
 
-    def transmit(self, sender: str, receiver: str, frame: bytes, *, once: bool = False) -> None:
-        """Send a frame over the simulated network. With `once` it is never duplicated."""
-        copies = 1 + (self.rng.random() < self.duplication and not once)
+    def transmit(
+        self, sender: str, receiver: str, frame: bytes, *, at_most_once: bool = False
+    ) -> None:
+        """Send a frame, subject to loss and delay, and to duplication unless `at_most_once`."""
+        copies = 1 + (self.rng.random() < self.duplication and not at_most_once)
         for _ in range(copies):
             if self.rng.random() >= self.loss:
-                arrives = self.now_us + self.random_int(*self.delay_us)
-                self.at(arrives, self._arrive, sender, receiver, frame)
+                arrival_us = self.now_us + self.random_int(*self.delay_us)
+                self.at(arrival_us, self._arrive, sender, receiver, frame)
 
     def _arrive(self, sender: str, receiver: str, frame: bytes) -> None:
         link = sender, receiver
         if link not in self.blocked and self.is_running(receiver):
             self.receive(sender, receiver, frame)
         elif self.queues_frames:
-            waiting = self._queued.setdefault(link, [])
-            if len(waiting) < PEER_HWM:
-                waiting.append(frame)
+            queue = self._queued.setdefault(link, [])
+            if len(queue) < PEER_HWM:
+                queue.append(frame)
 
     def flush(self) -> None:
         """Deliver, in order, the queued frames of nodes that can receive again."""
-        for link in [x for x in self._queued if x not in self.blocked and self.is_running(x[1])]:
-            for place, frame in enumerate(self._queued.pop(link)):
-                arrives = self.now_us + self.delay_us[0] + place * 10
-                self.at(arrives, self._arrive, *link, frame)
+        for link in [
+            link for link in self._queued if link not in self.blocked and self.is_running(link[1])
+        ]:
+            for index, frame in enumerate(self._queued.pop(link)):
+                arrival_us = self.now_us + self.delay_us[0] + index * 10
+                self.at(arrival_us, self._arrive, *link, frame)
 
-    # -- cuts ------------------------------------------------------------------------------------
+    # -- partitions --------------------------------------------------------------------------------
     def partition(self, *names: str) -> None:
         """Stop all frames between these nodes and the others, in both directions."""
-        for a in names:
-            for b in self.names:
-                if b not in names:
-                    self.blocked |= {(a, b), (b, a)}
+        for inside in names:
+            for outside in self.names:
+                if outside not in names:
+                    self.blocked |= {(inside, outside), (outside, inside)}
 
     def heal(self) -> None:
         self.blocked.clear()

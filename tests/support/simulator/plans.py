@@ -1,4 +1,4 @@
-"""Changes the plan of a simulated node."""
+"""Modifies a `Plan`, the nested configuration from which a node's actors are built."""
 
 from typing import Any
 
@@ -6,11 +6,11 @@ from dkv_actors.assembly import Plan
 
 
 def update_plan(plan: Plan, **changes: Any) -> Plan:
-    """Return the plan with other fields: its own, its settings', or those of Raft's settings."""
+    """Return a copy with changed fields of the plan, its `Settings` or its `RaftSettings`."""
 
-    def of(fields: tuple[str, ...]) -> dict[str, Any]:
+    def pop_changes(fields: tuple[str, ...]) -> dict[str, Any]:
         return {name: changes.pop(name) for name in fields if name in changes}
 
-    raft = plan.settings.raft._replace(**of(plan.settings.raft._fields))
-    settings = plan.settings._replace(raft=raft, **of(plan.settings._fields))
+    raft = plan.settings.raft._replace(**pop_changes(plan.settings.raft._fields))
+    settings = plan.settings._replace(raft=raft, **pop_changes(plan.settings._fields))
     return plan._replace(settings=settings, **changes)

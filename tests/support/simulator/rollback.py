@@ -1,7 +1,8 @@
-"""Decides whether a cluster must notice that a data directory was put back to an earlier moment.
+"""Decides whether a cluster is guaranteed to detect that a data directory was rolled back.
 
-Such a disk has forgotten its promises, so other members must remember them. Those that do not
-remember must be too few to form a majority together with it.
+A rolled-back disk has lost entries that it acknowledged. To detect this, every member records in
+its watermark file the highest index that each other disk has acknowledged. Detection is guaranteed
+if the rolled-back node cannot form a majority without a member that has recorded a lost index.
 """
 
 from typing import Any
@@ -12,34 +13,43 @@ from tests.support.stores import SimDisk
 
 
 def is_rollback_detectable(world: Any, name: str, image: SimDisk) -> bool:
-    """Return whether the rollback must be found when the voter `name` starts with this image."""
+    """Return whether the cluster must notice if the voter `name` restarts from `image`."""
     disks = [node.disk for node in world.nodes.values() if node.disk.hard_state]
-    config = max(map(_configuration, disks), key=lambda c: c.index)
-    seat = config.record(name)
+    config = max(map(_read_latest_config, disks), key=lambda candidate: candidate.index)
+    member = config.record(name)
     if (
-        seat is None
-        or not seat.is_voter
+        member is None
+        or not member.is_voter
         or image.hard_state is None
-        or image.hard_state.disk_id != seat.disk_id
+        or image.hard_state.disk_id != member.disk_id
     ):
         return False
-    trusted = [n for n in config.voters if n != name and n not in world.invariants.tampered_nodes]
-    remember = [
-        n for n in trusted if _remembered(world.nodes[n].disk, seat.disk_id) > image.last_index
+    trusted = [
+        voter
+        for voter in config.voters
+        if voter != name and voter not in world.invariants.tampered_nodes
     ]
-    return len(config.voters) - len(remember) < majority(len(config.voters))
+    witnesses = [
+        voter
+        for voter in trusted
+        if _read_acked_index(world.nodes[voter].disk, member.disk_id) > image.last_index
+    ]
+    return len(config.voters) - len(witnesses) < majority(len(config.voters))
 
 
-def _configuration(disk: SimDisk) -> Configuration:
+def _read_latest_config(disk: SimDisk) -> Configuration:
     """Return the newest configuration of a log."""
     assert disk.hard_state is not None
-    found = disk.hard_state.configuration()
+    config = disk.hard_state.configuration()
     for index in sorted(disk.entries):
-        found = apply_entry(disk.entries[index], found)
-    return found
+        config = apply_entry(disk.entries[index], config)
+    return config
 
 
-def _remembered(disk: SimDisk, other: int) -> int:
-    """Return the remembered index in the older slot, because a crash may tear the newer one."""
-    slots = [dict(slot[1].acknowledged).get(other, 0) for slot in disk.slots if slot is not None]
-    return min(slots, default=0)
+def _read_acked_index(disk: SimDisk, other_disk_id: int) -> int:
+    """Return the highest index that `disk` has recorded as acknowledged by another disk."""
+    # The watermark has two slots. Rely on the older slot, because a crash may tear the newer.
+    indexes = [
+        dict(watermark.acknowledged).get(other_disk_id, 0) for watermark in disk.watermarks()
+    ]
+    return min(indexes, default=0)

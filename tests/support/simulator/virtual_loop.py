@@ -1,53 +1,62 @@
-"""An asyncio event loop in the virtual time of a simulated world.
+"""An asyncio event loop that runs in the simulator's virtual time.
 
-The world's events drive it, so a seed decides the order of all callbacks. An exception that
-asyncio would only log fails the test.
+The simulator's event queue drives the loop, so the seed determines the order of all callbacks. An
+exception that asyncio would only log fails the test.
 """
 
 import asyncio
 import heapq
 from collections import deque
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.limits import SECOND
 from tests.support.simulator.network import Network
 
-_CALLBACKS_MAX = 100_000  # in one moment; more are a task that never waits
+# More callbacks than this at one virtual instant indicate a busy loop.
+_MAX_CALLBACKS = 100_000
+
+
+class _Timer(NamedTuple):
+    when_us: int
+    sequence: int
+    handle: asyncio.TimerHandle
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
     def __init__(self, world: Network) -> None:
         self._world = world
         self._ready: deque[asyncio.Handle] = deque()
-        self._timers: list[tuple[int, int, asyncio.TimerHandle]] = []
-        self._numbers = count()
-        self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._suspended_us = 0  # how far its clock is behind that of the world
+        self._timers: list[_Timer] = []
+        self._sequence = count()
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # An ordered set, for determinism.
+        self._suspended_us = 0  # How far the loop's clock lags behind virtual time.
         self._stopped_until_us = 0
-        self._woken_us: int | None = None
+        self._wakeup_us: int | None = None
         self._is_closed = False
 
-    # -- what happens to a process ---------------------------------------------------------------
-    def block(self, us: int) -> None:
-        """Run nothing for this time, as after SIGSTOP or in a call that blocks."""
-        self._stopped_until_us = max(self._stopped_until_us, self._world.now_us) + us
+    # -- process faults ----------------------------------------------------------------------------
+    def block(self, duration_us: int) -> None:
+        """Run nothing for a while, as after SIGSTOP or during a blocking call."""
+        self._stopped_until_us = max(self._stopped_until_us, self._world.now_us) + duration_us
 
-    def suspend(self, us: int) -> None:
-        """Run nothing, and stop the loop's clock too, as in a machine that sleeps."""
-        self.block(us)
-        self._suspended_us += us
+    def suspend(self, duration_us: int) -> None:
+        """Run nothing and stop the loop's clock, as during system sleep."""
+        self.block(duration_us)
+        self._suspended_us += duration_us
 
     def close(self) -> None:
-        """Cancel all tasks until they have ended. The garbage collector would otherwise run their
-        `finally` blocks, at a moment that no seed decides."""
+        """Cancel all tasks and run them to completion.
+
+        Otherwise the garbage collector would run their `finally` blocks at a nondeterministic time.
+        """
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
             self._run_ready()
         self._is_closed = True
 
-    # -- what asyncio needs ----------------------------------------------------------------------
+    # -- the event loop interface ------------------------------------------------------------------
     @property
     def now_us(self) -> int:
         return self._world.now_us - self._suspended_us
@@ -55,26 +64,26 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self.now_us / SECOND
 
-    def call_soon(self, callback: Any, *values: Any, context: Any = None) -> asyncio.Handle:
-        self._ready.append(asyncio.Handle(callback, values, self, context))
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+        self._ready.append(asyncio.Handle(callback, args, self, context))
         self._wake_at(self._world.now_us)
         return self._ready[-1]
 
-    def call_later(self, delay: float, callback: Any, *values: Any, context: Any = None) -> Any:
-        return self.call_at(self.time() + delay, callback, *values, context=context)
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Any, *values: Any, context: Any = None) -> Any:
-        timer = asyncio.TimerHandle(when, callback, values, self, context)
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        timer = asyncio.TimerHandle(when, callback, args, self, context)
         when_us = max(int(when * SECOND), self.now_us) + 1
-        heapq.heappush(self._timers, (when_us, next(self._numbers), timer))
+        heapq.heappush(self._timers, _Timer(when_us, next(self._sequence), timer))
         self._wake_at(when_us + self._suspended_us)
         return timer
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, work: Any, **options: Any) -> asyncio.Task[Any]:
-        task = asyncio.Task(work, loop=self, **options)
+    def create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        task = asyncio.Task(coroutine, loop=self, **options)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
         return task
@@ -95,29 +104,29 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     # -- running ---------------------------------------------------------------------------------
     def _wake_at(self, when_us: int) -> None:
-        if self._woken_us is None or when_us < self._woken_us:
-            self._woken_us = when_us
-            self._world.at(when_us, self._turn, when_us)
+        if self._wakeup_us is None or when_us < self._wakeup_us:
+            self._wakeup_us = when_us
+            self._world.at(when_us, self._run_once, when_us)
 
-    def _turn(self, when_us: int) -> None:
-        if when_us != self._woken_us or self._is_closed:
+    def _run_once(self, when_us: int) -> None:
+        if when_us != self._wakeup_us or self._is_closed:
             return
         timers = self._timers
         if self._world.now_us < self._stopped_until_us:
-            self._woken_us = None
+            self._wakeup_us = None
             self._wake_at(self._stopped_until_us)
             return
-        while timers and timers[0][0] <= self.now_us:
-            self._ready.append(heapq.heappop(timers)[2])
+        while timers and timers[0].when_us <= self.now_us:
+            self._ready.append(heapq.heappop(timers).handle)
         self._run_ready()
-        self._woken_us = None
+        self._wakeup_us = None
         if timers:
-            self._wake_at(timers[0][0] + self._suspended_us)
+            self._wake_at(timers[0].when_us + self._suspended_us)
 
     def _run_ready(self) -> None:
         asyncio._set_running_loop(self)
         try:
-            for _ in range(_CALLBACKS_MAX):
+            for _ in range(_MAX_CALLBACKS):
                 if not self._ready:
                     return
                 handle = self._ready.popleft()

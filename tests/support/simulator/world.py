@@ -1,40 +1,36 @@
-"""A simulated cluster: the real actors and the real codec, with a simulated network, clock and
-disks. It runs in one thread, and everything follows from one seed.
+"""A simulated cluster: the real actors and codec on a simulated network, clock and disks.
 
-    world = World(seed=7)                 # n1, n2, n3 with empty disks
+Everything runs in one thread and is determined by one seed.
+
+An actor takes a turn, in which it handles all messages in its mailbox, as soon as it is idle. The
+turn's writes happen immediately, but its messages are sent only after the turn's simulated
+duration, so a crash in between loses unsynced data. Actors take their turns in random order, which
+includes the order of the real event loop.
+
+Example:
+    world = World(seed=7)  # n1, n2 and n3, with empty disks
     world.start()
     world.run_until(world.is_serving)
-    reply = world.put("n2", b"k", b"v")   # through any node
-    world.crash("n1"); world.restart("n1")
-    world.partition("n1", "n2"); world.heal()
-
-An actor's turn begins when letters have arrived and the actor is free. Its writes are done at once,
-but its letters leave only after the time that the turn took, so a crash in between loses what was
-not synced. Turns come in any order, the event loop's among them. Consensus continues while the log
-syncs, unless the node `syncs_inline`: then, as in the event loop, the whole node waits for each
-sync that the log expects to be quick.
-
-A world that is not `traced` has the same events and takes less time: it keeps no hash of the
-letters.
+    outcome = world.put("n2", b"k", b"v")
+    world.restart("n1")
+    world.partition("n1", "n2")
+    world.heal()
 """
 
-import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from random import Random
-from typing import Any
-
-import msgpack
+from typing import Any, NamedTuple
 
 from dkv.errors import DkvError, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import MS, NEVER_US, RETENTION, SECOND, ClusterLimits, LogRetention, Timing
 from dkv.messages.address import ClientConnection, Instant, Local, PeerConnection
-from dkv.messages.codec import TAGS, decode_batch, decode_frame, encode_batch, encode_frame
+from dkv.messages.codec import decode_batch, decode_frame, encode_batch, encode_frame
 from dkv.messages.messages import (
     MAX_APPEND_BYTES,
     AdminResponse,
@@ -78,10 +74,17 @@ from tests.support.stores import (
 )
 
 ACTORS = (Local.CONSENSUS, Local.LOG, Local.MACHINE, Local.GATEWAY)
-_CONSENSUS = Local.CONSENSUS  # looking a member of an enum up is slow
-_SLOW_SYNC = 0.1  # share of the commits of state.db that take up to two seconds
-_PROPOSE = TAGS[Propose]
-Then = Callable[[list[Outcome]], None]
+_CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
+_SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to two seconds.
+OutcomesCallback = Callable[[list[Outcome]], None]
+
+
+class HeldFrame(NamedTuple):
+    """A frame that `World.peer_filter` has intercepted."""
+
+    sender: str
+    receiver: str
+    frame: bytes
 
 
 def accept_all(*_: Any) -> bool:
@@ -89,17 +92,18 @@ def accept_all(*_: Any) -> bool:
 
 
 class SimulatedActor:
-    """An actor in the simulation: its mailbox, until when it is busy, and when it wakes next."""
+    """An actor with its mailbox and scheduling state."""
 
-    def __init__(self, which: Local, actor: Any) -> None:
-        self.which = which
+    def __init__(self, address: Local, actor: Any) -> None:
+        self.address = address
         self.actor = actor
-        self.part = "log" if which is Local.LOG else ""  # the file that its turns write
+        # The file that the actor syncs during its turns, if any.
+        self.part = "log" if address is Local.LOG else ""
         self.mailbox: list[Any] = []
         self.busy_until = 0
-        self.slow_us = 0  # added to each turn
-        self.woken: int | None = None
-        self.now = Instant(0, 0)  # changed in place, as the event loop does
+        self.slow_us = 0  # Extra duration of every turn.
+        self.wakeup_us: int | None = None
+        self.now = Instant(0, 0)  # Updated in place, as in the real event loop.
 
 
 class Node:
@@ -108,28 +112,29 @@ class Node:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.name = plan.settings.name
-        self.assemble = assemble  # by the code of its release
+        self.assemble = assemble  # Builds the actors of the installed release.
         self.disk = SimDisk()
-        self.incarnation = (
-            0  # grows at each start and crash, so that events of an earlier life are ignored
-        )
+        # Incremented at every start and crash, so that events for an earlier process are ignored.
+        self.incarnation = 0
         self.actors: Actors | None = None
         self.runners: dict[Local, SimulatedActor] = {}
         self.exit_error: DkvError | None = None
-        self.stopped: set[str] = set()
+        self.stopped: set[str] = set()  # The actors that have shut down cleanly.
         self.paused = False
         self.log_lines: list[LogLine] = []
-        self.peer_addresses: dict[str, str] = {}  # member → address that its links use
-        self.clock_rate = 1.0  # see World.set_clock_rate
+        self.peer_addresses: dict[str, str] = {}  # The address that it dials for each member.
+        self.clock_rate = 1.0  # See `World.set_clock_rate`.
         self.clock_offset_us = 0
         self.wall_offset_ms = 0
-        self.sync_us = (200, 3_000)
+        self.sync_us = (200, 3_000)  # The minimum and maximum duration of a log sync.
+        # If true, the whole node blocks during log syncs that are expected to be fast, as in the
+        # real event loop. Otherwise the other actors keep running.
         self.syncs_inline = False
-        self.stall_us = 0  # added to the log's next sync, once
+        self.stall_us = 0  # Extra duration of the next log sync only.
 
     @property
     def key(self) -> bytes:
-        """The key of its certificate."""
+        """The public key in the node's certificate."""
         for name, _peer, key, _client in self.plan.peer_list.members:
             if name == self.name:
                 return key
@@ -153,13 +158,17 @@ class Node:
 
     @property
     def is_leader(self) -> bool:
-        role = (
-            getattr(self.raft, "role", None) if self.actors else None
-        )  # None before its first turn
+        # Raft has no role before its first turn.
+        role = getattr(self.raft, "role", None) if self.actors else None
         return isinstance(role, Leader)
 
 
 class World(AdminMixin, Network):
+    """A simulated cluster, with methods to inject faults and to send client requests.
+
+    With `traced=False` the same events run faster, because `trace` is not computed.
+    """
+
     def __init__(
         self,
         seed: int,
@@ -194,50 +203,55 @@ class World(AdminMixin, Network):
             )
             for name in self.names
         }
-        self.new_addresses: dict[str, str] = {}  # nodes that have another address now
-        self.admin_responses: dict[int, AdminResponse] = {}  # answers to admin requests
-        self.replies: dict[tuple[int, int | None], Outcome] = {}  # by message and place
-        self._waiters: dict[int, tuple[int, Then]] = {}  # see `then`
-        self.connections: dict[bytes, Callable[[bytes], None]] = {}  # routing id → its receiver
+        self.new_addresses: dict[str, str] = {}  # The peer addresses of moved nodes.
+        self.admin_responses: dict[int, AdminResponse] = {}  # Keyed by request id.
+        # Keyed by request id and operation index. The index is None if the request was rejected.
+        self.replies: dict[tuple[int, int | None], Outcome] = {}
+        self._waiters: dict[int, tuple[int, OutcomesCallback]] = {}  # See `on_outcomes`.
+        # The callback that receives each client's replies, by routing id.
+        self.connections: dict[bytes, Callable[[bytes], None]] = {}
         self._last_request_id = 0
-        self.counters: Counter[str] = Counter()  # consensus counters of earlier lives
-        self.exits: list[tuple[str, str]] = []  # (node, reason) of those that ended themselves
-        self.all_versions: dict[int, Any] = {}  # every version that any state has had
+        self.counters: Counter[str] = Counter()  # Consensus counters of past incarnations.
+        # The (node, exit code name) of every exit that a fatal error caused.
+        self.exits: list[tuple[str, str]] = []
+        self.all_versions: dict[int, Any] = {}  # Every key version that was ever stored.
         self.invariants = Invariants(seed, self.nodes)
         self._trace = blake2b(digest_size=16) if traced else None
-        self.message_filter: Callable[[str, Local, Any], bool] = accept_all  # node, actor, letter
-        self.peer_filter: Callable[[str, str, Any], bool] = accept_all  # sender, receiver, letter
-        self.held_frames: list[tuple[str, str, bytes]] = []  # frames that `peer_filter` stopped
+        # Called with (node, actor, message). Returning False drops the message.
+        self.message_filter: Callable[[str, Local, Any], bool] = accept_all
+        # Called with (sender, receiver, message). Returning False adds it to `held_frames`.
+        self.peer_filter: Callable[[str, str, Any], bool] = accept_all
+        self.held_frames: list[HeldFrame] = []
 
     # -- time ------------------------------------------------------------------------------------
-    def run_until(self, holds: Callable[[], bool], within_us: int = 20 * SECOND) -> None:
-        """Run until `holds` returns true. A failure names the seed."""
+    def run_until(self, condition: Callable[[], bool], within_us: int = 20 * SECOND) -> None:
+        """Run until `condition` is true. Fail after `within_us` of virtual time."""
         __tracebackhide__ = True
-        end = self.now_us + within_us
-        while not holds():
-            in_time = bool(self.events) and self.now_us < end
+        deadline_us = self.now_us + within_us
+        while not condition():
+            in_time = bool(self.events) and self.now_us < deadline_us
             assert in_time, (
-                f"seed {self.seed}: not within {within_us / SECOND} s: {self.describe()}"
+                f"seed {self.seed}: timed out after {within_us / SECOND} s: {self.describe()}"
             )
-            self.now_us, _count, do, values = heapq.heappop(self.events)
-            do(*values)
+            self._run_next_event()
 
     def describe(self) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        """Summarize each node's state for a failure message."""
+        summary: dict[str, Any] = {}
         for name, node in self.nodes.items():
             if node.exit_error or node.actors is None:
-                found[name] = str(node.exit_error)
+                summary[name] = str(node.exit_error)
             else:
                 raft = node.raft
                 role = type(raft.role).__name__
-                found[name] = (
+                summary[name] = (
                     role,
                     raft.term,
                     raft.tail.last.index,
                     raft.commit_index,
                     raft.state_machine.dispatched_index,
                 )
-        return found
+        return summary
 
     # -- nodes -----------------------------------------------------------------------------------
     def start(self, *names: str) -> None:
@@ -259,40 +273,43 @@ class World(AdminMixin, Network):
                 MemoryLogStore(disk),
                 MemoryWatermarkStore(disk),
                 MemoryDiskSpace(disk),
-                MemoryStores(disk, partial(self._end_later, node, node.incarnation)),
+                MemoryStores(disk, partial(self._schedule_commit, node, node.incarnation)),
                 Random(self.rng.getrandbits(64)),
             )
-        except (FatalError, Misconfigured) as fault:
-            self._end(name, fault)
+        except (FatalError, Misconfigured) as error:
+            self._exit(name, error)
             return
         except PowerLossError:
             self.crash(name)
             return
         node.runners = {
-            which: SimulatedActor(which, getattr(node.actors, which.value)) for which in ACTORS
+            address: SimulatedActor(address, getattr(node.actors, address.value))
+            for address in ACTORS
         }
         self._wake_all(node)
         self.flush()
 
-    def _end_later(self, node: Node, life: int, end: Callable[[], None]) -> None:
-        """End a commit of state.db after a while, and tell the state machine."""
+    def _schedule_commit(
+        self, node: Node, incarnation: int, finish_commit: Callable[[], None]
+    ) -> None:
+        """Complete a state.db commit after a random delay, and notify the state machine."""
 
-        def ended() -> None:
-            if node.incarnation != life:
+        def on_synced() -> None:
+            if node.incarnation != incarnation:
                 return
             try:
-                end()
+                finish_commit()
             except PowerLossError:
                 self.crash(node.name)
                 return
             self.invariants.after_sync(node, "state")
             self.deliver(node.name, Local.MACHINE, StateCommitted())
 
-        slow = self.rng.random() < _SLOW_SYNC
-        self.after(self.random_int(200, 2 * SECOND if slow else 3_000), ended)
+        is_slow = self.rng.random() < _SLOW_SYNC_RATE
+        self.after(self.random_int(200, 2 * SECOND if is_slow else 3_000), on_synced)
 
     def crash(self, name: str) -> None:
-        """Kill the node and cut its power: unsynced writes and all letters inside it are lost."""
+        """Cut the node's power, which loses unsynced writes and all messages between its actors."""
         node = self.nodes[name]
         if node.actors is not None:
             self.counters.update(node.actors.consensus.counters.as_dict())
@@ -302,24 +319,27 @@ class World(AdminMixin, Network):
         node.paused = False
         node.disk.lose_unsynced(self.rng)
 
-    def _end(self, name: str, fault: FatalError | Misconfigured) -> None:
-        """End the node for an error that it has found itself."""
+    def _exit(self, name: str, error: FatalError | Misconfigured) -> None:
+        """Terminate a node that has raised a fatal error."""
         self.crash(name)
-        self.nodes[name].exit_error = fault
-        self.exits.append((name, fault.exit_code.name.lower()))
+        self.nodes[name].exit_error = error
+        self.exits.append((name, error.exit_code.name.lower()))
 
     def restart(self, name: str) -> None:
         self.crash(name)
         self.start_node(name)
 
-    def move(self, name: str, **knows: str) -> None:
-        """Restart the node at another address with its disk. It knows its own new address, and of
-        the others those in `knows`. Addresses that it had stored before are void."""
+    def move(self, name: str, **addresses: str) -> None:
+        """Restart the node at a new peer address, keeping its disk.
+
+        `addresses` overrides the configured addresses of other members. Any addresses that the node
+        had stored are discarded.
+        """
         self.crash(name)
         node = self.nodes[name]
-        self.new_addresses[name] = knows[name] = f"{name}-moved:2380"
+        self.new_addresses[name] = addresses[name] = f"{name}-moved:2380"
         members = tuple(
-            MemberAddress(n, knows.get(n, peer), key, client)
+            MemberAddress(n, addresses.get(n, peer), key, client)
             for n, peer, key, client in node.plan.peer_list.members
         )
         self.start_node(name, node.plan._replace(peer_list=PeerList(members)))
@@ -329,7 +349,7 @@ class World(AdminMixin, Network):
         self.nodes[name].disk = SimDisk()
 
     def reset_history(self) -> None:
-        """Start another history, after the test has emptied all disks."""
+        """Reset the recorded history and the invariants after a test has wiped all disks."""
         self.all_versions = {}
         self.invariants = Invariants(self.seed, self.nodes)
 
@@ -344,49 +364,51 @@ class World(AdminMixin, Network):
 
     def stop(self, name: str) -> None:
         """Stop the node's actors in the order that a real node uses."""
-        for which in (Local.GATEWAY, Local.CONSENSUS, Local.MACHINE, Local.LOG):
-            self.deliver(name, which, Stop())
-            self.run_until(lambda which=which: which.value in self.nodes[name].stopped)
+        for address in (Local.GATEWAY, Local.CONSENSUS, Local.MACHINE, Local.LOG):
+            self.deliver(name, address, Stop())
+            self.run_until(lambda address=address: address.value in self.nodes[name].stopped)
         self.crash(name)
 
     # -- turns -----------------------------------------------------------------------------------
-    def deliver(self, name: str, which: Local, msg: Any) -> None:
+    def deliver(self, name: str, address: Local, msg: Any) -> None:
+        """Put a message into the mailbox of one of a node's actors."""
         node = self.nodes[name]
         kind = type(msg)
-        if kind is AdminResponse and which is Local.GATEWAY and msg.batch >= FIRST_ADMIN_BATCH:
+        if kind is AdminResponse and address is Local.GATEWAY and msg.batch >= FIRST_ADMIN_BATCH:
             self.admin_responses[msg.batch] = msg
             return
         if kind is FromPeer and node.plan.settings.joining and not self._has_joined(node):
             return
-        passes = self.message_filter
-        if node.actors is not None and (passes is accept_all or passes(name, which, msg)):
+        accepts = self.message_filter
+        if node.actors is not None and (accepts is accept_all or accepts(name, address, msg)):
             if kind is Apply:
                 self.invariants.on_apply(node, msg.entries)
             elif kind is Persist:
                 self.invariants.on_persist(node, msg)
-            hosted = node.runners[which]
-            hosted.mailbox.append(msg)
-            if hosted.woken is None or hosted.woken > self.now_us + 60:
-                self._wake(node, hosted, self.now_us + self.random_int(5, 60))
+            runner = node.runners[address]
+            runner.mailbox.append(msg)
+            if runner.wakeup_us is None or runner.wakeup_us > self.now_us + 60:
+                self._wake(node, runner, self.now_us + self.random_int(5, 60))
 
     def _has_joined(self, node: Node) -> bool:
-        """Return whether a new node's peer port is open.
+        """Return whether a joining node has opened its peer port.
 
-        A real node repeats `join` until its disk is a committed member, and builds its actors with
-        the configuration in the response. A simulated one runs earlier, to get a disk id, so this
-        replaces its consensus actor, which has heard nobody yet."""
+        A real node repeats `join` until its membership is committed, and then builds its actors
+        with the configuration in the response. A simulated node starts earlier, to get a disk id,
+        so this method replaces its consensus actor, which has not received any peer message yet.
+        """
         if node.actors is None or node.raft.config.is_formed:
             return True
-        disk = node.actors.disk_id
-        if node.plan.joined is not None and node.plan.joined.is_member(node.name, disk):
+        disk_id = node.actors.disk_id
+        if node.plan.joined is not None and node.plan.joined.is_member(node.name, disk_id):
             return True
         for name in self.running():
-            joined = self.nodes[name].raft.config_history.committed
-            if joined.get_disk_id(node.name) == disk:
-                plan = node.plan._replace(joined=joined)
+            config = self.nodes[name].raft.config_history.committed
+            if config.get_disk_id(node.name) == disk_id:
+                plan = node.plan._replace(joined=config)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity
-                consensus = type(old)(node.raft, identity, plan.peer_list, plan.read_serial, joined)
+                consensus = type(old)(node.raft, identity, plan.peer_list, plan.read_serial, config)
                 node.plan = plan
                 node.actors = node.actors._replace(consensus=consensus)
                 node.runners[_CONSENSUS].actor = consensus
@@ -394,77 +416,81 @@ class World(AdminMixin, Network):
         return False
 
     def _wake_all(self, node: Node) -> None:
-        for hosted in node.runners.values():
-            self._wake(node, hosted, self.now_us)
+        for runner in node.runners.values():
+            self._wake(node, runner, self.now_us)
 
-    def _wake(self, node: Node, hosted: SimulatedActor, when_us: int) -> None:
-        if when_us < hosted.busy_until:
-            when_us = hosted.busy_until
-        if hosted.woken is None or hosted.woken > when_us:
-            hosted.woken = when_us
-            self.at(when_us, self._woken, node, hosted, when_us)
+    def _wake(self, node: Node, runner: SimulatedActor, when_us: int) -> None:
+        if when_us < runner.busy_until:
+            when_us = runner.busy_until
+        if runner.wakeup_us is None or runner.wakeup_us > when_us:
+            runner.wakeup_us = when_us
+            self.at(when_us, self._on_wakeup, node, runner, when_us)
 
-    def _woken(self, node: Node, hosted: SimulatedActor, when_us: int) -> None:
-        if hosted.woken == when_us and node.runners.get(hosted.which) is hosted:
-            hosted.woken = None
-            if when_us < hosted.busy_until:  # the node has begun to wait for a sync
-                self._wake(node, hosted, when_us)
+    def _on_wakeup(self, node: Node, runner: SimulatedActor, when_us: int) -> None:
+        if runner.wakeup_us == when_us and node.runners.get(runner.address) is runner:
+            runner.wakeup_us = None
+            # An inline sync has blocked the node since this wakeup was scheduled.
+            if when_us < runner.busy_until:
+                self._wake(node, runner, when_us)
             else:
-                self._turn(node, hosted)
+                self._turn(node, runner)
 
-    def _turn(self, node: Node, hosted: SimulatedActor) -> None:
+    def _turn(self, node: Node, runner: SimulatedActor) -> None:
         if node.paused:
             return
-        batch = hosted.mailbox
-        hosted.mailbox = []
-        syncs = len(node.disk.injector.steps)
+        batch = runner.mailbox
+        runner.mailbox = []
+        steps_before = len(node.disk.injector.steps)
         now = self.instant(node)
         is_inline = False
-        hosted.now.us = now.us
-        hosted.now.wall_ms = now.wall_ms
-        if hosted.part:
-            node.disk.begin_turn(hosted.part)
+        runner.now.us = now.us
+        runner.now.wall_ms = now.wall_ms
+        if runner.part:
+            node.disk.begin_turn(runner.part)
             node.disk.sync_us = self.random_int(*node.sync_us) + node.stall_us
-            is_inline = node.syncs_inline and not hosted.actor.may_be_slow(batch, now.us)
+            is_inline = node.syncs_inline and not runner.actor.may_be_slow(batch, now.us)
         try:
-            outbox = hosted.actor.handle(batch, hosted.now)
-        except FatalError as fault:
-            if hosted.part:
-                node.disk.end_turn(hosted.part)  # an actor reports a fault only after its syncs
-            self._end(node.name, fault)
+            outbox = runner.actor.handle(batch, runner.now)
+        except FatalError as error:
+            if runner.part:
+                # An actor reports a fatal error only after its syncs have completed.
+                node.disk.end_turn(runner.part)
+            self._exit(node.name, error)
             return
         except PowerLossError:
             self.crash(node.name)
             return
-        took = self.random_int(10, 80)
-        if hosted.part and len(node.disk.injector.steps) > syncs:
-            took = node.disk.sync_us
+        duration_us = self.random_int(10, 80)
+        if runner.part and len(node.disk.injector.steps) > steps_before:
+            duration_us = node.disk.sync_us
             node.stall_us = 0
             for other in node.runners.values() if is_inline else ():
-                other.busy_until = max(other.busy_until, self.now_us + took)
-        hosted.busy_until = self.now_us + took + hosted.slow_us
-        self.invariants.after_turn(node, hosted.which)
-        if outbox or hosted.part:
-            self.at(hosted.busy_until, self._end_turn, node, node.incarnation, hosted.part, outbox)
-        deadline = hosted.actor.deadline
+                other.busy_until = max(other.busy_until, self.now_us + duration_us)
+        runner.busy_until = self.now_us + duration_us + runner.slow_us
+        self.invariants.after_turn(node, runner.address)
+        if outbox or runner.part:
+            self.at(runner.busy_until, self._end_turn, node, node.incarnation, runner.part, outbox)
+        deadline = runner.actor.deadline
         if deadline < NEVER_US:
-            self._wake(node, hosted, self._virtual(node, deadline))
+            self._wake(node, runner, self._to_virtual_time(node, deadline))
 
-    def _end_turn(self, node: Node, life: int, part: str, outbox: Any) -> None:
-        if node.incarnation == life:
+    def _end_turn(self, node: Node, incarnation: int, part: str, outbox: Any) -> None:
+        if node.incarnation == incarnation:
             if part:
                 node.disk.end_turn(part)
                 self.invariants.after_sync(node, part)
-            self._post(node, outbox)
+            self._dispatch(node, outbox)
 
     def instant(self, node: Node) -> Instant:
+        """Return the current time on the node's clocks."""
         us = int(self.now_us * node.clock_rate) + node.clock_offset_us
         wall_ms = 1_700_000_000_000 + self.now_us // MS + node.wall_offset_ms
         return Instant(us, wall_ms)
 
-    def _virtual(self, node: Node, deadline_us: int) -> int:
-        passed_us = deadline_us - node.clock_offset_us
-        when_us = int(passed_us / node.clock_rate)
+    def _to_virtual_time(self, node: Node, deadline_us: int) -> int:
+        """Convert a deadline on the node's clock to virtual time."""
+        elapsed_us = deadline_us - node.clock_offset_us
+        when_us = int(elapsed_us / node.clock_rate)
         return 1 + (when_us if when_us > self.now_us else self.now_us)
 
     def set_clock_rate(self, name: str, rate: float) -> None:
@@ -476,19 +502,19 @@ class World(AdminMixin, Network):
         if node.actors is not None:
             self._wake_all(node)
 
-    def _post(self, node: Node, outbox: Any) -> None:
-        for to, msg in outbox:
-            if to in ACTORS:
+    def _dispatch(self, node: Node, outbox: Any) -> None:
+        for destination, msg in outbox:
+            if destination in ACTORS:
                 frame = encode_batch([msg])
-                self._note(node, to._value_, frame)
-                self.deliver(node.name, to, *decode_batch(frame))
-            elif type(to) is PeerConnection:
-                self._note(node, to.name, msg)
-                self._send(node, to.name, msg)
-            elif type(to) is ClientConnection:
-                self._note(node, "client", msg)
-                self.connections.get(to.routing_id, self._reply)(msg)
-            elif to is Local.NODE:
+                self._add_to_trace(node, destination._value_, frame)
+                self.deliver(node.name, destination, *decode_batch(frame))
+            elif type(destination) is PeerConnection:
+                self._add_to_trace(node, destination.name, msg)
+                self._send(node, destination.name, msg)
+            elif type(destination) is ClientConnection:
+                self._add_to_trace(node, "client", msg)
+                self.connections.get(destination.routing_id, self._reply)(msg)
+            elif destination is Local.NODE:
                 assert isinstance(msg, Stopped)
                 node.stopped.add(msg.actor)
             elif isinstance(msg, LogLine):
@@ -497,22 +523,22 @@ class World(AdminMixin, Network):
                 node.peer_addresses = {name: peer for name, peer, *_ in msg.members}
 
     def _reply(self, frame: bytes) -> None:
-        for number, place, outcome in parse_outcomes(frame):
-            self.replies[number, place] = outcome
-            count, then = self._waiters.get(number, (0, None))
-            told = [x for at in range(count) if (x := self.get_outcome(number, at))]
-            if then is not None and len(told) == count:
-                del self._waiters[number]
-                then(told)
+        for request_id, index, outcome in parse_outcomes(frame):
+            self.replies[request_id, index] = outcome
+            count, callback = self._waiters.get(request_id, (0, None))
+            outcomes = [self.get_outcome(request_id, op_index) for op_index in range(count)]
+            arrived_outcomes = [outcome for outcome in outcomes if outcome is not None]
+            if callback is not None and len(arrived_outcomes) == count:
+                del self._waiters[request_id]
+                callback(arrived_outcomes)
 
-    def _note(self, node: Node, to: str, said: bytes) -> None:
+    def _add_to_trace(self, node: Node, destination: str, frame: bytes) -> None:
         if self._trace is not None:
-            self._trace.update(f"{self.now_us} {node.name} {to};".encode() + said)
+            self._trace.update(f"{self.now_us} {node.name} {destination};".encode() + frame)
 
     @property
     def trace(self) -> str:
-        """The hash of every letter and its time, if the world is `traced`. One seed gives one
-        trace."""
+        """A hash of all messages and their times, for checking determinism. Empty if untraced."""
         return self._trace.hexdigest() if self._trace else ""
 
     # -- the network -----------------------------------------------------------------------------
@@ -525,10 +551,13 @@ class World(AdminMixin, Network):
         self.deliver(receiver, _CONSENSUS, FromPeer(key, frame))
 
     def _send(self, node: Node, receiver: str, frame: bytes) -> None:
-        """Send a frame. Frames of the simulation need no checks when they are read."""
+        """Check a peer frame against the invariants, filter it, and transmit it."""
         sender = node.name
-        outer = msgpack.unpackb(frame, use_list=False)
-        self.invariants.on_send(node, outer)
+        envelope, messages = decode_frame(frame)
+        self.invariants.on_send(node, envelope, messages)
+        # TCP and CURVE never deliver a frame twice. The simulator duplicates Raft messages anyway,
+        # because Raft tolerates that, but a duplicated proposal would be executed twice.
+        at_most_once = self.duplication > 0 and any(isinstance(msg, Propose) for msg in messages)
         if sender == receiver:
             self.receive(sender, receiver, frame)
             return
@@ -536,24 +565,21 @@ class World(AdminMixin, Network):
             receiver in self.new_addresses
             and node.peer_addresses.get(receiver) != self.new_addresses[receiver]
         ):
-            return  # the address that it knows is no longer used
+            return  # The sender still dials the old address.
         if self.peer_filter is not accept_all:
-            envelope, letters = decode_frame(frame)
-            stopped = [x for x in letters if not self.peer_filter(sender, receiver, x)]
-            if stopped:
-                self.held_frames.append((sender, receiver, encode_frame(envelope, stopped)))
-                letters = [x for x in letters if x not in stopped]
-                frame = encode_frame(envelope, letters)
-            if not letters:
+            intercepted = [msg for msg in messages if not self.peer_filter(sender, receiver, msg)]
+            if intercepted:
+                self.held_frames.append(
+                    HeldFrame(sender, receiver, encode_frame(envelope, intercepted))
+                )
+                messages = [msg for msg in messages if msg not in intercepted]
+                frame = encode_frame(envelope, messages)
+            if not messages:
                 return
-        # TCP and CURVE number what a connection carries, so nothing arrives twice. Letters that
-        # Raft tolerates twice are duplicated nevertheless. A relayed command would be executed
-        # twice.
-        once = self.duplication > 0 and any(x[0] == _PROPOSE for x in outer[2])
-        self.transmit(sender, receiver, frame, once=once)
+        self.transmit(sender, receiver, frame, at_most_once=at_most_once)
 
     def release_held_frames(self) -> None:
-        """Deliver what `peer_filter` has stopped, even across a cut made meanwhile."""
+        """Remove `peer_filter` and deliver the frames that it held, even across a partition."""
         self.peer_filter = accept_all
         for sender, receiver, frame in self.held_frames:
             self.receive(sender, receiver, frame)
@@ -561,44 +587,47 @@ class World(AdminMixin, Network):
 
     # -- clients ---------------------------------------------------------------------------------
     def submit(
-        self, node: str, op: str, header: dict[str, int] | None = None, **values: Any
+        self, node: str, op: str, header: dict[str, int] | None = None, **arguments: Any
     ) -> int:
-        """Send an operation, and return the id of its message. `header`: as for `send`."""
-        return self.send(node, operation(op, **values), **(header or {}))
+        """Send one operation by name, and return the request id. See `send` for `header`."""
+        return self.send(node, operation(op, **arguments), **(header or {}))
 
     def send(self, node: str, *ops: RawOp, **header: int) -> int:
-        """Send operations in one message, and return its id. `header` has session, first, lowest
-        and ttl_ms."""
+        """Send operations in one request, and return its id.
+
+        `header` takes the keyword arguments of `pack_message`, such as `session` and `ttl_ms`.
+        """
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, ops, **header)
         self.deliver(node, Local.GATEWAY, FromClient(b"client", "insecure", frame))
         return self._last_request_id
 
-    def on_outcomes(self, number: int, count: int, do: Then) -> None:
-        """Call `do` with the outcomes of a message's `count` operations when all have arrived."""
-        self._waiters[number] = count, do
+    def on_outcomes(self, request_id: int, count: int, callback: OutcomesCallback) -> None:
+        """Register a callback for when all `count` outcomes of a request have arrived."""
+        self._waiters[request_id] = count, callback
 
     def call_many(self, node: str, *ops: RawOp, **header: int) -> list[Outcome]:
-        """Send operations in one message, and return what came of each."""
-        number = self.send(node, *ops, **header)
-        told = self.get_outcome
-        self.run_until(lambda: all(told(number, place) for place in range(len(ops))))
-        return [outcome for place in range(len(ops)) if (outcome := told(number, place))]
+        """Send operations in one request, and wait for their outcomes."""
+        request_id = self.send(node, *ops, **header)
+        get_outcome = self.get_outcome
+        self.run_until(lambda: all(get_outcome(request_id, index) for index in range(len(ops))))
+        return [outcome for index in range(len(ops)) if (outcome := get_outcome(request_id, index))]
 
-    def get_outcome(self, number: int, place: int = 0) -> Outcome | None:
-        """Return what came of an operation, if its answer has arrived."""
-        return self.replies.get((number, place)) or self.replies.get((number, None))
+    def get_outcome(self, request_id: int, index: int = 0) -> Outcome | None:
+        """Return the outcome of an operation, or None if it has not arrived."""
+        return self.replies.get((request_id, index)) or self.replies.get((request_id, None))
 
-    def wait_for_outcome(self, number: int, within_us: int = 20 * SECOND) -> Outcome:
-        self.run_until(lambda: self.get_outcome(number) is not None, within_us)
-        outcome = self.get_outcome(number)
+    def wait_for_outcome(self, request_id: int, within_us: int = 20 * SECOND) -> Outcome:
+        self.run_until(lambda: self.get_outcome(request_id) is not None, within_us)
+        outcome = self.get_outcome(request_id)
         assert outcome is not None
         return outcome
 
     def call(
-        self, node: str, op: str, header: dict[str, int] | None = None, **values: Any
+        self, node: str, op: str, header: dict[str, int] | None = None, **arguments: Any
     ) -> Outcome:
-        return self.wait_for_outcome(self.submit(node, op, header, **values))
+        """Send one operation by name, and wait for its outcome."""
+        return self.wait_for_outcome(self.submit(node, op, header, **arguments))
 
     def put(self, node: str, key: bytes, value: bytes, **header: int) -> Outcome:
         return self.call(node, "put", header, key=key, value=value)
@@ -607,9 +636,9 @@ class World(AdminMixin, Network):
         return self.call(node, "get", key=key, serializable=serializable)
 
     def open_session(self, node: str) -> int:
-        number, _ttl_ms = self.call(node, "open_session").result
-        assert isinstance(number, int)
-        return number
+        session_id, _ttl_ms = self.call(node, "open_session").result
+        assert isinstance(session_id, int)
+        return session_id
 
     # -- the state of the cluster ------------------------------------------------------------------
     def running(self) -> list[str]:
@@ -617,12 +646,11 @@ class World(AdminMixin, Network):
 
     def leader(self) -> str | None:
         """Return the leader of the highest term."""
-        leading = [(self.nodes[n].raft.term, n) for n in self.running() if self.nodes[n].is_leader]
-        return max(leading)[1] if leading else None
+        leaders = [(self.nodes[n].raft.term, n) for n in self.running() if self.nodes[n].is_leader]
+        return max(leaders)[1] if leaders else None
 
     def is_serving(self, *names: str) -> bool:
-        """Return whether these nodes (default: all that run) follow the leader and serve
-        clients."""
+        """Return whether these nodes (default: all running) know the leader and serve clients."""
         leader = self.leader()
         return leader is not None and all(
             node.actors is not None

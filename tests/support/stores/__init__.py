@@ -1,6 +1,6 @@
-"""The stores of the simulated world: in memory, with the interfaces of the real ones.
+"""In-memory implementations of the storage interfaces, with fault injection.
 
-`tests/storage/contract` checks that both behave alike.
+`tests/storage/contract` checks that they behave like the real stores.
 """
 
 from tests.support.stores.disk import SimDisk

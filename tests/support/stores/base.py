@@ -1,4 +1,4 @@
-"""What the stores in memory share: their disk, and its errors."""
+"""The base class of the in-memory stores."""
 
 from pathlib import Path
 from typing import Any
@@ -12,13 +12,13 @@ from tests.support.stores.fault_injector import DiskError
 
 class MemoryStoreBase:
     errors = DiskError
-    part = ""
+    part = ""  # The file that the store represents: "log" or "state".
 
     def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
 
     def read_pages(self) -> None:
-        """Called before each read. SQLite itself notices some damage."""
+        """Fail a read if a page of the file is corrupt in a way that SQLite would detect."""
         if CorruptItem(self.part, "pages") in self.disk.corrupt_items:
             raise DiskError("database disk image is malformed")
 

@@ -1,7 +1,9 @@
-"""Damages a simulated disk by flipping bits, with the effect that this has on the real stores.
+"""Corrupts a simulated disk, with the effects that bit flips have on the real stores.
 
-SQLite returns a row with a flipped bit as if it were good, so the row's checksum does not fit. A
-damaged page can hide rows, or SQLite notices it. A damaged slot of the watermark does not count.
+SQLite returns a row with a flipped bit without complaint, so only dkv's checksum reveals it. A
+corrupt page either hides rows or makes SQLite fail. A corrupt watermark slot is ignored.
+
+Each function in `CORRUPTIONS` returns a description, or "" if there was nothing to corrupt.
 """
 
 from __future__ import annotations
@@ -20,122 +22,122 @@ if TYPE_CHECKING:
 
 
 class CorruptItem(NamedTuple):
-    """A damaged item for which the store in memory keeps no checksum."""
+    """Marks an item as corrupt, for items that have no checksum in the in-memory stores."""
 
-    part: str  # log, state
-    what: str  # hard, pages; session, meta, pages
-    number: int = 0
+    part: str  # "log" or "state".
+    kind: str  # "hard" (the hard state), "session", "meta" or "pages".
+    session_id: int = 0
 
 
-def _flip(value: Any, dice: Random) -> Any:
+def _flip_bit(value: Any, rng: Random) -> Any:
     """Return the value with one bit changed."""
     if isinstance(value, bool):
         return not value
     if isinstance(value, int):
-        return value ^ 1 << dice.randrange(40)
+        return value ^ 1 << rng.randrange(40)
     if isinstance(value, str):
         return value + "\x7f"
     if not value:
         return b"\1"
-    place = dice.randrange(len(value))
-    return value[:place] + bytes([value[place] ^ 1 << dice.randrange(8)]) + value[place + 1 :]
+    offset = rng.randrange(len(value))
+    return value[:offset] + bytes([value[offset] ^ 1 << rng.randrange(8)]) + value[offset + 1 :]
 
 
 # -- log.db ----------------------------------------------------------------------------------------
-def _entry(disk: SimDisk, dice: Random) -> str:
+def _corrupt_entry(disk: SimDisk, rng: Random) -> str:
     if not disk.entries:
         return ""
-    index = dice.choice(sorted(disk.entries))
-    field = dice.choice(("term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"))
-    found: Entry = disk.entries[index]
-    disk.entries[index] = replace(found, **{field: _flip(getattr(found, field), dice)})
+    index = rng.choice(sorted(disk.entries))
+    field = rng.choice(("term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"))
+    entry: Entry = disk.entries[index]
+    disk.entries[index] = replace(entry, **{field: _flip_bit(getattr(entry, field), rng)})
     return f"entry {index}: its {field}"
 
 
-def _entry_hidden(disk: SimDisk, dice: Random) -> str:
+def _hide_entry(disk: SimDisk, rng: Random) -> str:
     if not disk.entries:
         return ""
-    index = dice.choice(sorted(disk.entries))
+    index = rng.choice(sorted(disk.entries))
     del disk.entries[index]
     return f"entry {index} is hidden"
 
 
-def _hard(disk: SimDisk, _dice: Random) -> str:
+def _corrupt_hard_state(disk: SimDisk, _rng: Random) -> str:
     disk.corrupt_items.add(CorruptItem("log", "hard"))
     return "term and vote" if disk.hard_state else ""
 
 
-def _log_pages(disk: SimDisk, _dice: Random) -> str:
+def _corrupt_log_page(disk: SimDisk, _rng: Random) -> str:
     disk.corrupt_items.add(CorruptItem("log", "pages"))
     return "a page of log.db"
 
 
 # -- state.db --------------------------------------------------------------------------------------
-def _version(disk: SimDisk, dice: Random) -> str:
+def _corrupt_version(disk: SimDisk, rng: Random) -> str:
     if not disk.versions:
         return ""
-    row = dice.choice(sorted(disk.versions))
-    version, check = disk.versions[row]
-    field = dice.choice(
+    version_id = rng.choice(sorted(disk.versions))
+    version, checksum = disk.versions[version_id]
+    field = rng.choice(
         ("key", "value", "created", "version", "author", "cluster_time_ms", "previous_id")
     )
-    damaged: Version = replace(version, **{field: _flip(getattr(version, field), dice)})
-    disk.versions[row] = (damaged, check)
-    return f"version {row}: its {field}"
+    corrupt_version: Version = replace(version, **{field: _flip_bit(getattr(version, field), rng)})
+    disk.versions[version_id] = (corrupt_version, checksum)
+    return f"version {version_id}: its {field}"
 
 
-def _version_hidden(disk: SimDisk, dice: Random) -> str:
+def _hide_version(disk: SimDisk, rng: Random) -> str:
     if not disk.versions:
         return ""
-    row = dice.choice(sorted(disk.versions))
-    del disk.versions[row]
-    return f"version {row} is hidden"
+    version_id = rng.choice(sorted(disk.versions))
+    del disk.versions[version_id]
+    return f"version {version_id} is hidden"
 
 
-def _session(disk: SimDisk, dice: Random) -> str:
+def _corrupt_session(disk: SimDisk, rng: Random) -> str:
     if not disk.sessions:
         return ""
-    number = dice.choice(sorted(disk.sessions))
-    disk.corrupt_items.add(CorruptItem("state", "session", number))
-    return f"session {number}"
+    session_id = rng.choice(sorted(disk.sessions))
+    disk.corrupt_items.add(CorruptItem("state", "session", session_id))
+    return f"session {session_id}"
 
 
-def _meta(disk: SimDisk, _dice: Random) -> str:
+def _corrupt_meta(disk: SimDisk, _rng: Random) -> str:
     disk.corrupt_items.add(CorruptItem("state", "meta"))
     return "meta" if disk.meta else ""
 
 
-def _state_pages(disk: SimDisk, _dice: Random) -> str:
+def _corrupt_state_page(disk: SimDisk, _rng: Random) -> str:
     disk.corrupt_items.add(CorruptItem("state", "pages"))
     return "a page of state.db"
 
 
 # -- the watermark ---------------------------------------------------------------------------------
-def _slot(disk: SimDisk, dice: Random) -> str:
-    """Destroy one slot. If only one was left, there is no watermark any more."""
-    held = [number for number, slot in enumerate(disk.slots) if slot is not None]
-    if not held:
+def _corrupt_slot(disk: SimDisk, rng: Random) -> str:
+    """Invalidate one of the two slots of the watermark file."""
+    valid_slots = [index for index, slot in enumerate(disk.slots) if slot is not None]
+    if not valid_slots:
         return ""
-    number = dice.choice(held)
-    disk.slots[number] = None
-    return f"slot {number} of the watermark"
+    index = rng.choice(valid_slots)
+    disk.slots[index] = None
+    return f"slot {index} of the watermark"
 
 
-def _slots(disk: SimDisk, _dice: Random) -> str:
+def _corrupt_both_slots(disk: SimDisk, _rng: Random) -> str:
     disk.slots = [None, None]
     return "both slots of the watermark"
 
 
 CORRUPTIONS: dict[str, Callable[[SimDisk, Random], str]] = {
-    "entry": _entry,
-    "entry_hidden": _entry_hidden,
-    "hard": _hard,
-    "log_pages": _log_pages,
-    "version": _version,
-    "version_hidden": _version_hidden,
-    "session": _session,
-    "meta": _meta,
-    "state_pages": _state_pages,
-    "slot": _slot,
-    "slots": _slots,
+    "entry": _corrupt_entry,
+    "entry_hidden": _hide_entry,
+    "hard": _corrupt_hard_state,
+    "log_pages": _corrupt_log_page,
+    "version": _corrupt_version,
+    "version_hidden": _hide_version,
+    "session": _corrupt_session,
+    "meta": _corrupt_meta,
+    "state_pages": _corrupt_state_page,
+    "slot": _corrupt_slot,
+    "slots": _corrupt_both_slots,
 }

@@ -1,6 +1,10 @@
-"""One data directory in memory: its content, what a crash leaves of it, and how it fails.
+"""An in-memory data directory that models crashes, I/O errors and corruption.
 
-A crash leaves only whole transactions, as SQLite does. Only a slot of the watermark can be torn.
+The directory has three parts: the Raft log (log.db), the state machine's data (state.db), and the
+watermark, a small file that records the log's position and vote so that a node can detect a
+truncated or outdated log.
+
+Transactions are atomic across a crash, as in SQLite. Only a watermark slot can be torn.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,35 +22,35 @@ LOG = "log"
 STATE = "state"
 WATERMARK = "watermark"
 PARTS = (LOG, STATE, WATERMARK)
-_SYNCS = {LOG: "log.commit", STATE: "state.commit", WATERMARK: "watermark.write"}
+_SYNC_STEPS = {LOG: "log.commit", STATE: "state.commit", WATERMARK: "watermark.write"}
 
 
 class UndoRecord(NamedTuple):
-    """The content before a step, so that the step can be undone."""
+    """The previous content of a row, so that a write can be undone."""
 
-    what: str  # entry, hard, slot; version, session, meta
-    number: int
-    before: Any
+    kind: str  # "entry", "hard" (the hard state), "slot", "version", "session" or "meta".
+    row_id: int
+    old_value: Any  # None if the row did not exist.
 
 
 class StateFile:
-    """One state.db, with its uncommitted changes, and those of the commit that goes on."""
+    """The content of a state.db, with undo records for the changes that are not durable."""
 
     def __init__(self) -> None:
         self.meta: Meta | None = None
         self.sessions: dict[int, bytes] = {}
-        self.versions: dict[int, tuple[Version, int]] = {}
-        self.undo: list[UndoRecord] = []
-        self.committing: list[UndoRecord] = []
+        self.versions: dict[int, tuple[Version, int]] = {}  # Each version with its checksum, by id.
+        self.undo: list[UndoRecord] = []  # For the open transaction.
+        self.committing: list[UndoRecord] = []  # For the commit in progress.
 
     def copy(self) -> "StateFile":
-        twin = StateFile()
-        twin.meta = self.meta
-        twin.sessions = {**self.sessions}
-        twin.versions = {**self.versions}
-        twin.undo = [*self.undo]
-        twin.committing = [*self.committing]
-        return twin
+        clone = StateFile()
+        clone.meta = self.meta
+        clone.sessions = {**self.sessions}
+        clone.versions = {**self.versions}
+        clone.undo = [*self.undo]
+        clone.committing = [*self.committing]
+        return clone
 
     def begin_commit(self) -> None:
         self.committing = self.undo
@@ -56,29 +60,29 @@ class StateFile:
         self.committing = []
 
     def forget(self) -> None:
-        """Roll back what was not given to a commit."""
+        """Roll back the open transaction."""
         self._roll_back(self.undo)
 
-    def lose_unsynced(self, dice: Random | None) -> None:
-        """Cut the power. A commit that goes on is lost, or has reached the disk just now."""
+    def lose_unsynced(self, rng: Random | None) -> None:
+        """Simulate a power loss. With `rng`, a commit in progress may survive."""
         self.forget()
-        if dice is None or dice.random() < 0.5:
+        if rng is None or rng.random() < 0.5:
             self._roll_back(self.committing)
         self.end_commit()
 
     def _roll_back(self, changes: list[UndoRecord]) -> None:
-        for what, number, before in reversed(changes):
-            match what:
+        for kind, row_id, old_value in reversed(changes):
+            match kind:
                 case "meta":
-                    self.meta = before
+                    self.meta = old_value
                 case "session":
-                    _put_back(self.sessions, number, before)
+                    _restore_row(self.sessions, row_id, old_value)
                 case "version":
-                    _put_back(self.versions, number, before)  # rot may have removed it already
+                    _restore_row(self.versions, row_id, old_value)
         changes.clear()
 
 
-def _of_state(name: str) -> Any:
+def _state_property(name: str) -> Any:
     """Forward an attribute of the disk to its current state.db."""
     return property(
         lambda disk: getattr(disk.state, name), lambda disk, value: setattr(disk.state, name, value)
@@ -86,15 +90,16 @@ def _of_state(name: str) -> Any:
 
 
 class SimDisk:
+    """The data directory of one simulated node."""
+
     def __init__(self) -> None:
         self.injector = FaultInjector()
-        self.pressure = 0
-        self.sync_us = 0  # what a commit of the log reports as its duration
-        self.full = False  # every write fails, though the node should have noticed before
-        self.undo: list[UndoRecord] = []  # uncommitted changes of the log
-        self._flying: dict[
-            str, list[list[UndoRecord]]
-        ] = {}  # committed in a turn that has not ended
+        self.pressure = 0  # The `DiskPressure` that the disk reports.
+        self.sync_us = 0  # The duration that a log commit reports.
+        self.full = False  # If true, every write fails, whatever `pressure` says.
+        self.undo: list[UndoRecord] = []  # For the log's open transaction.
+        # The commits of the current turn, which are not durable yet. See `begin_turn`.
+        self._in_flight: dict[str, list[list[UndoRecord]]] = {}
         self.corrupt_items: set[corruption.CorruptItem] = set()
         self._clear(PARTS)
 
@@ -103,96 +108,108 @@ class SimDisk:
             self.hard_state: HardState | None = None
             self.entries: dict[int, Entry] = {}
         if WATERMARK in parts:
+            # Each slot holds a sequence number and a watermark, or None if it is invalid.
             self.slots: list[tuple[int, Watermark] | None] = [None, None]
         if STATE in parts:
             self.state = StateFile()
-            self.staged: StateFile | None = None
-            self.all_versions: dict[int, Version] = {}  # also deleted ones, to check answers with
-        self.corrupt_items = {place for place in self.corrupt_items if place.part not in parts}
+            self.staged: StateFile | None = None  # A snapshot that is being received.
+            self.all_versions: dict[int, Version] = {}  # Includes compacted versions.
+        self.corrupt_items = {item for item in self.corrupt_items if item.part not in parts}
 
     # -- the current state.db --------------------------------------------------------------------
-    meta = _of_state("meta")
-    sessions = _of_state("sessions")
-    versions = _of_state("versions")
-    state_undo = _of_state("undo")
+    meta = _state_property("meta")
+    sessions = _state_property("sessions")
+    versions = _state_property("versions")
+    state_undo = _state_property("undo")
 
-    def step(self, name: str, do: Callable[[], Any]) -> Any:
-        """Execute a change. Every change of durable data goes through here."""
+    def step(self, name: str, write: Callable[[], Any]) -> Any:
+        """Run a write, subject to fault injection. Every change of durable data uses this."""
         if self.full:
             raise DiskError(f"database or disk is full at {name}")
-        return self.injector.step(name, do)
+        return self.injector.step(name, write)
 
     # -- turns -----------------------------------------------------------------------------------
     def begin_turn(self, part: str) -> None:
-        """Begin a turn of LOG (with the watermark). Its commits are being written until `end_turn`:
-        a crash may leave any number of them. Without this call, a commit is durable when it
-        returns."""
-        self._flying[part] = []
+        """Mark the start of a turn, in which the log actor handles one batch of messages.
+
+        Until `end_turn`, its log and watermark commits are in flight, and a crash keeps only a
+        prefix of them. Outside a turn, a commit is durable when it returns.
+        """
+        self._in_flight[part] = []
 
     def end_turn(self, part: str) -> None:
-        """End the turn. Its commits are durable, and its letters leave."""
-        self._flying.pop(part, None)
+        """Make the commits of the turn durable."""
+        self._in_flight.pop(part, None)
 
-    def committed(self, part: str, changes: list[UndoRecord]) -> None:
+    def record_commit(self, part: str, changes: list[UndoRecord]) -> None:
         """Record a committed transaction."""
-        if part in self._flying:
-            self._flying[part].append([*changes])
+        if part in self._in_flight:
+            self._in_flight[part].append([*changes])
 
     def adopt(self) -> None:
-        """Make the received snapshot the state."""
+        """Replace the state with the received snapshot."""
         assert self.staged is not None
         self.state = self.staged
         self.staged = None
 
-    # -- a crash ---------------------------------------------------------------------------------
-    def lose_unsynced(self, dice: Random | None = None) -> None:
-        """Cut the power. With `dice`, a turn that has not ended keeps only the first few of its
-        commits, and a watermark slot that was being written can be torn. Without, it keeps all of
-        them."""
+    # -- crashes -----------------------------------------------------------------------------------
+    def lose_unsynced(self, rng: Random | None = None) -> None:
+        """Simulate a power loss.
+
+        With `rng`, an unfinished turn keeps a random prefix of its commits, and a watermark slot
+        that was being written may be torn. Without `rng`, the turn keeps all of its commits.
+        """
         self._undo(self.undo)
         self.undo.clear()
-        self.state.lose_unsynced(dice)
+        self.state.lose_unsynced(rng)
         if self.staged is not None:
-            self.staged.lose_unsynced(dice)
+            self.staged.lose_unsynced(rng)
             if self.staged.meta is not None and self.staged.meta.snapshot_index:
-                self.adopt()  # as the next start does
-        if dice is not None:
-            for part in sorted(self._flying):
-                self._tear(self._flying[part], dice)
-        self._flying.clear()
+                self.adopt()  # A real node adopts a complete snapshot at startup.
+        if rng is not None:
+            for part in sorted(self._in_flight):
+                self._interrupt_commits(self._in_flight[part], rng)
+        self._in_flight.clear()
         self.injector = FaultInjector()
 
-    def _tear(self, commits: list[list[UndoRecord]], dice: Random) -> None:
-        found = dice.randint(0, len(commits))
-        for changes in reversed(commits[found:]):
+    def _interrupt_commits(self, commits: list[list[UndoRecord]], rng: Random) -> None:
+        durable_count = rng.randint(0, len(commits))
+        for changes in reversed(commits[durable_count:]):
             self._undo(changes)
-        begun = commits[found] if found < len(commits) else []
-        if begun and begun[0].what == "slot" and dice.random() < 0.5:
-            self.slots[begun[0].number] = None
+        interrupted_commit = commits[durable_count] if durable_count < len(commits) else []
+        if interrupted_commit and interrupted_commit[0].kind == "slot" and rng.random() < 0.5:
+            self.slots[interrupted_commit[0].row_id] = None
 
     def _undo(self, changes: list[UndoRecord]) -> None:
-        for what, number, before in reversed(changes):
-            match what:
+        for kind, row_id, old_value in reversed(changes):
+            match kind:
                 case "hard":
-                    self.hard_state = before
+                    self.hard_state = old_value
                 case "slot":
-                    self.slots[number] = before
+                    self.slots[row_id] = old_value
                 case "entry":
-                    _put_back(self.entries, number, before)
+                    _restore_row(self.entries, row_id, old_value)
 
-    # -- what a crash would leave ----------------------------------------------------------------
-    def has_durable_entry(self, index: int, check: bytes) -> bool:
-        """Return whether the log on disk has this entry, or has deleted it because all members have
-        it."""
-        hard = self._durable("hard", 0, self.hard_state)
-        if self.undo or hard is None:
+    # -- durable state -----------------------------------------------------------------------------
+    def has_durable_entry(self, index: int, checksum: bytes) -> bool:
+        """Return whether the entry is durable in the log, or has been trimmed from its start."""
+        hard_state = self._get_durable("hard", 0, self.hard_state)
+        if self.undo or hard_state is None:
             return False
-        entry = self._durable("entry", index, self.entries.get(index))
-        return entry.checksum == check if entry else index <= hard.base.index
+        entry = self._get_durable("entry", index, self.entries.get(index))
+        return entry.checksum == checksum if entry else index <= hard_state.base.index
 
-    def _durable(self, what: str, number: int, now: Any) -> Any:
-        changes = (c for commit in self._flying.get(LOG, ()) for c in commit)
-        return next((c.before for c in changes if c[:2] == (what, number)), now)
+    def _get_durable(self, kind: str, row_id: int, current_value: Any) -> Any:
+        """Return a row's value as it was before any in-flight commit."""
+        changes = (change for commit in self._in_flight.get(LOG, ()) for change in commit)
+        return next(
+            (
+                change.old_value
+                for change in changes
+                if (change.kind, change.row_id) == (kind, row_id)
+            ),
+            current_value,
+        )
 
     @property
     def last_index(self) -> int:
@@ -201,40 +218,45 @@ class SimDisk:
 
     @property
     def term(self) -> int:
-        hard = self._durable("hard", 0, self.hard_state)
-        return hard.term if hard and not self.undo else 0
+        hard_state = self._get_durable("hard", 0, self.hard_state)
+        return hard_state.term if hard_state and not self.undo else 0
+
+    def watermarks(self) -> list[Watermark]:
+        """Return the watermarks in the valid slots, oldest first."""
+        return [watermark for _sequence, watermark in sorted(filter(None, self.slots))]
 
     def durable_votes(self) -> dict[str, tuple[int, int]]:
         """Return (term, vote) of the log and of the watermark."""
-        hard = self._durable("hard", 0, self.hard_state)
-        slots = [self._durable("slot", n, slot) for n, slot in enumerate(self.slots)]
-        seen = [slot for slot in slots if slot is not None]
-        watermark = max(seen)[1] if seen else None
+        hard_state = self._get_durable("hard", 0, self.hard_state)
+        slots = [self._get_durable("slot", index, slot) for index, slot in enumerate(self.slots)]
+        _sequence, watermark = max(filter(None, slots), default=(0, None))
         return {
-            "log": (hard.term, hard.voted_for) if hard and not self.undo else (0, 0),
+            "log": (hard_state.term, hard_state.voted_for)
+            if hard_state and not self.undo
+            else (0, 0),
             "watermark": (watermark.current_term, watermark.voted_for) if watermark else (0, 0),
         }
 
     # -- the whole directory ---------------------------------------------------------------------
     def copy(self) -> "SimDisk":
         """Return an image of the directory, as a power cut at this moment would leave it."""
-        twin = SimDisk()
-        twin._take(self, PARTS)
-        twin.undo = [*self.undo]
-        twin.lose_unsynced()
-        return twin
+        clone = SimDisk()
+        clone._copy_from(self, PARTS)
+        clone.undo = [*self.undo]
+        clone.lose_unsynced()
+        return clone
 
     def roll_back(self, image: "SimDisk", parts: Iterable[str] = PARTS) -> None:
         """Replace the files of `parts` by those of an earlier image. The node must be down."""
         self.lose_unsynced()
-        self._take(image.copy(), parts)
+        self._copy_from(image.copy(), parts)
 
     def wipe(self, parts: Iterable[str] = PARTS) -> None:
         """Delete the files of `parts`. The node must be down."""
         self.lose_unsynced()
         self._clear(parts)
 
-    def _take(self, other: "SimDisk", parts: Iterable[str]) -> None:
+    def _copy_from(self, other: "SimDisk", parts: Iterable[str]) -> None:
         if LOG in parts:
             self.hard_state = other.hard_state
             self.entries = {**other.entries}
@@ -244,24 +266,31 @@ class SimDisk:
             self.state = other.state.copy()
             self.staged = other.staged.copy() if other.staged else None
             self.all_versions = {**other.all_versions}
-        kept = {place for place in self.corrupt_items if place.part not in parts}
-        self.corrupt_items = kept | {place for place in other.corrupt_items if place.part in parts}
+        unaffected = {item for item in self.corrupt_items if item.part not in parts}
+        self.corrupt_items = unaffected | {
+            item for item in other.corrupt_items if item.part in parts
+        }
 
-    # -- what goes wrong -------------------------------------------------------------------------
-    def corrupt(self, what: str, dice: Random) -> str:
-        """Damage a row, slot or page: one of `corruption.CORRUPTIONS`. Returns a description, or an empty text
-        if there was nothing of this kind to damage."""
-        return corruption.CORRUPTIONS[what](self, dice)
+    # -- faults ------------------------------------------------------------------------------------
+    def corrupt(self, kind: str, rng: Random) -> str:
+        """Apply one of `corruption.CORRUPTIONS`.
+
+        Returns:
+            A description, or an empty string if there was nothing of this kind to corrupt.
+        """
+        return corruption.CORRUPTIONS[kind](self, rng)
 
     def fail_sync(self, part: str, *, done: bool = False) -> None:
-        """Let the next commit of LOG or STATE, or write of the watermark, fail. With `done` it has
-        reached the disk nevertheless, which the kernel does not tell."""
-        self.injector.fail_next = _SYNCS[part]
+        """Make the next sync of `part` fail.
+
+        With `done`, the data reaches the disk despite the error, which a node cannot detect.
+        """
+        self.injector.fail_next = _SYNC_STEPS[part]
         self.injector.fail_after_write = done
 
 
-def _put_back(rows: dict[int, Any], number: int, before: Any) -> None:
-    if before is None:
-        rows.pop(number, None)
+def _restore_row(rows: dict[int, Any], row_id: int, old_value: Any) -> None:
+    if old_value is None:
+        rows.pop(row_id, None)  # Corruption may already have removed the row.
     else:
-        rows[number] = before
+        rows[row_id] = old_value

@@ -1,4 +1,4 @@
-"""The space level of a simulated disk, as the test has set it."""
+"""Reports the disk pressure that a test has set on a simulated disk."""
 
 from dkv.messages.messages import DiskPressure
 from tests.support.stores.disk import SimDisk

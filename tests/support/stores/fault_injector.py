@@ -1,41 +1,45 @@
-"""Interrupts a simulated disk: by a power cut, or by an error that the disk reports.
-
-A `FaultInjector` can blow before or after any single step of any store. So tests can try a crash between any
-two steps.
-"""
+"""Injects a power loss or an I/O error at a chosen write step of a simulated disk."""
 
 from collections.abc import Callable
 from typing import Any
 
 
 class PowerLossError(BaseException):
-    """The machine has lost its power."""
+    """The machine has lost power. As a BaseException, it bypasses the node's error handling."""
 
 
 class DiskError(OSError):
-    """Stands for the sqlite3.Error of the real stores."""
+    """The simulated equivalent of sqlite3.Error."""
 
 
 class FaultInjector:
-    """Counts the steps of a disk, and blows at a chosen one."""
+    """Records the write steps of a disk and fails a chosen step.
+
+    Attributes:
+        steps: The names of all steps so far.
+        crash_at: The index of the step that raises `PowerLossError`.
+        crash_after: Whether that step takes effect before the power is lost.
+        fail_next: Steps with this name raise `DiskError`.
+        fail_after_write: Whether such a step takes effect despite the error.
+    """
 
     def __init__(self) -> None:
         self.steps: list[str] = []
         self.crash_at: int | None = None
         self.crash_after = False
-        self.fail_next = ""  # the step of this name raises `DiskError`
-        self.fail_after_write = False  # it raises, although the disk has executed it
+        self.fail_next = ""
+        self.fail_after_write = False
 
-    def step(self, name: str, do: Callable[[], Any]) -> Any:
-        number = len(self.steps)
+    def step(self, name: str, write: Callable[[], Any]) -> Any:
+        index = len(self.steps)
         self.steps.append(name)
         if self.fail_next == name:
             if self.fail_after_write:
-                do()
+                write()
             raise DiskError(f"disk I/O error at {name}")
-        if self.crash_at == number and not self.crash_after:
+        if self.crash_at == index and not self.crash_after:
             raise PowerLossError(name)
-        done = do()
-        if self.crash_at == number:
+        result = write()
+        if self.crash_at == index:
             raise PowerLossError(name)
-        return done
+        return result

@@ -1,4 +1,4 @@
-"""log.db in memory."""
+"""An in-memory implementation of the Raft log store (log.db)."""
 
 from collections.abc import Iterable, Iterator
 
@@ -9,7 +9,7 @@ from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import LOG, UndoRecord
 
-_HARD = CorruptItem(LOG, "hard")
+_HARD_STATE = CorruptItem(LOG, "hard")
 
 
 class MemoryLogStore(MemoryStoreBase):
@@ -17,7 +17,7 @@ class MemoryLogStore(MemoryStoreBase):
 
     def hard_state(self) -> HardState | None:
         self.read_pages()
-        if _HARD in self.disk.corrupt_items:
+        if _HARD_STATE in self.disk.corrupt_items:
             raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
         return self.disk.hard_state
 
@@ -33,51 +33,51 @@ class MemoryLogStore(MemoryStoreBase):
         return iter([entries[i] for i in range(first, last + 1) if i in entries])
 
     def replace(self, truncate_from: int, entries: Iterable[Entry]) -> None:
-        def do() -> None:
+        def write() -> None:
             if truncate_from:
                 self._drop([i for i in self.disk.entries if i >= truncate_from])
             for entry in entries:
                 assert entry.index not in self.disk.entries
                 self.disk.entries[entry.index] = entry
-                self._changed("entry", entry.index, None)
+                self._record_undo("entry", entry.index, None)
 
-        self.disk.step("log.replace", do)
+        self.disk.step("log.replace", write)
 
     def trim(self, through: int) -> None:
-        gone = [i for i in self.disk.entries if i <= through]
-        self.disk.step("log.cut", lambda: self._drop(gone))
+        indexes = [i for i in self.disk.entries if i <= through]
+        self.disk.step("log.cut", lambda: self._drop(indexes))
 
     def _drop(self, indexes: list[int]) -> None:
         for index in indexes:
-            self._changed("entry", index, self.disk.entries.pop(index))
+            self._record_undo("entry", index, self.disk.entries.pop(index))
 
     def set_hard_state(self, hard_state: HardState) -> None:
-        def do() -> None:
-            self._changed("hard", 0, self.disk.hard_state)
+        def write() -> None:
+            self._record_undo("hard", 0, self.disk.hard_state)
             self.disk.hard_state = hard_state
-            self.disk.corrupt_items.discard(_HARD)
+            self.disk.corrupt_items.discard(_HARD_STATE)
 
-        self.disk.step("log.keep", do)
+        self.disk.step("log.keep", write)
 
-    def _changed(self, what: str, number: int, before: object) -> None:
-        self.disk.undo.append(UndoRecord(what, number, before))
+    def _record_undo(self, kind: str, row_id: int, old_value: object) -> None:
+        self.disk.undo.append(UndoRecord(kind, row_id, old_value))
 
     def commit(self) -> int:
         if not self.disk.undo:
             return 0
 
-        def do() -> None:
-            self.disk.committed(LOG, self.disk.undo)
+        def write() -> None:
+            self.disk.record_commit(LOG, self.disk.undo)
             self.disk.undo.clear()
 
-        self.disk.step("log.commit", do)
+        self.disk.step("log.commit", write)
         return self.disk.sync_us
 
     def shrink(self) -> bool:
         return False
 
     def sizes(self) -> dict[str, int]:
-        return {"log_bytes": sum(len(e.payload) for e in self.disk.entries.values())}
+        return {"log_bytes": sum(len(entry.payload) for entry in self.disk.entries.values())}
 
     def close(self) -> None:
         self.commit()

@@ -1,4 +1,4 @@
-"""state.db in memory."""
+"""An in-memory implementation of the state machine's store (state.db)."""
 
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -19,20 +19,21 @@ from tests.support.stores.disk import STATE, SimDisk, StateFile, UndoRecord
 from tests.support.stores.fault_injector import DiskError
 
 _META = CorruptItem(STATE, "meta")
-_SLICE = 500  # versions per scan
+_MAX_VERSIONS_PER_SCAN = 500
 
-# Called with what ends a commit, which it calls later. It may have ended by then.
+# Commits are asynchronous. A scheduler receives a function that finishes the commit, and calls it
+# later. That call does nothing if the store has already waited for the commit.
 CommitScheduler = Callable[[Callable[[], None]], None]
 
 
-def run_immediately(end: Callable[[], None]) -> None:
-    end()
+def run_immediately(finish_commit: Callable[[], None]) -> None:
+    finish_commit()
 
 
 _pack = new_packer()
 
 
-def _check(version: Version) -> int:
+def _compute_checksum(version: Version) -> int:
     return crc32(_pack(astuple(version)))
 
 
@@ -43,22 +44,23 @@ class MemoryStateStore(MemoryStoreBase):
     def __init__(
         self,
         disk: SimDisk,
-        number: int,
-        shelf: StateFile | None = None,
-        later: CommitScheduler = run_immediately,
+        disk_id: int,
+        file: StateFile | None = None,
+        schedule_commit: CommitScheduler = run_immediately,
     ) -> None:
         super().__init__(disk)
-        self.file = shelf or disk.state
-        self._later = later
-        self._commits = 0  # how many have begun
-        self._ended = 0  # the last one that has ended
-        self._error: DiskError | None = None  # of a commit
-        self._held: SortedList[int] = SortedList()  # the ids that must exist
+        self.file = file or disk.state
+        self._schedule_commit = schedule_commit
+        self._commits_started = 0
+        self._commits_finished = 0
+        self._commit_error: DiskError | None = None
+        # The ids of the versions that must exist, so that a scan notices a missing row.
+        self._version_ids: SortedList[int] = SortedList()
         self.read_pages()
         if self.file.meta is None:
-            self.file.meta = Meta(number)
+            self.file.meta = Meta(disk_id)
         if _META in disk.corrupt_items:
-            raise self._damaged("its meta row")
+            raise self._corruption_error("its meta row")
 
     # -- meta and sessions -----------------------------------------------------------------------
     def meta(self) -> Meta:
@@ -68,9 +70,9 @@ class MemoryStateStore(MemoryStoreBase):
     def records(self) -> Iterable[tuple[int, bytes]]:
         self.poll_commit(wait=True)
         self.read_pages()
-        for number in self.file.sessions:
-            if CorruptItem(STATE, "session", number) in self.disk.corrupt_items:
-                raise self._damaged(f"session {number}")
+        for record_id in self.file.sessions:
+            if CorruptItem(STATE, "session", record_id) in self.disk.corrupt_items:
+                raise self._corruption_error(f"session {record_id}")
         return sorted(self.file.sessions.items())
 
     # -- versions --------------------------------------------------------------------------------
@@ -81,127 +83,135 @@ class MemoryStateStore(MemoryStoreBase):
         version_id = version.id
         assert version_id not in self.file.versions, version_id
         self.disk.all_versions[version_id] = version
-        self.file.versions[version_id] = (self.disk.all_versions[version_id], _check(version))
-        self._held.add(version_id)
-        self._changed("version", version_id, None)
+        self.file.versions[version_id] = (
+            self.disk.all_versions[version_id],
+            _compute_checksum(version),
+        )
+        self._version_ids.add(version_id)
+        self._record_undo("version", version_id, None)
 
     def version(self, version_id: int) -> Version:
         self.read_pages()
-        version, check = self.file.versions.get(version_id, (None, 0))
-        if not version or _check(version) != check:
-            raise self._damaged(f"version {version_id}")
+        version, checksum = self.file.versions.get(version_id, (None, 0))
+        if not version or _compute_checksum(version) != checksum:
+            raise self._corruption_error(f"version {version_id}")
         return version
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
-        self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
+        self, meta: Meta, updates: Iterable[tuple[int, bytes]], deleted_ids: Iterable[int]
     ) -> None:
         self.poll_commit(wait=True)
-        for number, packed in changed:
-            self._session(number, packed)
-        for number in ended:
-            self._session(number, None)
-        self._changed("meta", 0, self.file.meta)
+        for record_id, packed in updates:
+            self._write_session(record_id, packed)
+        for record_id in deleted_ids:
+            self._write_session(record_id, None)
+        self._record_undo("meta", 0, self.file.meta)
         self.file.meta = meta
         self.disk.corrupt_items.discard(_META)
         self.file.begin_commit()
-        self._commits += 1
-        self._later(partial(self._end, self._commits))
+        self._commits_started += 1
+        self._schedule_commit(partial(self._finish_commit, self._commits_started))
 
-    def _end(self, number: int) -> None:
-        """End this commit, unless it has ended already."""
-        if number <= self._ended:
+    def _finish_commit(self, sequence: int) -> None:
+        """Finish the commit with this sequence number, unless it has already finished."""
+        if sequence <= self._commits_finished:
             return
-        self._ended = number
+        self._commits_finished = sequence
         try:
             self.disk.step("state.commit", self.file.end_commit)
         except DiskError as error:
-            self._error = error
+            self._commit_error = error
             self.file.lose_unsynced(None)
 
     def poll_commit(self, *, wait: bool = False) -> bool:
         if wait:
-            self._end(self._commits)
-        if self._error is not None:
-            raise self._error
-        return self._ended == self._commits
+            self._finish_commit(self._commits_started)
+        if self._commit_error is not None:
+            raise self._commit_error
+        return self._commits_finished == self._commits_started
 
-    def _changed(self, what: str, number: int, before: object) -> None:
-        self.file.undo.append(UndoRecord(what, number, before))
+    def _record_undo(self, kind: str, record_id: int, old_value: object) -> None:
+        self.file.undo.append(UndoRecord(kind, record_id, old_value))
 
-    def _session(self, number: int, packed: bytes | None) -> None:
+    def _write_session(self, record_id: int, packed: bytes | None) -> None:
         sessions = self.file.sessions
-        self._changed("session", number, sessions.get(number))
-        self.disk.corrupt_items.discard(CorruptItem(STATE, "session", number))
+        self._record_undo("session", record_id, sessions.get(record_id))
+        self.disk.corrupt_items.discard(CorruptItem(STATE, "session", record_id))
         if packed is None:
-            sessions.pop(number, None)
+            sessions.pop(record_id, None)
         else:
-            sessions[number] = packed
+            sessions[record_id] = packed
 
     def mark_diverged(self, meta: Meta) -> None:
         self.poll_commit(wait=True)
         self.file.forget()
         self.file.meta = meta
 
-    # -- many versions ---------------------------------------------------------------------------
+    # -- scans -------------------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
         self.read_pages()
-        ids = sorted(version_id for version_id in self.file.versions if version_id > after)[:_SLICE]
-        self._held.update(ids)
+        all_ids = sorted(version_id for version_id in self.file.versions if version_id > after)
+        ids = all_ids[:_MAX_VERSIONS_PER_SCAN]
+        self._version_ids.update(ids)
         return [self.version(version_id) for version_id in ids]
 
     def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Version]:
-        ids = self._held.irange(after, through, inclusive=(False, True))
-        return [self.version(version_id) for version_id in islice(ids, _SLICE)]
+        ids = self._version_ids.irange(after, through, inclusive=(False, True))
+        return [self.version(version_id) for version_id in islice(ids, _MAX_VERSIONS_PER_SCAN)]
 
-    # -- what is deleted -------------------------------------------------------------------------
+    # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete one version at a time, because this store has no chunks."""
+        """Delete only the first version. Unlike SQLite's store, this one has no multi-version rows."""
         version_id = ids[0]
-        if version_id not in self._held:
+        if version_id not in self._version_ids:
             return 1, 0
         self.version(version_id)
-        self.disk.step("state.drop", lambda: self._take(version_id))
+        self.disk.step("state.drop", lambda: self._delete(version_id))
         return 1, version_id
 
     def merge(self) -> None:
-        """Deleted versions leave no gaps here."""
+        """Do nothing, because deletions cause no fragmentation in memory."""
 
-    def _take(self, version_id: int) -> None:
-        self._held.remove(version_id)
-        self._changed("version", version_id, self.file.versions.pop(version_id))
+    def _delete(self, version_id: int) -> None:
+        self._version_ids.remove(version_id)
+        self._record_undo("version", version_id, self.file.versions.pop(version_id))
 
     def sizes(self) -> dict[str, int]:
-        live = sum(len(v.key) + len(v.value or b"") for v, _check in self.file.versions.values())
-        return {"state_bytes": live, "live_bytes": live, "free_bytes": 0}
+        live_bytes = sum(
+            len(v.key) + len(v.value or b"") for v, _checksum in self.file.versions.values()
+        )
+        return {"state_bytes": live_bytes, "live_bytes": live_bytes, "free_bytes": 0}
 
     def close(self) -> None:
-        self._end(self._commits)
+        self._finish_commit(self._commits_started)
         self.file.forget()
 
-    def _damaged(self, what: str) -> FatalError:
-        words = f"{what} is damaged; this disk must not be trusted any more"
-        return FatalError(ExitCode.STORAGE_FAULT, words)
+    def _corruption_error(self, description: str) -> FatalError:
+        message = f"{description} is damaged; this disk must not be trusted any more"
+        return FatalError(ExitCode.STORAGE_FAULT, message)
 
 
 class MemoryStores:
-    def __init__(self, disk: SimDisk, later: CommitScheduler = run_immediately) -> None:
+    """Opens the current state store, and the staged store that receives a snapshot."""
+
+    def __init__(self, disk: SimDisk, schedule_commit: CommitScheduler = run_immediately) -> None:
         self._disk = disk
-        self._later = later
-        self._number = 0
+        self._schedule_commit = schedule_commit
+        self._disk_id = 0
 
-    def _open(self, shelf: StateFile) -> MemoryStateStore:
-        return MemoryStateStore(self._disk, self._number, shelf, self._later)
+    def _open(self, file: StateFile) -> MemoryStateStore:
+        return MemoryStateStore(self._disk, self._disk_id, file, self._schedule_commit)
 
-    def state_store(self, disk: int) -> MemoryStateStore:
-        self._number = disk
+    def state_store(self, disk_id: int) -> MemoryStateStore:
+        self._disk_id = disk_id
         return self._open(self._disk.state)
 
     def staged(self) -> MemoryStateStore | None:
-        shelf = self._disk.staged
-        return self._open(shelf) if shelf else None
+        file = self._disk.staged
+        return self._open(file) if file else None
 
-    def stage(self, _number: int) -> MemoryStateStore:
+    def stage(self, _snapshot_id: int) -> MemoryStateStore:
         self._disk.staged = StateFile()
         return self._open(self._disk.staged)
 

@@ -1,4 +1,9 @@
-"""The watermark in memory: two slots, of which a crash can tear the one being written."""
+"""An in-memory watermark store.
+
+The watermark records the log's position and vote outside log.db, so that a node can detect a
+truncated or outdated log. Writes alternate between two slots, because a crash can tear the slot
+that is being written.
+"""
 
 from dkv_actors.storage.interfaces import Watermark
 from tests.support.stores.base import MemoryStoreBase
@@ -12,29 +17,29 @@ class MemoryWatermarkStore(MemoryStoreBase):
         self._sequence = 0
 
     def read(self) -> Watermark | None:
-        found = [s for s in self.disk.slots if s is not None]
-        if not found:
+        valid_slots = [slot for slot in self.disk.slots if slot is not None]
+        if not valid_slots:
             return None
-        self._sequence, watermark = max(found)
+        self._sequence, watermark = max(valid_slots)
         return watermark
 
     def write(self, watermark: Watermark) -> None:
         self._sequence += 1
         slot = self._sequence % 2
-        before = self.disk.slots[slot]
+        old_value = self.disk.slots[slot]
 
-        def do() -> None:
+        def write_slot() -> None:
             self.disk.slots[slot] = (self._sequence, watermark)
-            # Inside the step: a power cut right after it may undo the transaction before it, and
-            # then this slot too.
-            self.disk.committed(LOG, [UndoRecord("slot", slot, before)])
+            # Record the commit inside the step. A power loss right after the step may undo the
+            # preceding log transaction, and must then undo this slot too.
+            self.disk.record_commit(LOG, [UndoRecord("slot", slot, old_value)])
 
         try:
-            self.disk.step("watermark.write", do)
+            self.disk.step("watermark.write", write_slot)
         except DiskError as error:
             raise self.to_fatal_error(error) from error
         except PowerLossError:
             if self.disk.slots[slot] != (self._sequence, watermark):
-                self.disk.slots[slot] = None  # torn
-                self.disk.committed(LOG, [UndoRecord("slot", slot, before)])
+                self.disk.slots[slot] = None  # The write is torn.
+                self.disk.record_commit(LOG, [UndoRecord("slot", slot, old_value)])
             raise

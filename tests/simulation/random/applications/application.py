@@ -54,7 +54,8 @@ class Application:
         self.name = name
         self.dice = Random(f"{name} {self.world.seed}")
         self.is_calm = False
-        self._starts = self._uniques = 0
+        self._starts = 0
+        self._uniques = 0
         self._start()
         self._recover()
 
@@ -80,7 +81,7 @@ class Application:
         self.process = ClientProcess(
             self.world,
             name,
-            kind=CheckedClient,
+            client_class=CheckedClient,
             certificate=f"{name}:admin".encode(),
             clock_rate=rate,
         )

@@ -56,9 +56,9 @@ class Running:
         self.now_us = SECOND
         self.ends: list[Callable[[], None]] = []
         replica = Replica(disk=self.disk)
-        replica.state.store = MemoryStateStore(self.disk, 1, later=self.ends.append)
+        replica.state.store = MemoryStateStore(self.disk, 1, schedule_commit=self.ends.append)
         self.state = replica.state
-        stores = MemoryStores(self.disk, later=self.ends.append)
+        stores = MemoryStores(self.disk, schedule_commit=self.ends.append)
         self.machine = StateMachine(self.state, stores, "n1", 1, Counters())
         self.checksum = NO_CHECKSUM
         self.index = 0
