@@ -12,13 +12,13 @@ import subprocess
 from collections.abc import Sequence
 from typing import Any
 
-READY_S = 10.0
-_LINE_BYTES_MAX = 64 * 1024 * 1024
+READY_TIMEOUT_S = 10.0
+_MAX_LINE_BYTES = 64 * 1024 * 1024
 _PIPE_BYTES = 1 << 20
 _STDERR_BYTES = 2_000  # of its stderr, for people
 
 
-class Broken(Exception):
+class ConformanceError(Exception):
     """The binding or its driver broke the rule. The text says how."""
 
 
@@ -26,18 +26,18 @@ class BindingDriver:
     """A running driver, until `kill`. `env` is added to this process's environment."""
 
     def __init__(self, command: Sequence[str], env: dict[str, str]) -> None:
-        kept = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
-        self._printed = bytearray()
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
+        self._diagnostics = bytearray()
         try:
             self._process = subprocess.Popen(
                 list(command),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                env={**kept, **env},
+                env={**inherited, **env},
             )
         except OSError as error:
-            raise Broken(f"{command[0]} cannot be started: {error.strerror}") from error
+            raise ConformanceError(f"{command[0]} cannot be started: {error.strerror}") from error
         process = self._process
         assert process.stdin is not None
         assert process.stdout is not None
@@ -51,17 +51,17 @@ class BindingDriver:
         if hasattr(fcntl, "F_SETPIPE_SZ"):  # otherwise a line of megabytes needs a turn per 64 KiB
             with contextlib.suppress(OSError):
                 fcntl.fcntl(self.stdout_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        self._rest = bytearray()
-        self.is_silent = False  # whether its stdout has ended
+        self._buffer = bytearray()
+        self.stdout_closed = False  # whether its stdout has ended
         self._is_ready = False
 
     def send(self, line: dict[str, Any]) -> None:
-        """Send a line. Raises `Broken` if the driver has ended."""
+        """Send a line. Raises `ConformanceError` if the driver has ended."""
         try:
             self._stdin.write(json.dumps(line).encode() + b"\n")
             self._stdin.flush()
         except OSError as error:
-            raise Broken("the driver accepts no more lines: it has ended") from error
+            raise ConformanceError("the driver accepts no more lines: it has ended") from error
 
     def read_lines(self) -> list[dict[str, Any]]:
         """Return the lines that have arrived since the last call. What comes before the first of
@@ -71,20 +71,20 @@ class BindingDriver:
         except BlockingIOError:
             return []
         if not data:
-            self.is_silent = True
+            self.stdout_closed = True
             return []
-        self._rest += data
-        if len(self._rest) > _LINE_BYTES_MAX:
-            raise Broken("the driver wrote a line without an end")
-        *lines, self._rest = self._rest.split(b"\n")
-        found = []
+        self._buffer += data
+        if len(self._buffer) > _MAX_LINE_BYTES:
+            raise ConformanceError("the driver wrote a line without an end")
+        *lines, self._buffer = self._buffer.split(b"\n")
+        messages = []
         for line in lines:
             if self._is_ready or line.startswith(b"{"):
-                found += [_read(bytes(line))] if line.strip() else []
+                messages += [_parse_line(bytes(line))] if line.strip() else []
                 self._is_ready = True
             else:
-                self._printed += line + b"\n"
-        return found
+                self._diagnostics += line + b"\n"
+        return messages
 
     def read_stderr(self) -> bool:
         """Read what it wrote to stderr. Returns False once stderr has ended."""
@@ -92,23 +92,23 @@ class BindingDriver:
             data = os.read(self.stderr_fd, 1 << 16)
         except BlockingIOError:
             return True
-        self._printed = (self._printed + data)[-_STDERR_BYTES:]
+        self._diagnostics = (self._diagnostics + data)[-_STDERR_BYTES:]
         return bool(data)
 
     @property
     def stderr(self) -> str:
-        return self._printed.decode(errors="replace").strip()
+        return self._diagnostics.decode(errors="replace").strip()
 
-    def end_of_lines(self) -> None:
+    def close_stdin(self) -> None:
         with contextlib.suppress(OSError):
             self._stdin.close()
 
-    def ended(self) -> int | None:
+    def exit_code(self) -> int | None:
         """Return its exit code, or None while it runs."""
         return self._process.poll()
 
     def kill(self) -> None:
-        self.end_of_lines()
+        self.close_stdin()
         if self._process.poll() is None:
             self._process.kill()
         self._process.wait()
@@ -116,11 +116,11 @@ class BindingDriver:
         self._stderr.close()
 
 
-def _read(line: bytes) -> dict[str, Any]:
+def _parse_line(line: bytes) -> dict[str, Any]:
     try:
-        found = json.loads(line)
+        message = json.loads(line)
     except ValueError as error:
-        raise Broken(f"the driver wrote a line that is not JSON: {line[:80]!r}") from error
-    if type(found) is not dict:
-        raise Broken(f"the driver wrote a line that is not an object: {line[:80]!r}")
-    return found
+        raise ConformanceError(f"the driver wrote a line that is not JSON: {line[:80]!r}") from error
+    if type(message) is not dict:
+        raise ConformanceError(f"the driver wrote a line that is not an object: {line[:80]!r}")
+    return message

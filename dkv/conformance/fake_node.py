@@ -8,8 +8,8 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from dkv.conformance import transcript
-from dkv.conformance.fake_keys import RefusedOperation
-from dkv.conformance.fake_store import FakeStore, StoreRefusal
+from dkv.conformance.fake_keys import OperationRejectedError
+from dkv.conformance.fake_store import FakeStore, MessageRejectedError
 from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import (
     MAX_MESSAGE_BYTES,
@@ -28,26 +28,26 @@ from dkv.security.armor import decode_pem
 from dkv.security.certificate import LABEL, Certificate
 from dkv.security.errors import CorruptFileError
 
-_CHECKER = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+_VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # a poll stops waiting so long before the end of its `ttl_ms`
 
 
-class Seen(NamedTuple):
-    """An operation as it arrived. `client` is its connection, `place` its place in the message.
-    `span` operations from here on are answered together; 0 if it is answered with one before it.
-    `tick` counts the messages of the test case."""
+class ReceivedOp(NamedTuple):
+    """An operation as it arrived. `client` is its connection, `op_index` its place in the message.
+    `group_size` operations from here on are answered together; 0 if it is answered with one before it.
+    `arrival_order` counts the messages of the test case."""
 
     at_s: float
     node: str
     client: bytes
-    tick: int
+    arrival_order: int
     message: RequestMessage
-    place: int
-    span: int
+    op_index: int
+    group_size: int
 
     @property
     def op(self) -> RawOp:
-        return self.message.ops[self.place]
+        return self.message.ops[self.op_index]
 
     @property
     def name(self) -> str:
@@ -59,10 +59,10 @@ class Seen(NamedTuple):
 
     @property
     def sequence(self) -> int:
-        return self.message.first + self.place
+        return self.message.first + self.op_index
 
 
-class Breach(NamedTuple):
+class Violation(NamedTuple):
     """A message broke this rule of the wire."""
 
     rule: str
@@ -70,19 +70,19 @@ class Breach(NamedTuple):
 
 
 class FakeReply(NamedTuple):
-    """A reply that a test case sends. `more` are elements after the results. `id` and `place` are
+    """A reply that a test case sends. `extra` are elements after the results. `id` and `op_index` are
     those of the request if they are None."""
 
     results: tuple[Any, ...] = ()
     errors: tuple[dict[str, Any], ...] | None = None
     revision: int = 0
-    more: tuple[Any, ...] = ()
-    after_s: float = 0.0
+    extra: tuple[Any, ...] = ()
+    delay_s: float = 0.0
     id: int | None = None
-    place: int | None = None
+    op_index: int | None = None
 
 
-class Post(NamedTuple):
+class OutgoingReply(NamedTuple):
     """A reply for a connection, and when to send it; or the frames of an invalid message."""
 
     due_s: float
@@ -92,39 +92,39 @@ class Post(NamedTuple):
 
 
 # How a test case answers operations: None lets the node answer, an empty list sends nothing.
-React = Callable[[Seen], list[FakeReply] | None]
+Handler = Callable[[ReceivedOp], list[FakeReply] | None]
 
 
-def refusal(code: str, applied: str = "no", leader: str = "", **more: Any) -> dict[str, Any]:
-    """Return an error of a whole message. `retry` comes from the table of errors; `more` can give
-    it for a code that the table does not have, and the `place` of a single operation."""
-    known = CODE_BY_NAME.get(code)
-    retry = RULES[known].retry if known is not None else "never"
-    message = RULES[known].message if known is not None else "A newer node says so."
+def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) -> dict[str, Any]:
+    """Return an error of a whole message. `retry` comes from the table of errors; `extra` can give
+    it for a code that the table does not have, and the `op_index` of a single operation."""
+    known_code = CODE_BY_NAME.get(code)
+    retry = RULES[known_code].retry if known_code is not None else "never"
+    message = RULES[known_code].message if known_code is not None else "A newer node says so."
     error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "words": message}
-    return {**error, **more}
+    return {**error, **extra}
 
 
-def _is_same(present: Seen, certificate: bytes) -> bool:
+def _presents_certificate(present: ReceivedOp, certificate: bytes) -> bool:
     """Return whether `present` shows this certificate and no other. Comments do not count."""
     try:
-        shown = decode_pem(LABEL, present.arguments["certificate"], "present")
+        presented = decode_pem(LABEL, present.arguments["certificate"], "present")
     except CorruptFileError:
         return False
-    return shown == decode_pem(LABEL, certificate, "the certificate")
+    return presented == decode_pem(LABEL, certificate, "the certificate")
 
 
-def _must_wait(asked: Seen, reply: FakeReply, now_s: float) -> bool:
+def _must_wait(request: ReceivedOp, reply: FakeReply, now_s: float) -> bool:
     """Return whether this is a poll that has no events yet, and still has time."""
-    if asked.name != "watch" or reply.errors or reply.results[0][0]:
+    if request.name != "watch" or reply.errors or reply.results[0][0]:
         return False
-    given = asked.arguments
-    wait_ms = min(given["wait_ms"], asked.message.ttl_ms - _MARGIN_MS)
-    return bool(given["revision"] or given["cursor"]) and now_s < asked.at_s + wait_ms / 1_000
+    arguments = request.arguments
+    wait_ms = min(arguments["wait_ms"], request.message.ttl_ms - _MARGIN_MS)
+    return bool(arguments["revision"] or arguments["cursor"]) and now_s < request.at_s + wait_ms / 1_000
 
 
 class FakeNode:
-    """`certificate`: the text that each connection must present, or None without security. `react`
+    """`certificate`: the text that each connection must present, or None without security. `handler`
     may answer operations before the store does. `members` answers the operation `members`."""
 
     def __init__(
@@ -132,30 +132,30 @@ class FakeNode:
         name: str,
         store: FakeStore,
         certificate: bytes | None,
-        react: React,
+        handler: Handler,
         members: Callable[[], dict[str, Any]],
     ) -> None:
         self.name = name
         self.store = store
         self.certificate = certificate
-        self._react = react
+        self._handler = handler
         self._members = members
-        self.forgets = 0  # at the next message of so many operations, forget the certificate
-        self.refuses = ""  # refuse certificates with this code
-        self.splits = False  # answer each read by itself
-        self.seen: list[Seen] = []
-        self.polls: list[Seen] = []  # of watches, while they wait for a change
+        self.forget_certificate_min_ops = 0  # at the next message of so many operations, forget the certificate
+        self.certificate_error = ""  # refuse certificates with this code
+        self.splits_reads = False  # answer each read by itself
+        self.requests: list[ReceivedOp] = []
+        self.polls: list[ReceivedOp] = []  # of watches, while they wait for a change
         self.messages: list[tuple[bytes, int]] = []  # (connection, id), without `present`
-        self.breaches: list[Breach] = []
-        self.notes: list[transcript.Note] = []
-        self._known: set[bytes] = set()
-        self._met: set[bytes] = set()
-        self._has_hung_up = False
+        self.violations: list[Violation] = []
+        self.trace: list[transcript.TraceEntry] = []
+        self._authenticated: set[bytes] = set()
+        self._connections: set[bytes] = set()
+        self._has_disconnected = False
         self.client_keys: dict[bytes, bytes] = {}  # by connection; see `Harness.identify_clients`
         self._required_key: bytes | None = None
         self._other_certificate_code = "certificate_refused"
 
-    def require(self, certificate: Certificate, code: str) -> None:
+    def require_certificate(self, certificate: Certificate, code: str) -> None:
         """Accept only this certificate from now on, and only on a connection with its key.
 
         Args:
@@ -165,204 +165,204 @@ class FakeNode:
         self.certificate = certificate.text
         self._required_key = certificate.curve_key
         self._other_certificate_code = code
-        self._known.clear()
+        self._authenticated.clear()
 
     def _has_wrong_key(self, client: bytes) -> bool:
         return self._required_key not in (None, self.client_keys.get(client))
 
-    def hang_up(self) -> None:
+    def on_disconnect(self) -> None:
         """Note that the node's connections have ended.
 
         libzmq may connect again between a client's look at its monitor and its next send. So a
         later connection may begin without `present`, and then C30 applies instead of C4.
         """
-        self._has_hung_up = bool(self._met)
+        self._has_disconnected = bool(self._connections)
         self.polls.clear()
 
     # -- in --------------------------------------------------------------------------------------
     def receive(
-        self, client: bytes, frames: tuple[bytes, ...], now_s: float, tick: int
-    ) -> list[Post]:
+        self, client: bytes, frames: tuple[bytes, ...], now_s: float, arrival_order: int
+    ) -> list[OutgoingReply]:
         """Return the replies and when to send them. `frames` are those after the routing id."""
         try:
             if len(frames) != 1:
                 raise UnreadableFrameError
-            number, message = read_message(frames[0])
+            message_id, message = read_message(frames[0])
         except UnreadableFrameError:
-            why = transcript.why_no_message(frames)
-            self._broken("C1", why)
-            self.note(now_s, f"got {why}")
+            reason = transcript.describe_malformed(frames)
+            self._report_violation("C1", reason)
+            self.log(now_s, f"got {reason}")
             return []
         try:
             if isinstance(message, InvalidRequestError):
                 raise message
-            self._check(message, len(frames[0]))
+            self._validate(message, len(frames[0]))
         except InvalidRequestError as error:
-            return [self._refuse_invalid(client, number, error, now_s)]
-        seen = [
-            Seen(now_s, self.name, client, tick, message, place, span)
-            for place, span in self._pieces(message)
+            return [self._reject_invalid(client, message_id, error, now_s)]
+        requests = [
+            ReceivedOp(now_s, self.name, client, arrival_order, message, op_index, group_size)
+            for op_index, group_size in self._group_operations(message)
         ]
-        self.seen += seen
-        for each in seen:
-            self.note(now_s, transcript.asked(message, each.place))
-        answers = self._answers(seen, len(frames[0]))
-        return [self._posted(asked, reply) for asked, reply in answers]
+        self.requests += requests
+        for request in requests:
+            self.log(now_s, transcript.describe_request(message, request.op_index))
+        responses = self._dispatch(requests, len(frames[0]))
+        return [self._schedule(request, reply) for request, reply in responses]
 
-    def _check(self, message: RequestMessage, size: int) -> None:
+    def _validate(self, message: RequestMessage, size: int) -> None:
         """Raise `InvalidRequestError` for what a real node would refuse, and note the rule."""
         for op in message.ops:
-            row = _CHECKER.check(op)
-            if message.session and not row.is_sequenced:
-                why = f"{op[0]} has no sequence number: it is sent with `session` 0"
-                raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
+            op_kind = _VALIDATOR.check(op)
+            if message.session and not op_kind.is_sequenced:
+                reason = f"{op[0]} has no sequence number: it is sent with `session` 0"
+                raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
             if op[0] in ("txn", "read"):
-                is_alone = classify_txn(read_txn(op[1], _CHECKER)).must_be_alone
+                is_alone = classify_txn(read_txn(op[1], _VALIDATOR)).must_be_alone
                 if is_alone and message.session and len(message.ops) > 1:
-                    why = "a transaction with a read or a range must be alone in its message"
-                    raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
+                    reason = "a transaction with a read or a range must be alone in its message"
+                    raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
         if len(message.ops) > 1 and size > MAX_MESSAGE_BYTES:
-            why = f"{len(message.ops)} operations with {size} bytes in one message"
-            raise InvalidRequestError(CODE_BY_NAME["too_large"], why)
+            reason = f"{len(message.ops)} operations with {size} bytes in one message"
+            raise InvalidRequestError(CODE_BY_NAME["too_large"], reason)
         first = message.first
         lowest = message.lowest
         if message.session and not (
             1 <= lowest <= first and first + len(message.ops) - lowest <= SEQUENCE_WINDOW
         ):
-            self._broken("C6", f"{len(message.ops)} writes from {first} on, with lowest {lowest}")
+            self._report_violation("C6", f"{len(message.ops)} writes from {first} on, with lowest {lowest}")
 
-    def _pieces(self, message: RequestMessage) -> list[tuple[int, int]]:
+    def _group_operations(self, message: RequestMessage) -> list[tuple[int, int]]:
         """Return each place of the message, and how many operations are answered there."""
 
-        def kind(place: int) -> Any:
-            op = message.ops[place]
+        def group_key(op_index: int) -> Any:
+            op = message.ops[op_index]
             if OPERATIONS[op[0]].route == "write":
                 return "write"
-            together = op[0] == "get" and not self.splits
-            return named_arguments(op)["serializable"] if together else place
+            is_grouped = op[0] == "get" and not self.splits_reads
+            return named_arguments(op)["serializable"] if is_grouped else op_index
 
-        pieces = []
-        for _kind, places in groupby(range(len(message.ops)), kind):
-            first, *others = places
-            pieces += [(first, 1 + len(others)), *((place, 0) for place in others)]
-        return pieces
+        groups = []
+        for _key, indexes in groupby(range(len(message.ops)), group_key):
+            first, *others = indexes
+            groups += [(first, 1 + len(others)), *((op_index, 0) for op_index in others)]
+        return groups
 
-    def _refuse_invalid(
-        self, client: bytes, number: int, error: InvalidRequestError, now_s: float
-    ) -> Post:
+    def _reject_invalid(
+        self, client: bytes, message_id: int, error: InvalidRequestError, now_s: float
+    ) -> OutgoingReply:
         """Answer an invalid message as a real node does, so that the client's author reads why."""
-        self._broken("C3", error.message)
-        self.note(now_s, f"got id {number}, invalid: {error.message}")
-        refused = refusal(error.code.name.lower(), words=error.message)
-        self.note(now_s, transcript.describe_reply((number, 0, (refused,), 0, ())))
-        return Post(now_s, client, (number, 0, (refused,), 0, ()))
+        self._report_violation("C3", error.message)
+        self.log(now_s, f"got id {message_id}, invalid: {error.message}")
+        rejection = build_error(error.code.name.lower(), words=error.message)
+        self.log(now_s, transcript.describe_reply((message_id, 0, (rejection,), 0, ())))
+        return OutgoingReply(now_s, client, (message_id, 0, (rejection,), 0, ()))
 
-    def _broken(self, rule: str, message: str) -> None:
-        self.breaches.append(Breach(rule, message))
+    def _report_violation(self, rule: str, message: str) -> None:
+        self.violations.append(Violation(rule, message))
 
-    def note(self, at_s: float, message: str) -> None:
-        self.notes.append(transcript.Note(at_s, self.name, message))
+    def log(self, at_s: float, message: str) -> None:
+        self.trace.append(transcript.TraceEntry(at_s, self.name, message))
 
     # -- what is answered ------------------------------------------------------------------------
-    def _answers(self, seen: list[Seen], size: int) -> list[tuple[Seen, FakeReply]]:
-        one = seen[0]
-        client = seen[0].client
-        presents = len(seen) == 1 and one.name == "present"
-        if not presents:
-            self.messages.append((client, one.message.id))
+    def _dispatch(self, requests: list[ReceivedOp], size: int) -> list[tuple[ReceivedOp, FakeReply]]:
+        head = requests[0]
+        client = requests[0].client
+        is_authentication = len(requests) == 1 and head.name == "present"
+        if not is_authentication:
+            self.messages.append((client, head.message.id))
         if self.certificate is not None:
-            self._meet(client, presents, size)
-            if not presents and 0 < self.forgets <= len(seen):
-                self._known.discard(client)
-                self.forgets = 0
-            if not presents and client not in self._known:
+            self._check_authentication_rules(client, is_authentication, size)
+            if not is_authentication and 0 < self.forget_certificate_min_ops <= len(requests):
+                self._authenticated.discard(client)
+                self.forget_certificate_min_ops = 0
+            if not is_authentication and client not in self._authenticated:
                 is_revoked = self._other_certificate_code == "denied" and self._has_wrong_key(
                     client
                 )
                 code = "denied" if is_revoked else "certificate_needed"
-                return [(one, FakeReply(errors=(refusal(code),), place=0))]
-        if presents:
-            return [(one, self._present(one))]
-        answers: list[tuple[Seen, FakeReply]] = []
-        for each in seen:
-            if not each.span:
+                return [(head, FakeReply(errors=(build_error(code),), op_index=0))]
+        if is_authentication:
+            return [(head, self._authenticate(head))]
+        responses: list[tuple[ReceivedOp, FakeReply]] = []
+        for request in requests:
+            if not request.group_size:
                 continue
-            replies = self._react(each)
+            replies = self._handler(request)
             if replies is None:
-                replies = [self.carry_out(each)]
-                if _must_wait(each, replies[0], each.at_s):
-                    self.polls.append(each)
+                replies = [self.process(request)]
+                if _must_wait(request, replies[0], request.at_s):
+                    self.polls.append(request)
                     continue
             if not replies:
-                self.note(each.at_s, f"says nothing to id {each.message.id}[{each.place}]")
-            answers += [(each, reply) for reply in replies]
-        return answers
+                self.log(request.at_s, f"says nothing to id {request.message.id}[{request.op_index}]")
+            responses += [(request, reply) for reply in replies]
+        return responses
 
-    def _meet(self, client: bytes, presents: bool, size: int) -> None:
-        if client not in self._met and not presents and not self._has_hung_up:
-            self._broken("C4", "the first message of a connection presents no certificate")
-        if presents and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
-            self._broken("C4", f"a `present` of {size} bytes")
-        self._met.add(client)
+    def _check_authentication_rules(self, client: bytes, is_authentication: bool, size: int) -> None:
+        if client not in self._connections and not is_authentication and not self._has_disconnected:
+            self._report_violation("C4", "the first message of a connection presents no certificate")
+        if is_authentication and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
+            self._report_violation("C4", f"a `present` of {size} bytes")
+        self._connections.add(client)
 
-    def _present(self, asked: Seen) -> FakeReply:
-        if self.refuses:
-            return FakeReply(errors=(refusal(self.refuses),))
-        if self.certificate is not None and not _is_same(asked, self.certificate):
-            return FakeReply(errors=(refusal(self._other_certificate_code),))
-        if self._has_wrong_key(asked.client):
-            return FakeReply(errors=(refusal("certificate_refused"),))
-        self._known.add(asked.client)
+    def _authenticate(self, request: ReceivedOp) -> FakeReply:
+        if self.certificate_error:
+            return FakeReply(errors=(build_error(self.certificate_error),))
+        if self.certificate is not None and not _presents_certificate(request, self.certificate):
+            return FakeReply(errors=(build_error(self._other_certificate_code),))
+        if self._has_wrong_key(request.client):
+            return FakeReply(errors=(build_error("certificate_refused"),))
+        self._authenticated.add(request.client)
         return FakeReply(({"name": "app", "role": "writer", "not_after": 2**33},))
 
-    def carry_out(self, asked: Seen) -> FakeReply:
+    def process(self, request: ReceivedOp) -> FakeReply:
         """Execute an operation and those that are answered with it. Return the reply of a node
         that works normally."""
-        if asked.name == "members":
+        if request.name == "members":
             return FakeReply(({"node": self.name, **self._members()},))
-        if asked.name == "status":
+        if request.name == "status":
             return FakeReply(({"node": {"name": self.name}},))
-        if asked.name == "withdraw":
-            poll = asked.client, asked.arguments["id"]
+        if request.name == "withdraw":
+            poll = request.client, request.arguments["id"]
             count = len(self.polls)
-            self.polls[:] = [each for each in self.polls if (each.client, each.message.id) != poll]
+            self.polls[:] = [request for request in self.polls if (request.client, request.message.id) != poll]
             return FakeReply((len(self.polls) < count,))
-        ops = asked.message.ops[asked.place : asked.place + asked.span]
+        ops = request.message.ops[request.op_index : request.op_index + request.group_size]
         try:
-            found = self.store.carry_out(asked.message, ops, asked.at_s)
-        except StoreRefusal as refused:
-            return FakeReply(errors=(refusal(refused.code),), revision=self.store.revision)
+            outcomes = self.store.process(request.message, ops, request.at_s)
+        except MessageRejectedError as rejection:
+            return FakeReply(errors=(build_error(rejection.code),), revision=self.store.revision)
         errors = tuple(
-            refusal(result.code, place=place, **result.more)
-            for place, result in enumerate(found, asked.place)
-            if isinstance(result, RefusedOperation)
+            build_error(result.code, place=op_index, **result.extra)
+            for op_index, result in enumerate(outcomes, request.op_index)
+            if isinstance(result, OperationRejectedError)
         )
         results = tuple(
-            None if isinstance(result, RefusedOperation) else result for result in found
+            None if isinstance(result, OperationRejectedError) else result for result in outcomes
         )
-        more = (1,) if asked.arguments.get("serializable") else ()
-        return FakeReply(results, errors or None, self.store.revision, more)
+        extra = (1,) if request.arguments.get("serializable") else ()
+        return FakeReply(results, errors or None, self.store.revision, extra)
 
     # -- out -------------------------------------------------------------------------------------
-    def answer_polls(self, now_s: float) -> list[Post]:
+    def complete_polls(self, now_s: float) -> list[OutgoingReply]:
         """Return the replies to the polls that have events now, or whose time is over."""
-        posts = []
+        outgoing = []
         for poll in list(self.polls):
-            reply = self.carry_out(poll)
+            reply = self.process(poll)
             if not _must_wait(poll, reply, now_s):
                 self.polls.remove(poll)
-                posts.append(self._posted(poll, reply._replace(after_s=now_s - poll.at_s)))
-        return posts
+                outgoing.append(self._schedule(poll, reply._replace(delay_s=now_s - poll.at_s)))
+        return outgoing
 
-    def _posted(self, asked: Seen, reply: FakeReply) -> Post:
-        number = asked.message.id if reply.id is None else reply.id
-        place = asked.place if reply.place is None else reply.place
+    def _schedule(self, request: ReceivedOp, reply: FakeReply) -> OutgoingReply:
+        message_id = request.message.id if reply.id is None else reply.id
+        op_index = request.op_index if reply.op_index is None else reply.op_index
         results = reply.results
         errors = reply.errors
-        is_part = reply.place is None and asked.span < len(asked.message.ops)
-        if errors and not results and is_part:  # others of the message may have been executed
-            results = (None,) * asked.span
-            errors = tuple({**errors[0], "place": place + n} for n in range(asked.span))
-        fields = (number, place, errors, reply.revision, results, *reply.more)
-        self.note(asked.at_s + reply.after_s, transcript.describe_reply(fields))
-        return Post(asked.at_s + reply.after_s, asked.client, fields)
+        is_partial = reply.op_index is None and request.group_size < len(request.message.ops)
+        if errors and not results and is_partial:  # others of the message may have been executed
+            results = (None,) * request.group_size
+            errors = tuple({**errors[0], "place": op_index + n} for n in range(request.group_size))
+        fields = (message_id, op_index, errors, reply.revision, results, *reply.extra)
+        self.log(request.at_s + reply.delay_s, transcript.describe_reply(fields))
+        return OutgoingReply(request.at_s + reply.delay_s, request.client, fields)

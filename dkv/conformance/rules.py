@@ -1,6 +1,6 @@
 """The numbered rules that docs/protocol.md gives to clients. A rule keeps its number for ever.
 
-A client that breaks a rule of `ADVISED` is slow, but not wrong. The numbers that are missing are
+A client that breaks a rule of `ADVISORY_RULES` is slow, but not wrong. The numbers that are missing are
 those of rules that are gone; they are not reused.
 """
 
@@ -95,5 +95,5 @@ RULES: dict[str, str] = {
     "C133": "No error message contains a secret key or a password.",
 }
 
-ADVISED = frozenset(("C43", "C44", "C71", "C81"))
-OF_MESSAGES = ("C1", "C2", "C3", "C4", "C5", "C6", "C7")  # each message is checked against these
+ADVISORY_RULES = frozenset(("C43", "C44", "C71", "C81"))
+WIRE_RULES = ("C1", "C2", "C3", "C4", "C5", "C6", "C7")  # each message is checked against these

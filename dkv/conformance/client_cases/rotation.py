@@ -4,9 +4,9 @@ import base64
 import tempfile
 from pathlib import Path
 
-from dkv.conformance.case import client_case, done, expect, first, is_held, refuse, rejected
+from dkv.conformance.case import client_case, expect_ok, expect, on_first, is_held, reject, expect_rejected
 from dkv.conformance.credentials import TestFiles, TestIdentity
-from dkv.conformance.fake_node import FakeReply, Seen, refusal
+from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
 from dkv.conformance.harness import Harness
 
 _TIMEOUT_MS = 8_000
@@ -18,7 +18,7 @@ class _Rotation:
 
     def __init__(self, harness: Harness, *, bundle: bool = False) -> None:
         if harness.driver is not None:
-            harness.dismiss()
+            harness.kill_driver()
         self._harness = harness
         directory = Path(tempfile.mkdtemp(dir=harness.credentials.directory))
         files = TestFiles(directory / "trust", directory / "app.cert", directory / "app.key")
@@ -30,7 +30,7 @@ class _Rotation:
 
     def write(self, identity: TestIdentity, trust_path: Path | None = None) -> None:
         """Overwrite the files whose content changes, in place, as `cp` does."""
-        trust = (trust_path or self._harness.credentials.plain.trust).read_bytes()
+        trust = (trust_path or self._harness.credentials.default_files.trust).read_bytes()
         contents = [trust, identity.certificate.text, identity.key_text]
         if len(self.paths) == 1:
             contents = [identity.certificate.text + identity.key_text + trust]
@@ -39,91 +39,91 @@ class _Rotation:
                 path.touch(0o600)
                 path.write_bytes(content)
 
-    def require(self, identity: TestIdentity, code: str) -> None:
+    def require_certificate(self, identity: TestIdentity, code: str) -> None:
         """Make the node refuse every other certificate with `code`."""
-        self._harness.nodes["n1"].require(identity.certificate, code)
+        self._harness.nodes["n1"].require_certificate(identity.certificate, code)
 
 
 def _put(harness: Harness, when: str) -> None:
     before = harness.store.revision
-    done(
+    expect_ok(
         harness, harness.call("put", key=b"k", value=b"v", timeout_ms=_TIMEOUT_MS), f"a put {when}"
     )
     expect(harness.store.revision == before + 1, f"a put {when} was not executed exactly once")
 
 
 @client_case("C130")
-def a_renewed_certificate_and_then_a_new_key(harness: Harness) -> None:
+def certificate_and_key_rotation(harness: Harness) -> None:
     _renew_and_replace(harness, _Rotation(harness))
 
 
 @client_case("C130", bundle=True)
-def a_renewed_bundle_and_then_a_new_key(harness: Harness) -> None:
+def bundle_rotation(harness: Harness) -> None:
     _renew_and_replace(harness, _Rotation(harness, bundle=True))
 
 
 def _renew_and_replace(harness: Harness, rotation: _Rotation) -> None:
     rotation.write(harness.credentials.renewed)
-    rotation.require(harness.credentials.renewed, "certificate_expired")
+    rotation.require_certificate(harness.credentials.renewed, "certificate_expired")
     _put(harness, "after the old certificate expired")
     rotation.write(harness.credentials.replaced)
-    rotation.require(harness.credentials.replaced, "denied")
+    rotation.require_certificate(harness.credentials.replaced, "denied")
     _put(harness, "after the old key was revoked")
 
 
 @client_case("C130")
-def a_trust_file_with_a_new_server_key(harness: Harness) -> None:
-    _Rotation(harness).write(harness.credentials.original, harness.credentials.two.trust)
-    harness.shut("n1")
-    harness.listen("n1", harness.credentials.new)
+def trust_file_rotation(harness: Harness) -> None:
+    _Rotation(harness).write(harness.credentials.original, harness.credentials.two_servers.trust)
+    harness.stop_node("n1")
+    harness.start_node("n1", harness.credentials.next_server_key)
     _put(harness, "after the server key changed")
 
 
 @client_case("C130", needs="watch")
-def a_watch_whose_key_is_replaced(harness: Harness) -> None:
+def key_rotation_during_watch(harness: Harness) -> None:
     """The old key is revoked while a poll waits, so the error is that of the one operation."""
     rotation = _Rotation(harness)
 
-    def revoke(seen: Seen) -> list[FakeReply]:
+    def revoke(request: ReceivedOp) -> list[FakeReply]:
         rotation.write(harness.credentials.replaced)
-        rotation.require(harness.credentials.replaced, "denied")
+        rotation.require_certificate(harness.credentials.replaced, "denied")
         harness.store.execute("put", b"w/a", b"")
-        return [FakeReply((None,), (refusal("denied", place=seen.place),))]
+        return [FakeReply((None,), (build_error("denied", place=request.op_index),))]
 
-    harness.react = first("watch", 1, revoke)
-    number = harness.call("watch", prefix=b"w/", after=1, count=1)
-    events = done(harness, number, "a watch during a key change").get("events")
+    harness.handler = on_first("watch", 1, revoke)
+    call_id = harness.call("watch", prefix=b"w/", after=1, count=1)
+    events = expect_ok(harness, call_id, "a watch during a key change").get("events")
     expect(events == [[b"w/a".hex(), "", 2]], f"the watch reported {events}")
 
 
 @client_case("C130", needs="lock")
-def a_lock_whose_key_is_replaced(harness: Harness) -> None:
+def key_rotation_while_holding_lock(harness: Harness) -> None:
     rotation = _Rotation(harness)
-    done(harness, harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS), "a lock")
+    expect_ok(harness, harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS), "a lock")
     accepted: list[str] = []
-    harness.react = lambda seen: accepted.append(seen.name)
+    harness.handler = lambda request: accepted.append(request.name)
     rotation.write(harness.credentials.replaced)
-    rotation.require(harness.credentials.replaced, "certificate_expired")
-    is_renewed = harness.run(lambda: "renew" in accepted, _TTL_MS / 1_000)
+    rotation.require_certificate(harness.credentials.replaced, "certificate_expired")
+    is_renewed = harness.wait_for(lambda: "renew" in accepted, _TTL_MS / 1_000)
     expect(is_renewed, "the lock's lease was not renewed with the new credentials")
     expect(is_held(harness), "the lock was lost although its credentials were replaced in time")
 
 
 @client_case("C131")
-def files_that_are_incomplete(harness: Harness) -> None:
+def incomplete_files(harness: Harness) -> None:
     _survive_incomplete_files(harness, _Rotation(harness))
 
 
 @client_case("C131", bundle=True)
-def a_bundle_that_is_incomplete(harness: Harness) -> None:
+def incomplete_bundle(harness: Harness) -> None:
     _survive_incomplete_files(harness, _Rotation(harness, bundle=True))
 
 
 def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
     def provoke_reload(state: str) -> None:
-        harness.react = first("get", 1, lambda _seen: refuse("denied"))
-        harness.answer(harness.call("get", key=b"k"))
-        harness.nodes["n1"].forgets = 1
+        harness.handler = on_first("get", 1, lambda _request: reject("denied"))
+        harness.wait_for_outcome(harness.call("get", key=b"k"))
+        harness.nodes["n1"].forget_certificate_min_ops = 1
         _put(harness, f"while {state}")
 
     for path in rotation.paths:
@@ -132,25 +132,25 @@ def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
         provoke_reload(f"{path.name} is half-written")
         path.unlink()
         provoke_reload(f"{path.name} is missing")
-    rotation.require(harness.credentials.replaced, "certificate_expired")
-    rejected(harness, harness.call("get", key=b"k"), "a get without valid credentials")
+    rotation.require_certificate(harness.credentials.replaced, "certificate_expired")
+    expect_rejected(harness, harness.call("get", key=b"k"), "a get without valid credentials")
     rotation.write(harness.credentials.replaced)
     _put(harness, "after the files were completed")
 
 
 @client_case("C132", bundle=True)
-def a_bundle_as_text(harness: Harness) -> None:
-    harness.dismiss()
+def bundle_as_text(harness: Harness) -> None:
+    harness.kill_driver()
     harness.files = harness.credentials.bundle(harness.address("n1")).read_text().strip()
     harness.endpoints = []
     _put(harness, "with a bundle that was given as text")
 
 
 @client_case("C133", bundle=True)
-def a_mangled_bundle(harness: Harness) -> None:
+def mangled_bundle(harness: Harness) -> None:
     text = harness.credentials.bundle(harness.address("n1")).read_text()
     encoded = base64.b64encode(text.encode()).decode()
-    harness.dismiss()
+    harness.kill_driver()
     harness.files = encoded
     _expect_error_without(harness, encoded[len(encoded) // 2 :][:24])
     harness.files = text.replace("\n", "\\n")
@@ -158,15 +158,15 @@ def a_mangled_bundle(harness: Harness) -> None:
 
 
 @client_case("C133")
-def a_key_instead_of_its_path(harness: Harness) -> None:
+def key_text_instead_of_path(harness: Harness) -> None:
     key_line = _key_line(harness)
     for text in (harness.credentials.original.key_text.decode(), key_line):
-        harness.files = harness.credentials.plain._replace(key=Path(text))
+        harness.files = harness.credentials.default_files._replace(key=Path(text))
         _expect_error_without(harness, str(Path(key_line)))
 
 
 @client_case("C133")
-def a_password_in_an_endpoint(harness: Harness) -> None:
+def password_in_endpoint(harness: Harness) -> None:
     for endpoint in ("app:swordfish", f"app:swordfish@{harness.address('n1')}"):
         harness.endpoints = [endpoint]
         _expect_error_without(harness, "swordfish")
@@ -177,7 +177,7 @@ def _key_line(harness: Harness) -> str:
 
 
 def _expect_error_without(harness: Harness, secret: str) -> None:
-    error = rejected(harness, harness.call("get", key=b"k", timeout_ms=500), "a get")
+    error = expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=500), "a get")
     assert harness.driver is not None
     expect(secret not in f"{error}{harness.driver.stderr}", "an error message contains the secret")
-    harness.dismiss()
+    harness.kill_driver()

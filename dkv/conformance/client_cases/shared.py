@@ -7,123 +7,123 @@ A client that sends each operation alone passes.
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from dkv.conformance.case import SILENCE, always, client_case, done, expect, refuse, rejected
-from dkv.conformance.fake_node import FakeReply, Seen, refusal
+from dkv.conformance.case import NO_REPLY, on_every, client_case, expect_ok, expect, reject, expect_rejected
+from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
 from dkv.conformance.harness import Harness
 from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
 
-_READING_S = 0.3  # how long a driver may need to read its lines
+_DRIVER_READ_S = 0.3  # how long a driver may need to read its lines
 _SHORT_MS = 1_800
 _LONG_MS = 9_000
-_PATIENT_MS = 60_000
-_TOO_MANY = MAX_OPERATIONS_PER_MESSAGE + 76
-_TOO_LARGE = 512 * KIB  # all together
-_STUCK_S = 2.0  # if no call ends for so long, they all wait
+_BLOCKED_CALL_TIMEOUT_MS = 60_000
+_OVERSIZED_BATCH_CALLS = MAX_OPERATIONS_PER_MESSAGE + 76
+_OVERSIZED_BATCH_BYTES = 512 * KIB  # all together
+_STALL_S = 2.0  # if no call ends for so long, they all wait
 
 
 @contextmanager
-def _together(harness: Harness) -> Iterator[None]:
+def _batched(harness: Harness) -> Iterator[None]:
     """Start the node only after the calls of this block, so that they may share a message."""
-    harness.shut("n1")
+    harness.stop_node("n1")
     yield
-    harness.run(lambda: False, _READING_S)
-    harness.listen("n1")
+    harness.wait_for(lambda: False, _DRIVER_READ_S)
+    harness.start_node("n1")
 
 
-def _all_succeed(harness: Harness, numbers: Iterable[int]) -> None:
-    failed = [line for n in numbers if "ok" not in (line := harness.answer(n))]
+def _expect_all_ok(harness: Harness, call_ids: Iterable[int]) -> None:
+    failed = [outcome for n in call_ids if "ok" not in (outcome := harness.wait_for_outcome(n))]
     expect(not failed, f"{len(failed)} calls failed, such as {failed[:1]}"[:300])
 
 
-@client_case("C3", outstanding=_TOO_MANY)
-def more_operations_than_a_message_takes(harness: Harness) -> None:
-    with _together(harness):
-        numbers = [
-            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_MS) for n in range(_TOO_MANY)
+@client_case("C3", outstanding=_OVERSIZED_BATCH_CALLS)
+def batch_respects_operation_limit(harness: Harness) -> None:
+    with _batched(harness):
+        call_ids = [
+            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_MS) for n in range(_OVERSIZED_BATCH_CALLS)
         ]
-    _all_succeed(harness, numbers)
+    _expect_all_ok(harness, call_ids)
 
 
 @client_case("C3", outstanding=2)
-def more_bytes_than_a_message_takes(harness: Harness) -> None:
+def batch_respects_size_limit(harness: Harness) -> None:
     count = min(64, harness.outstanding)
-    value = bytes(_TOO_LARGE // count)
-    with _together(harness):
-        numbers = [
+    value = bytes(_OVERSIZED_BATCH_BYTES // count)
+    with _batched(harness):
+        call_ids = [
             harness.call("put", key=b"%d" % n, value=value, timeout_ms=_LONG_MS)
             for n in range(count)
         ]
-    _all_succeed(harness, numbers)
+    _expect_all_ok(harness, call_ids)
 
 
 @client_case("C6", outstanding=2)
-def more_writes_than_the_window_takes(harness: Harness) -> None:
+def writes_respect_sequence_window(harness: Harness) -> None:
     """One put gets no answer while others are made. At some point, all must wait for it."""
-    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
-    harness.react = lambda seen: (
-        SILENCE if seen.name == "put" and seen.arguments["key"] == b"slow" else None
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    harness.handler = lambda request: (
+        NO_REPLY if request.name == "put" and request.arguments["key"] == b"slow" else None
     )
-    numbers = [harness.call("put", key=b"slow", value=b"v", timeout_ms=_PATIENT_MS)]
-    harness.run(lambda: len(harness.asked("put")) > 1, 3.0)
-    left = SEQUENCE_WINDOW + 76
-    while left and harness.run(lambda: len(harness.ops) - len(harness.answers) == 1, _STUCK_S):
-        count = min(left, harness.outstanding - 1)
-        numbers += [
-            harness.call("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS) for _ in range(count)
+    call_ids = [harness.call("put", key=b"slow", value=b"v", timeout_ms=_BLOCKED_CALL_TIMEOUT_MS)]
+    harness.wait_for(lambda: len(harness.received("put")) > 1, 3.0)
+    remaining = SEQUENCE_WINDOW + 76
+    while remaining and harness.wait_for(lambda: len(harness.ops) - len(harness.outcomes) == 1, _STALL_S):
+        count = min(remaining, harness.outstanding - 1)
+        call_ids += [
+            harness.call("put", key=b"k", value=b"v", timeout_ms=_BLOCKED_CALL_TIMEOUT_MS) for _ in range(count)
         ]
-        left -= count
-    harness.run(lambda: False, _READING_S)
-    harness.react = lambda _seen: None
-    _all_succeed(harness, numbers)
+        remaining -= count
+    harness.wait_for(lambda: False, _DRIVER_READ_S)
+    harness.handler = lambda _request: None
+    _expect_all_ok(harness, call_ids)
 
 
 @client_case("C24", outstanding=2)
-def one_of_three_is_denied(harness: Harness) -> None:
+def one_batched_call_is_denied(harness: Harness) -> None:
     """The client lacks the grant for the second key. A later call is allowed again."""
     keys = (b"mine/1", b"theirs", b"mine/2")
 
-    def react(seen: Seen) -> list[FakeReply] | None:
-        if seen.name != "get":
+    def handler(request: ReceivedOp) -> list[FakeReply] | None:
+        if request.name != "get":
             return None
-        reply = harness.carry_out(seen)
-        places = range(seen.place, seen.place + seen.span)
-        denied = [place for place in places if seen.message.ops[place][1] == b"theirs"]
-        return [reply._replace(errors=tuple(refusal("denied", place=p) for p in denied) or None)]
+        reply = harness.process(request)
+        indexes = range(request.op_index, request.op_index + request.group_size)
+        denied = [index for index in indexes if request.message.ops[index][1] == b"theirs"]
+        return [reply._replace(errors=tuple(build_error("denied", place=p) for p in denied) or None)]
 
-    harness.react = react
-    with _together(harness):
-        before, theirs, after = [harness.call("get", key=k, timeout_ms=_LONG_MS) for k in keys]
-    error = rejected(harness, theirs, "a get that was denied")
+    harness.handler = handler
+    with _batched(harness):
+        before, forbidden, after = [harness.call("get", key=k, timeout_ms=_LONG_MS) for k in keys]
+    error = expect_rejected(harness, forbidden, "a get that was denied")
     expect(error.get("code") == "denied", f"the code denied became {error.get('code')}")
-    for number in (before, after):
-        done(harness, number, "a get beside one that was denied")
-    done(harness, harness.call("get", key=keys[0]), "a get after one that was denied")
-    count = sum(seen.arguments["key"] == b"theirs" for seen in harness.asked("get"))
+    for call_id in (before, after):
+        expect_ok(harness, call_id, "a get beside one that was denied")
+    expect_ok(harness, harness.call("get", key=keys[0]), "a get after one that was denied")
+    count = sum(request.arguments["key"] == b"theirs" for request in harness.received("get"))
     expect(count == 1, f"after denied it was sent {count - 1} times more")
 
 
 @client_case("C56", outstanding=2)
-def the_longest_deadline(harness: Harness) -> None:
-    with _together(harness):
+def batch_uses_longest_deadline(harness: Harness) -> None:
+    with _batched(harness):
         harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
         long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
-    done(harness, long, "a put")
-    (seen, *_more) = [s for s in harness.asked("put") if s.arguments["key"] == b"long"]
-    ttl_ms = seen.message.ttl_ms
+    expect_ok(harness, long, "a put")
+    (request, *_) = [request for request in harness.received("put") if request.arguments["key"] == b"long"]
+    ttl_ms = request.message.ttl_ms
     message = f"a call with {_LONG_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
     expect(ttl_ms > _SHORT_MS, message)
 
 
 @client_case("C74", outstanding=2)
-def one_of_two_gives_up(harness: Harness) -> None:
+def one_batched_call_times_out(harness: Harness) -> None:
     """The node is busy until the first call's deadline. The other one goes on."""
-    harness.react = always("put", lambda _seen: refuse("busy"))
-    with _together(harness):
+    harness.handler = on_every("put", lambda _request: reject("busy"))
+    with _batched(harness):
         short = harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
         long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
-    error = harness.answer(short).get("error", {})
-    harness.react = lambda _seen: None
-    done(harness, long, "a put whose message was refused as busy at first")
+    error = harness.wait_for_outcome(short).get("error", {})
+    harness.handler = lambda _request: None
+    expect_ok(harness, long, "a put whose message was refused as busy at first")
     is_executed = any(op[1] == b"short" for op in harness.store.executed)
     message = "a put that had ended as rejected was executed later, with another one of its message"
     expect(not (is_executed and error.get("class") == "rejected"), message)

@@ -5,8 +5,8 @@ The store has more events than the driver takes, so that a client that skips som
 
 import msgpack
 
-from dkv.conformance.case import SILENCE, client_case, done, expect, rejected
-from dkv.conformance.fake_node import FakeReply, Seen
+from dkv.conformance.case import NO_REPLY, client_case, expect_ok, expect, expect_rejected
+from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import Harness
 
 _PREFIX = b"w/"
@@ -18,26 +18,26 @@ def _put(harness: Harness, *names: bytes) -> None:
     harness.store.execute("txn", msgpack.packb(((), puts, ())))
 
 
-def _expect_events(harness: Harness, number: int, after: int, count: int) -> None:
-    told = done(harness, number, "a watch").get("events")
+def _expect_events(harness: Harness, call_id: int, after: int, count: int) -> None:
+    actual = expect_ok(harness, call_id, "a watch").get("events")
     events = [
-        [key.hex(), None if now.value is None else now.value.hex(), now.key_revision]
-        for key, now, _sub in harness.store.history
-        if key.startswith(_PREFIX) and now.key_revision > after
+        [key.hex(), None if version.value is None else version.value.hex(), version.key_revision]
+        for key, version, _sub in harness.store.history
+        if key.startswith(_PREFIX) and version.key_revision > after
     ]
-    expect(told == events[:count], f"the events {events[:count]} became {told}")
+    expect(actual == events[:count], f"the events {events[:count]} became {actual}")
 
 
 @client_case("C110", size=2, needs="watch")
-def a_node_that_ends_inside_a_revision(harness: Harness) -> None:
-    def react(seen: Seen) -> list[FakeReply] | None:
-        if seen.name == "watch" and len(harness.asked("watch")) == 2:
-            harness.shut(seen.node)
-            return SILENCE
+def failover_within_a_revision(harness: Harness) -> None:
+    def handler(request: ReceivedOp) -> list[FakeReply] | None:
+        if request.name == "watch" and len(harness.received("watch")) == 2:
+            harness.stop_node(request.node)
+            return NO_REPLY
         return None
 
-    harness.react = react
-    harness.store.page_max = 2
+    harness.handler = handler
+    harness.store.max_page_size = 2
     _put(harness, b"before")
     _put(harness, b"a")
     _put(harness, b"b", b"c", b"d")
@@ -49,37 +49,37 @@ def a_node_that_ends_inside_a_revision(harness: Harness) -> None:
 
 
 @client_case("C110", size=2, needs="watch")
-def a_change_while_the_client_turns_to_another_node(harness: Harness) -> None:
+def event_during_failover(harness: Harness) -> None:
     """A watch of the present has had no event yet, so only its cursor says where it is."""
-    ended: list[str] = []
+    stopped_nodes: list[str] = []
 
-    def react(seen: Seen) -> list[FakeReply] | None:
-        if seen.name != "watch":
+    def handler(request: ReceivedOp) -> list[FakeReply] | None:
+        if request.name != "watch":
             return None
-        if not ended and (seen.arguments["cursor"] or seen.arguments["revision"]):
-            ended.append(seen.node)
-            harness.shut(seen.node)
+        if not stopped_nodes and (request.arguments["cursor"] or request.arguments["revision"]):
+            stopped_nodes.append(request.node)
+            harness.stop_node(request.node)
             _put(harness, b"meanwhile")
-            return SILENCE
-        if ended:
+            return NO_REPLY
+        if stopped_nodes:
             _put(harness, b"later")
         return None
 
-    harness.react = react
+    harness.handler = handler
     _put(harness, b"before")
     _expect_events(harness, harness.call("watch", prefix=_PREFIX, count=2), 1, 2)
 
 
 @client_case("C111", needs="watch")
-def changes_that_were_compacted(harness: Harness) -> None:
-    def react(seen: Seen) -> None:
-        if len(harness.asked("watch")) > 1:
+def compaction_is_reported(harness: Harness) -> None:
+    def handler(request: ReceivedOp) -> None:
+        if len(harness.received("watch")) > 1:
             harness.store.compacted = 4
 
-    harness.react = react
-    harness.store.page_max = 1
+    harness.handler = handler
+    harness.store.max_page_size = 1
     for name in (b"before", b"a", b"lost", b"b", b"c"):
         _put(harness, name)
-    number = harness.call("watch", prefix=_PREFIX, after=1, count=2)
-    error = rejected(harness, number, "a watch whose next change was compacted")
+    call_id = harness.call("watch", prefix=_PREFIX, after=1, count=2)
+    error = expect_rejected(harness, call_id, "a watch whose next change was compacted")
     expect(error.get("code") == "compacted", f"the code compacted became {error.get('code')}")

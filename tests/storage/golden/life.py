@@ -15,7 +15,7 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.letters import from_json, to_json
 from tests.support.processes.cluster import Cluster
-from tests.support.raw_client import Caller, RawClient, done, open_session
+from tests.support.raw_client import RawConnection, RawClient, expect_ok, open_session
 from tests.support.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -63,32 +63,32 @@ def _write(kv: Client) -> None:
 
 
 @contextmanager
-def connected(cluster: Cluster) -> Iterator[Caller]:
+def connected(cluster: Cluster) -> Iterator[RawConnection]:
     client = RawClient(cluster.endpoints()[0], None, WAIT_TIMEOUT_S)
-    with closing(client), client.caller() as caller:
-        yield caller
+    with closing(client), client.connect() as connection:
+        yield connection
 
 
 def _use_level_2(cluster: Cluster) -> list[dict[str, Any]]:
     """Leave leases and a remembered transaction. Returns messages whose results must stay the same,
     with a cursor and tokens that a client may have kept."""
-    with connected(cluster) as caller:
+    with connected(cluster) as connection:
         for lease, keys in (*LEASES.items(), (3, [b"revoked"])):
             puts = [("put", key, b"v", None, lease) for key in keys]
-            done(caller.send(txn(("grant", lease, LEASE_TTL_MS), *puts)))
-        done(caller.send(("revoke", 3)))
-        token = done(caller.ask("history", key=b"key/3", limit=1))[1]
+            expect_ok(connection.send(txn(("grant", lease, LEASE_TTL_MS), *puts)))
+        expect_ok(connection.send(("revoke", 3)))
+        token = expect_ok(connection.request("history", key=b"key/3", limit=1))[1]
         remembered = txn(("add", b"sum", -2), ("list", b"key/", b"", 7), ("delete", b"key/7"))
-        first = exchange(caller, remembered, open_session(caller))
+        first = exchange(connection, remembered, open_session(connection))
         # After the last write: a node keeps what it read for a poll, and later answers end there.
-        cursor = done(caller.ask("watch", revision=EARLIER, limit=1))[1]
+        cursor = expect_ok(connection.request("watch", revision=EARLIER, limit=1))[1]
         reads = (
             operation("list", start=b"key/", token=from_json(first["result"])[1][1][2], limit=1),
             operation("watch", end=b"l", revision=EARLIER),
             operation("watch", start=b"le", cursor=cursor, previous=True),
             operation("history", key=b"key/3", token=token),
         )
-        return [first, *(exchange(caller, op, 0) for op in reads)]
+        return [first, *(exchange(connection, op, 0) for op in reads)]
 
 
 def _use_level_3(cluster: Cluster) -> dict[str, Any]:
@@ -102,42 +102,42 @@ def _use_level_3(cluster: Cluster) -> dict[str, Any]:
         ("access_user", "pg", "writer", "hash"),
         ("access_require", True),
     )
-    with connected(cluster) as caller:
+    with connected(cluster) as connection:
         for change in changes:
-            done(caller.send(change))
+            expect_ok(connection.send(change))
     return access(cluster)
 
 
 def access(cluster: Cluster) -> dict[str, Any]:
     """Return the grants, revocations and users."""
-    with connected(cluster) as caller:
-        return {name: to_json(part) for name, part in done(caller.ask("access")).items()}
+    with connected(cluster) as connection:
+        return {name: to_json(part) for name, part in expect_ok(connection.request("access")).items()}
 
 
-def exchange(caller: Caller, op: Any, session: int) -> dict[str, Any]:
-    result = done(caller.send(op, session=session, first=min(session, 1)))
+def exchange(connection: RawConnection, op: Any, session: int) -> dict[str, Any]:
+    result = expect_ok(connection.send(op, session=session, first=min(session, 1)))
     return {"op": to_json(op), "session": session, "result": to_json(result)}
 
 
 def leases(cluster: Cluster) -> dict[int, list[bytes]]:
     """Return the keys of each lease."""
-    with connected(cluster) as caller:
-        rows = done(caller.ask("leases"))[0]
+    with connected(cluster) as connection:
+        rows = expect_ok(connection.request("leases"))[0]
     assert {(row[1], row[3]) for row in rows} <= {(LEASE_TTL_MS, "insecure")}
     return {row[0]: row[5] for row in rows}
 
 
 def _open_session(cluster: Cluster) -> dict[str, Any]:
     """Open a session that is still open when the node stops, with a remembered answer."""
-    with connected(cluster) as caller:
-        session, _ttl_ms = caller.ask("open_session").results[0]
+    with connected(cluster) as connection:
+        session, _ttl_ms = connection.request("open_session").results[0]
     return {"session": session, "answer": write_in(cluster, session)}
 
 
 def write_in(cluster: Cluster, session: int) -> Any:
     """Send the first write of a session, and return its result."""
-    with connected(cluster) as caller:
-        return caller.send(RETRIED, session=session, first=1).results[0]
+    with connected(cluster) as connection:
+        return connection.send(RETRIED, session=session, first=1).results[0]
 
 
 # -- what a node answers ---------------------------------------------------------------------------

@@ -15,16 +15,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.conformance.case import SILENCE
+from dkv.conformance.case import NO_REPLY
 from dkv.conformance.credentials import TestCredentials
-from dkv.conformance.fake_node import FakeReply, Seen
+from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import Harness
 
 _STEP = b"3"
 _ENDS_S = 60
 _CALL_S = 5  # a call's deadline, if the program sets none
 
-Act = Callable[[Harness, Seen], list[FakeReply] | None]
+Act = Callable[[Harness, ReceivedOp], list[FakeReply] | None]
 
 
 class Case(NamedTuple):
@@ -36,17 +36,17 @@ class Case(NamedTuple):
 
 def _late() -> Act:
     """The third step gets no answer. It is carried out after the read that looks for it."""
-    held: list[Seen] = []
+    held: list[ReceivedOp] = []
     carried_out = False
 
-    def act(harness: Harness, seen: Seen) -> list[FakeReply] | None:
+    def act(harness: Harness, seen: ReceivedOp) -> list[FakeReply] | None:
         nonlocal carried_out
         if seen.name == "put" and seen.arguments["value"] == _STEP and not carried_out:
             held.append(seen)
-            return SILENCE
+            return NO_REPLY
         if seen.name == "get" and held and not carried_out:
-            reply = harness.carry_out(seen)
-            harness.carry_out(held[0])
+            reply = harness.process(seen)
+            harness.process(held[0])
             carried_out = True
             return [reply]
         return None
@@ -57,11 +57,11 @@ def _late() -> Act:
 def _lost() -> Act:
     """The third step is acknowledged, and then lost."""
 
-    def act(harness: Harness, seen: Seen) -> list[FakeReply] | None:
+    def act(harness: Harness, seen: ReceivedOp) -> list[FakeReply] | None:
         if seen.name != "put" or seen.arguments["value"] != _STEP:
             return None
         before = harness.store.keys[seen.arguments["key"]]
-        reply = harness.carry_out(seen)
+        reply = harness.process(seen)
         harness.store.keys[seen.arguments["key"]] = before
         return [reply]
 
@@ -72,7 +72,7 @@ def _twice() -> Act:
     """Like `_late`, and one more step is carried out that no client asked for."""
     late = _late()
 
-    def act(harness: Harness, seen: Seen) -> list[FakeReply] | None:
+    def act(harness: Harness, seen: ReceivedOp) -> list[FakeReply] | None:
         told = late(harness, seen)
         key = seen.arguments.get("key")
         if seen.name == "get" and key is not None and told is not None:
@@ -94,7 +94,7 @@ CASES = (
 def run(command: list[str], seconds: int, harness: Harness) -> tuple[int | None, str]:
     """Run the counter. Returns its exit code, or None if it did not end, and its output."""
     names = "DKV_TRUST", "DKV_CERTIFICATE", "DKV_KEY"
-    files = dict(zip(names, map(str, harness.credentials.plain), strict=True))
+    files = dict(zip(names, map(str, harness.credentials.default_files), strict=True))
     counter = subprocess.Popen(
         [*command, "--counters", "1", "--seconds", str(seconds)],
         env={**os.environ, **files, "DKV_ENDPOINTS": ",".join(harness.endpoints)},
@@ -102,7 +102,7 @@ def run(command: list[str], seconds: int, harness: Harness) -> tuple[int | None,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    ended = harness.run(lambda: counter.poll() is not None, _ENDS_S)
+    ended = harness.wait_for(lambda: counter.poll() is not None, _ENDS_S)
     counter.kill()
     return counter.wait() if ended else None, counter.communicate()[0].strip()
 
@@ -111,7 +111,7 @@ def fault(case: Case, command: list[str], credentials: TestCredentials) -> str:
     """A sentence about what went wrong; empty if nothing did."""
     with Harness((), credentials) as harness:
         act = case.act()
-        harness.react = lambda seen: act(harness, seen)
+        harness.handler = lambda seen: act(harness, seen)
         code, said = run(command, case.seconds, harness)
     if code is None:
         return f"it did not end within {_ENDS_S} s: {said}"

@@ -20,7 +20,7 @@ from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
 from tests.support import next_release
-from tests.support.raw_client import MessageAnswer, RawClient
+from tests.support.raw_client import RawResponse, RawClient
 
 DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
 WAIT_TIMEOUT_S = 60.0
@@ -184,14 +184,14 @@ class Project:
         pair = {"cert": certs / "admin.cert", "key": certs / "admin.key", "cacert": certs / "trust"}
         return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **pair)
 
-    def send(self, node: str, *op: Any) -> MessageAnswer:
+    def send(self, node: str, *op: Any) -> RawResponse:
         """Send an operation that this release's client may not know."""
         certs = Path(self._certs.name)
         identity = load_identity(certs / "admin.cert", certs / "admin.key", certs / "trust", None)
         client = RawClient(self.endpoints(node)[0], identity, 10.0)
         with closing(client):
-            client.find_key()
-            with client.caller() as caller:
+            client.find_server_key()
+            with client.connect() as caller:
                 return caller.send(op)
 
     def wait_ready(self, *nodes: str) -> float:

@@ -10,12 +10,12 @@ import pytest
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
 from tests.support.processes.cluster import Cluster
-from tests.support.raw_client import Caller, RawClient
+from tests.support.raw_client import RawConnection, RawClient
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
-def _has_level(survey: dict[str, Any]) -> bool:
-    return survey["level"] == CURRENT_RELEASE.level and not survey["pending"]
+def _is_fully_upgraded(member_list: dict[str, Any]) -> bool:
+    return member_list["level"] == CURRENT_RELEASE.level and not member_list["pending"]
 
 
 @pytest.fixture(scope="module")
@@ -27,17 +27,17 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
         with cluster.client() as kv:
             kv.put(b"k", b"1")
             kv.compact(kv.put(b"k", b"2").revision)
-            wait_until(lambda: _has_level(kv.execute("member_list")), "the feature level has risen")
+            wait_until(lambda: _is_fully_upgraded(kv.execute("member_list")), "the feature level has risen")
         follower = min(set(cluster.names) - {cluster.leader()})
         cluster.wait_serving(follower)  # so it has applied all that
         files = cluster.client_options("writer")
         identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
-        with closing(RawClient(cluster.endpoints(follower)[0], identity, WAIT_TIMEOUT_S)) as found:
-            found.find_key()
-            yield found
+        with closing(RawClient(cluster.endpoints(follower)[0], identity, WAIT_TIMEOUT_S)) as raw_client:
+            raw_client.find_server_key()
+            yield raw_client
 
 
 @pytest.fixture
-def caller(client: RawClient) -> Iterator[Caller]:
-    with client.caller() as found:
-        yield found
+def connection(client: RawClient) -> Iterator[RawConnection]:
+    with client.connect() as raw_connection:
+        yield raw_connection

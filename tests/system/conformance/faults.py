@@ -5,5 +5,5 @@ import sys
 _FAULTS = frozenset(sys.argv[1:])
 
 
-def has(fault: str) -> bool:
+def has_fault(fault: str) -> bool:
     return fault in _FAULTS

@@ -24,103 +24,103 @@ from dkv.client import (
 )
 from dkv.errors import DkvError
 
-Line = dict[str, Any]
-holdings: list[AsyncLease | AsyncLock] = []  # at most one
+JsonObject = dict[str, Any]
+resources: list[AsyncLease | AsyncLock] = []  # at most one
 
 
-def say(line: Line) -> None:
-    print(json.dumps(line), flush=True)
+def write_line(message: JsonObject) -> None:
+    print(json.dumps(message), flush=True)
 
 
-def told(value: Any) -> Any:
+def to_json(value: Any) -> Any:
     if isinstance(value, bytes):
         return value.hex()
-    return [told(v) for v in value] if isinstance(value, list | tuple) else value
+    return [to_json(v) for v in value] if isinstance(value, list | tuple) else value
 
 
-def failed(error: DkvError) -> Line:
+def error_to_json(error: DkvError) -> JsonObject:
     kind = "rejected" if isinstance(error, Rejected) or not isinstance(error, RequestError) else ""
-    found: Line = {"class": kind or "uncertain", "applied": "no", "words": str(error)}
+    fields: JsonObject = {"class": kind or "uncertain", "applied": "no", "words": str(error)}
     if isinstance(error, RequestError):
-        found |= {"code": error.name, "applied": error.applied, "leader": error.leader}
+        fields |= {"code": error.name, "applied": error.applied, "leader": error.leader}
     if isinstance(error, ConditionFailed):
-        found["key_revision"] = error.key_revision
-    return {"error": found}
+        fields["key_revision"] = error.key_revision
+    return {"error": fields}
 
 
 async def release() -> None:
-    while holdings:
-        await holdings.pop().__aexit__()
+    while resources:
+        await resources.pop().__aexit__()
 
 
-async def transact(kv: AsyncClient, key: bytes, value: bytes, line: Line) -> Line:
-    when = [If.revision(key) == line["expected"]] if "expected" in line else []
-    if line.get("guard"):
-        when += [lock.held for lock in holdings if isinstance(lock, AsyncLock)]
+async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObject) -> JsonObject:
+    when = [If.revision(key) == command["expected"]] if "expected" in command else []
+    if command.get("guard"):
+        when += [lock.held for lock in resources if isinstance(lock, AsyncLock)]
     outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
     item = None if outcome else outcome.results[0]
-    found = {"succeeded": outcome.succeeded, "revision": outcome.revision}
-    return found | {"value": item and told(item.value)}
+    fields = {"succeeded": outcome.succeeded, "revision": outcome.revision}
+    return fields | {"value": item and to_json(item.value)}
 
 
-async def carry_out(kv: AsyncClient, line: Line) -> Line:
-    def sent(name: str) -> bytes | None:
-        return None if line.get(name) is None else bytes.fromhex(line[name])
+async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
+    def read_bytes(name: str) -> bytes | None:
+        return None if command.get(name) is None else bytes.fromhex(command[name])
 
-    op = line["op"]
-    key = sent("key") or b""
+    op = command["op"]
+    key = read_bytes("key") or b""
     if op == "put":
-        put = await kv.put(key, sent("value") or b"", expected=line.get("expected"))
+        put = await kv.put(key, read_bytes("value") or b"", expected=command.get("expected"))
         return {"key_revision": put.key_revision}
     if op == "delete":
-        return {"deleted": (await kv.delete(key, expected=line.get("expected"))).count}
+        return {"deleted": (await kv.delete(key, expected=command.get("expected"))).count}
     if op == "get":
         item = await kv.get(key)
         if item is None:
             return {"found": False}
-        return {"found": True, **{f: told(getattr(item, f)) for f in item._fields if f != "key"}}
+        return {"found": True, **{f: to_json(getattr(item, f)) for f in item._fields if f != "key"}}
     if op == "list":
-        options = {"start": sent("start"), "end": sent("end"), "limit": line.get("limit")}
-        pages = kv.list(sent("prefix"), **options)
-        return {"items": [told(item[:5]) async for item in pages]}
+        options = {"start": read_bytes("start"), "end": read_bytes("end"), "limit": command.get("limit")}
+        pages = kv.list(read_bytes("prefix"), **options)
+        return {"items": [to_json(item[:5]) async for item in pages]}
     if op == "txn":
-        return await transact(kv, key, sent("value") or b"", line)
+        return await transact(kv, key, read_bytes("value") or b"", command)
     if op == "lease":
-        holdings.append(await kv.lease(line["ttl_ms"] / 1_000))
+        resources.append(await kv.lease(command["ttl_ms"] / 1_000))
         return {}
     if op == "lock":
-        holdings.append(lock := kv.lock(key, ttl=line["ttl_ms"] / 1_000))
-        return {"token": await lock.acquire(line["wait_ms"] / 1_000)}
+        resources.append(lock := kv.lock(key, ttl=command["ttl_ms"] / 1_000))
+        return {"token": await lock.acquire(command["wait_ms"] / 1_000)}
     if op == "held":
-        return {"held": any(holding.remaining for holding in holdings)}
+        return {"held": any(resource.remaining for resource in resources)}
     if op == "release":
         await release()
         return {}
     if op == "watch":
-        async with kv.watch(prefix=sent("prefix"), revision=line.get("after", -1) + 1) as watch:
-            return {"events": [told((await anext(watch))[1:4]) for _ in range(line["count"])]}
+        async with kv.watch(prefix=read_bytes("prefix"), revision=command.get("after", -1) + 1) as watch:
+            return {"events": [to_json((await anext(watch))[1:4]) for _ in range(command["count"])]}
     return {"node": (await kv.status())["node"]["name"]}
 
 
-async def answer(kv: AsyncClient, line: Line, timeout_s: float) -> None:
-    kv.timeout = (line.get("timeout_ms") or timeout_s * 1_000) / 1_000
+async def handle_command(kv: AsyncClient, command: JsonObject, timeout_s: float) -> None:
+    kv.timeout = (command.get("timeout_ms") or timeout_s * 1_000) / 1_000
     try:
-        found = {"ok": await carry_out(kv, line)}
+        fields = {"ok": await execute(kv, command)}
     except DkvError as error:
-        found = failed(error)
-    say({"n": line["n"], **found})
+        fields = error_to_json(error)
+    write_line({"n": command["n"], **fields})
 
 
 async def serve(kv: AsyncClient, lines: asyncio.StreamReader, timeout_s: float) -> None:
     tasks: set[asyncio.Task[None]] = set()
 
-    def begin(work: Coroutine[Any, Any, None]) -> None:
+    def spawn(work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
     while text := await lines.readline():
-        begin(answer(kv, json.loads(text), timeout_s))
+        spawn(handle_command(kv, json.loads(text), timeout_s))
     if tasks:
         await asyncio.wait(tasks)
     await release()
@@ -129,8 +129,8 @@ async def serve(kv: AsyncClient, lines: asyncio.StreamReader, timeout_s: float) 
 
 async def main() -> None:
     env = os.environ
-    can = {"lacks": ["sessionless"], "bundle": True, "offers": ["txn", "lease", "watch", "lock"]}
-    say({"ready": "dkv for Python", "outstanding": 2_000, **can})
+    capabilities = {"lacks": ["sessionless"], "bundle": True, "offers": ["txn", "lease", "watch", "lock"]}
+    write_line({"ready": "dkv for Python", "outstanding": 2_000, **capabilities})
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader(limit=1 << 26)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
@@ -149,7 +149,7 @@ async def main() -> None:
         kv = AsyncClient(env.get("DKV_ENDPOINTS"), insecure=insecure, **files)
     except DkvError as error:
         while text := await lines.readline():
-            say({"n": json.loads(text)["n"], **failed(error)})
+            write_line({"n": json.loads(text)["n"], **error_to_json(error)})
         return
     await serve(kv, lines, timeout_s)
 

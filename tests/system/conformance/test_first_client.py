@@ -7,24 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from dkv.conformance.runner import BROKEN, judge_client
+from dkv.conformance.runner import BROKEN, check_client
 from tests.support.processes.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
 ADDRESS = "127.0.0.1:3000"
 CONNECT = f'socket.connect("tcp://{ADDRESS}")\n'
-PROGRAM, CURVE = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+PROGRAM, SECURE_CONNECT = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_a_client_in_thirty_lines(secure: bool, tmp_path: Path) -> None:
+def test_example_client_works(secure: bool, tmp_path: Path) -> None:
     assert PROGRAM.count("\n") <= 30
     assert CONNECT in PROGRAM
     with Cluster(tmp_path, size=1, secure=secure) as cluster:
         cluster.start()
         cluster.wait_serving()
         (address,) = cluster.endpoints()
-        program = PROGRAM.replace(*((CONNECT, CURVE) if secure else (ADDRESS, address)))
+        program = PROGRAM.replace(*((CONNECT, SECURE_CONNECT) if secure else (ADDRESS, address)))
         files = {"TRUST": "trust", "CERTIFICATE": "admin.cert", "KEY": "admin.key"}
         env = {f"DKV_{name}": str(tmp_path / "certs" / file) for name, file in files.items()}
         env["DKV_ENDPOINTS"] = address
@@ -38,9 +38,9 @@ def test_a_client_in_thirty_lines(secure: bool, tmp_path: Path) -> None:
     )
 
 
-def test_the_kit_shows_its_messages_without_a_cluster() -> None:
-    command = [sys.executable, "-c", PROGRAM.replace(CONNECT, CURVE)]
-    (verdict,) = judge_client(command, ["C11"])
+def test_conformance_kit_traces_example_client() -> None:
+    command = [sys.executable, "-c", PROGRAM.replace(CONNECT, SECURE_CONNECT)]
+    (verdict,) = check_client(command, ["C11"])
     assert (verdict.outcome, verdict.message) == (
         BROKEN,
         "the driver ended before it said that it is ready",

@@ -29,20 +29,20 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.pending import PendingRequest
 from tests.support.sizes import IS_LONG
-from tests.system.conformance.vectors import BODY, kept
+from tests.system.conformance.vectors import TXN_BODY, load_vectors
 
 COUNT = 1_000_000 if IS_LONG else 50_000
 TRACED_EVERY = 1 if IS_LONG else 10
 SEED = int(os.environ.get("DKV_SEED", "1"))
-SECONDS_MAX = 0.010
-BYTES_MAX = 10 * MIB
+MAX_CPU_SECONDS = 0.010
+MAX_ALLOCATED_BYTES = 10 * MIB
 _TRIES = 5
 _TIMESTAMP = b"\xd6\xff" + bytes(4)  # an extension type that msgpack reads without asking the hook
-_TOGETHER = 10_000
+_BATCH_SIZE = 10_000
 _NOW = Instant(1_000_000, 1_700_000_000_000)
 _LIMITS = ClusterLimits()
 # First bytes of msgpack that announce huge contents or are invalid; and lengths at the limits.
-_EDGES = (
+_EDGE_CASES = (
     b"\xc1",
     b"\xc0",
     b"\xdf\xff\xff\xff\xff",
@@ -72,77 +72,77 @@ _EDGES = (
 )
 
 
-def _sound() -> list[bytes]:
-    return [bytes.fromhex(vector["frame"]) for file in kept().values() for vector in file]
+def _load_valid_frames() -> list[bytes]:
+    return [bytes.fromhex(vector["frame"]) for file in load_vectors().values() for vector in file]
 
 
-def mutated(dice: Random, sound: list[bytes]) -> Iterator[bytes]:
+def generate_mutations(rng: Random, valid_frames: list[bytes]) -> Iterator[bytes]:
     """Yield frames with bytes flipped, cut, repeated, or taken from another frame or _EDGES. In
     some only the body of a transaction is harmed, so that the frame around it is read."""
     while True:
-        is_body = dice.random() < 0.2
-        frame = BODY if is_body else dice.choice(sound)
-        for _ in range(dice.randint(1, 4)):
-            frame = _harmed(dice, frame, sound)
+        is_body = rng.random() < 0.2
+        frame = TXN_BODY if is_body else rng.choice(valid_frames)
+        for _ in range(rng.randint(1, 4)):
+            frame = _mutate(rng, frame, valid_frames)
         yield pack_message(1, (("txn", frame),)) if is_body else frame
 
 
-def _harmed(dice: Random, frame: bytes, sound: list[bytes]) -> bytes:
-    place = dice.randint(0, len(frame))
-    match dice.randrange(6):
+def _mutate(rng: Random, frame: bytes, valid_frames: list[bytes]) -> bytes:
+    offset = rng.randint(0, len(frame))
+    match rng.randrange(6):
         case 0:
-            return frame[:place]
+            return frame[:offset]
         case 1:
-            return frame[:place] + dice.randbytes(dice.randint(1, 4)) + frame[place + 1 :]
+            return frame[:offset] + rng.randbytes(rng.randint(1, 4)) + frame[offset + 1 :]
         case 2:
-            return frame[:place] + dice.choice(_EDGES) + frame[place + dice.randint(0, 3) :]
+            return frame[:offset] + rng.choice(_EDGE_CASES) + frame[offset + rng.randint(0, 3) :]
         case 3:
-            return frame[:place] + frame[max(0, place - 40) : place] * dice.randint(2, 60)
+            return frame[:offset] + frame[max(0, offset - 40) : offset] * rng.randint(2, 60)
         case 4:
-            other = dice.choice(sound)
-            return frame[:place] + other[dice.randint(0, len(other)) :]
-    flipped = bytes(each ^ (1 << dice.randrange(8)) for each in frame[place : place + 1])
-    return frame[:place] + flipped + frame[place + 1 :]
+            other = rng.choice(valid_frames)
+            return frame[:offset] + other[rng.randint(0, len(other)) :]
+    flipped = bytes(byte ^ (1 << rng.randrange(8)) for byte in frame[offset : offset + 1])
+    return frame[:offset] + flipped + frame[offset + 1 :]
 
 
 # -- the gateway's admission -----------------------------------------------------------------------
-def _stranger(_text: bytes, _user: str, _wall_s: int) -> None:
+def _reject_certificate(_text: bytes, _user: str, _wall_s: int) -> None:
     raise InvalidRequestError(Code.CERTIFICATE_REFUSED, "unknown")
 
 
-def _admissions() -> list[Admission]:
+def _create_admissions() -> list[Admission]:
     """One without security, which reads everything, and one that treats every client as a guest."""
     insecure = Admission(_LIMITS, None, Counters())
-    closed = Admission(_LIMITS, _stranger, Counters())  # type: ignore[arg-type]
+    secure = Admission(_LIMITS, _reject_certificate, Counters())  # type: ignore[arg-type]
     insecure.set_feature_level(CURRENT_RELEASE.level)
-    return [insecure, closed]
+    return [insecure, secure]
 
 
-def _enter(admission: Admission, frame: bytes) -> float:
+def _admit(admission: Admission, frame: bytes) -> float:
     """Read a message, which must give requests or refusals. Returns the seconds of this thread."""
-    message = FromClient(b"client", "guest", frame)
-    began = time.thread_time()
-    found = list(admission.admit(message, _NOW))
-    took = time.thread_time() - began
-    for each in found:
-        assert isinstance(each, PendingRequest | RejectedRequest)
-    return took
+    message = FromClient(b"client", "unauthenticated", frame)
+    start = time.thread_time()
+    outcomes = list(admission.admit(message, _NOW))
+    cpu_s = time.thread_time() - start
+    for outcome in outcomes:
+        assert isinstance(outcome, PendingRequest | RejectedRequest)
+    return cpu_s
 
 
-def _time(admission: Admission, frame: bytes) -> None:
-    took = _enter(admission, frame)
-    if took > SECONDS_MAX:
-        took = min(_enter(admission, frame) for _ in range(_TRIES))
-    assert took <= SECONDS_MAX, f"{took * 1e3:.1f} ms: {frame.hex()}"[:2_000]
+def _check_cpu_time(admission: Admission, frame: bytes) -> None:
+    cpu_s = _admit(admission, frame)
+    if cpu_s > MAX_CPU_SECONDS:
+        cpu_s = min(_admit(admission, frame) for _ in range(_TRIES))
+    assert cpu_s <= MAX_CPU_SECONDS, f"{cpu_s * 1e3:.1f} ms: {frame.hex()}"[:2_000]
 
 
-def _trace(admission: Admission, frame: bytes) -> None:
+def _check_memory(admission: Admission, frame: bytes) -> None:
     """Check the memory that a message needs. Tracing must be on."""
     tracemalloc.reset_peak()
     before = tracemalloc.get_traced_memory()[0]
-    _enter(admission, frame)
-    grown = tracemalloc.get_traced_memory()[1] - before
-    assert grown <= BYTES_MAX, f"{grown:,} bytes: {frame.hex()}"[:2_000]
+    _admit(admission, frame)
+    allocated = tracemalloc.get_traced_memory()[1] - before
+    assert allocated <= MAX_ALLOCATED_BYTES, f"{allocated:,} bytes: {frame.hex()}"[:2_000]
 
 
 @contextmanager
@@ -155,40 +155,40 @@ def _tracing() -> Iterator[None]:
 
 
 @pytest.fixture
-def _no_collector() -> Iterator[None]:
+def _gc_disabled() -> Iterator[None]:
     gc.disable()
     yield
     gc.enable()
 
 
-@pytest.mark.usefixtures("_no_collector")
+@pytest.mark.usefixtures("_gc_disabled")
 @pytest.mark.scalable
-def test_no_mutated_frame_escapes_or_needs_much() -> None:
-    admissions = _admissions()
-    found = mutated(Random(SEED), _sound())
-    for _ in range(COUNT // _TOGETHER):
-        some = [(admissions[n % 8 == 0], next(found)) for n in range(_TOGETHER)]
-        for admission, frame in some:
-            _time(admission, frame)
+def test_mutated_frames_are_handled_at_bounded_cost() -> None:
+    admissions = _create_admissions()
+    frames = generate_mutations(Random(SEED), _load_valid_frames())
+    for _ in range(COUNT // _BATCH_SIZE):
+        batch = [(admissions[n % 8 == 0], next(frames)) for n in range(_BATCH_SIZE)]
+        for admission, frame in batch:
+            _check_cpu_time(admission, frame)
         with _tracing():
-            for n, (admission, frame) in enumerate(some):
+            for n, (admission, frame) in enumerate(batch):
                 if n % TRACED_EVERY == 0 or len(frame) > 4_096:
-                    _trace(admission, frame)
+                    _check_memory(admission, frame)
         gc.collect()
 
 
-def _large() -> Iterator[tuple[str, bytes]]:
+def _large_payloads() -> Iterator[tuple[str, bytes]]:
     """The most expensive contents that fit into the largest frame."""
-    room = client_frame_bytes_max(_LIMITS) - 100
-    count = room.to_bytes(4)
-    yield "empty maps", b"\xdd" + count + b"\x80" * room
-    yield "empty arrays", b"\xdd" + count + b"\x90" * room
-    yield "nested arrays", b"\x91" * room
-    yield "nested maps", b"\x81\xa0" * (room // 2)
-    yield "nils", b"\xdd" + count + b"\xc0" * room
-    yield "a promise", b"\xdd\xff\xff\xff\xff"
+    size = client_frame_bytes_max(_LIMITS) - 100
+    count = size.to_bytes(4)
+    yield "empty maps", b"\xdd" + count + b"\x80" * size
+    yield "empty arrays", b"\xdd" + count + b"\x90" * size
+    yield "nested arrays", b"\x91" * size
+    yield "nested maps", b"\x81\xa0" * (size // 2)
+    yield "nils", b"\xdd" + count + b"\xc0" * size
+    yield "huge declared length", b"\xdd\xff\xff\xff\xff"
     yield "operations", b"\xdc\xff\xff" + b"\x91\xa3get" * 65_535
-    yield "arguments", b"\x91\xdd" + count + b"\xc0" * room
+    yield "arguments", b"\x91\xdd" + count + b"\xc0" * size
     wide = b"\xdc\x04\x00" + b"\x01" * 1_024
     yield "wide operations", b"\xdc\x04\x00" + wide * 1_024
     yield "arrays in operations", b"\xdc\x04\x00" + (b"\xdc\x04\x00" + b"\x90" * 1_024) * 1_024
@@ -196,38 +196,38 @@ def _large() -> Iterator[tuple[str, bytes]]:
     yield "one text", b"\x91\x92\xa3get\xdb" + (0x160000).to_bytes(4) + b"a" * 0x160000
 
 
-@pytest.mark.parametrize(("name", "ops"), list(_large()), ids=[name for name, _ in _large()])
-@pytest.mark.usefixtures("_no_collector")
-def test_no_large_frame_needs_much(name: str, ops: bytes) -> None:
+@pytest.mark.parametrize(("name", "ops"), list(_large_payloads()), ids=[name for name, _ in _large_payloads()])
+@pytest.mark.usefixtures("_gc_disabled")
+def test_large_frames_have_bounded_cost(name: str, ops: bytes) -> None:
     """The cost of a frame of 4 MiB beyond its own size is bounded."""
     for frame in (ops, b"\x97\x02\x07\x00\x00\x00\x01" + ops):
-        for admission in _admissions():
-            _time(admission, frame)
+        for admission in _create_admissions():
+            _check_cpu_time(admission, frame)
             with _tracing():
-                _trace(admission, frame)
+                _check_memory(admission, frame)
 
 
 @pytest.mark.parametrize(
     "item", [b"\x80", b"\x90", b"\xc7\0\0", b"\xa2ab", _TIMESTAMP], ids=bytes.hex
 )
 @pytest.mark.parametrize("width", [128, 1_024])
-def test_no_large_body_of_a_transaction_needs_much(item: bytes, width: int) -> None:
+def test_large_transaction_uses_bounded_memory(item: bytes, width: int) -> None:
     """Each array ends with the next one, so none is ever complete."""
     array = b"\xdc" + width.to_bytes(2) + item * (width - 1)
     frame = pack_message(1, (("txn", array * (MIB // len(array))),))
-    admission = _admissions()[0]
+    admission = _create_admissions()[0]
     with _tracing():
-        _trace(admission, frame)
+        _check_memory(admission, frame)
 
 
 # -- other versions ------------------------------------------------------------------------------
 @pytest.mark.parametrize("version", [0, 1, 3, 127])
-def test_another_version_gets_no_answer_and_is_counted(version: int) -> None:
+def test_other_protocol_version_is_dropped_and_counted(version: int) -> None:
     counters = Counters()
     admission = Admission(_LIMITS, None, counters)
-    sound = _sound()
-    for frame in sound:
+    valid_frames = _load_valid_frames()
+    for frame in valid_frames:
         other = frame[:1] + bytes((version,)) + frame[2:]
         assert frame[1] == PROTOCOL_VERSION
         assert list(admission.admit(FromClient(b"c", "insecure", other), _NOW)) == []
-    assert counters.as_dict() == {"client_messages_malformed": len(sound)}
+    assert counters.as_dict() == {"client_messages_malformed": len(valid_frames)}

@@ -11,7 +11,7 @@ from dkv.limits import (
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
-from tests.support.raw_client import Caller, RawClient, done, refused
+from tests.support.raw_client import RawConnection, RawClient, expect_ok, expect_rejected
 from tests.support.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -23,131 +23,131 @@ def _poll(prefix: bytes, **arguments: Any) -> Any:
     return operation("watch", start=prefix, end=end_of_prefix(prefix), **arguments)
 
 
-def _next_events(caller: Caller, prefix: bytes, **arguments: Any) -> Any:
+def _next_events(connection: RawConnection, prefix: bytes, **arguments: Any) -> Any:
     """Poll until a result has events, and return it."""
     end_s = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < end_s:
-        result = done(caller.send(_poll(prefix, wait_ms=_WAIT_MS, **arguments)))
+        result = expect_ok(connection.send(_poll(prefix, wait_ms=_WAIT_MS, **arguments)))
         if result[0]:
             return result
         arguments |= {"revision": None, "cursor": result[1]}
     raise TimeoutError(f"no event within {WAIT_TIMEOUT_S:g} s")
 
 
-def _change(caller: Caller, key: bytes) -> list[int]:
+def _write_versions(connection: RawConnection, key: bytes) -> list[int]:
     """Put a key twice and delete it. Returns the revisions."""
     return [
-        done(caller.send(op)) for op in (("put", key, b"1"), ("put", key, b"2"), ("delete", key))
+        expect_ok(connection.send(op)) for op in (("put", key, b"1"), ("put", key, b"2"), ("delete", key))
     ]
 
 
-def test_a_watch_has_each_change_once_and_in_order_also_inside_a_revision(caller: Caller) -> None:
+def test_watch_resumes_in_order_within_a_revision(connection: RawConnection) -> None:
     prefix = b"watch/"
     keys = prefix + b"b", end_of_prefix(prefix), prefix + b"a"
-    revision = done(caller.send(txn(*[("put", key, b"v") for key in keys])))[2]
-    later = done(caller.send(("delete", keys[0])))
-    place: dict[str, Any] = {"revision": revision}
-    for wanted, is_whole in (
+    revision = expect_ok(connection.send(txn(*[("put", key, b"v") for key in keys])))[2]
+    later = expect_ok(connection.send(("delete", keys[0])))
+    position: dict[str, Any] = {"revision": revision}
+    for expected, expect_complete in (
         ([keys[0], b"v", revision, 0], False),
         ([keys[2], b"v", revision, 2], True),
         ([keys[0], None, later, 0], True),
     ):
-        events, cursor, through, whole = _next_events(caller, prefix, limit=1, **place)[:4]
-        assert [[*event[:3], event[8]] for event in events] == [wanted]
-        assert [whole, through >= wanted[2]] == [is_whole] * 2
-        place = {"cursor": cursor}
-    assert done(caller.send(_poll(prefix, **place)))[0] == []
+        events, cursor, progress_revision, is_revision_complete = _next_events(connection, prefix, limit=1, **position)[:4]
+        assert [[*event[:3], event[8]] for event in events] == [expected]
+        assert [is_revision_complete, progress_revision >= expected[2]] == [expect_complete] * 2
+        position = {"cursor": cursor}
+    assert expect_ok(connection.send(_poll(prefix, **position)))[0] == []
 
 
-def test_a_watch_of_the_present_has_no_earlier_write_and_waits_for_the_next(
-    client: RawClient, caller: Caller
+def test_watch_without_revision_sees_only_new_writes(
+    client: RawClient, connection: RawConnection
 ) -> None:
     key = b"present"
-    before = done(caller.send(("put", key, b"before")))
-    events, cursor, through = done(caller.send(_poll(key)))[:3]
+    before = expect_ok(connection.send(("put", key, b"before")))
+    events, cursor, progress_revision = expect_ok(connection.send(_poll(key)))[:3]
     assert events == []
-    assert through >= before
-    with client.caller() as watcher:
+    assert progress_revision >= before
+    with client.connect() as watcher:
         poll = _poll(key, cursor=cursor, wait_ms=60_000)
         watcher.send_frames(
             msgpack.packb((PROTOCOL_VERSION, 0, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
-        done(watcher.send(("get", key)))  # the poll has arrived, and must not be answered yet
-        after = done(caller.send(("put", key, b"after")))
-        events = done(watcher.answer(0, 1))[0]
+        expect_ok(watcher.send(("get", key)))  # the poll has arrived, and must not be answered yet
+        after = expect_ok(connection.send(("put", key, b"after")))
+        events = expect_ok(watcher.receive(0, 1))[0]
     assert [event[:3] for event in events] == [[key, b"after", after]]
 
 
-def test_through_advances_without_events(caller: Caller) -> None:
+def test_progress_revision_advances_without_events(connection: RawConnection) -> None:
     quiet = b"quiet"
-    cursor = done(caller.send(_poll(quiet)))[1]
-    revision = done(caller.send(("put", b"elsewhere", b"v")))
-    events, _cursor, through = done(caller.send(_poll(quiet, cursor=cursor, wait_ms=10)))[:3]
+    cursor = expect_ok(connection.send(_poll(quiet)))[1]
+    revision = expect_ok(connection.send(("put", b"elsewhere", b"v")))
+    events, _cursor, progress_revision = expect_ok(connection.send(_poll(quiet, cursor=cursor, wait_ms=10)))[:3]
     assert events == []
-    assert through >= revision
+    assert progress_revision >= revision
     future = revision + 10**9
-    assert done(caller.send(_poll(quiet, revision=future)))[2] == future - 1
+    assert expect_ok(connection.send(_poll(quiet, revision=future)))[2] == future - 1
 
 
-def test_only_leaves_events_out_and_previous_adds_the_replaced_version(caller: Caller) -> None:
+def test_watch_filters_events_and_includes_previous_version(connection: RawConnection) -> None:
     key = b"previous"
-    first, second, last = _change(caller, key)
-    event = _next_events(caller, key, revision=first, only="deletes", previous=True)[0][0]
+    first, second, last = _write_versions(connection, key)
+    event = _next_events(connection, key, revision=first, only="deletes", previous=True)[0][0]
     assert event[:5] == [key, None, last, 0, 0]
     assert (event[9] and event[9][:5]) == [key, b"2", second, first, 2]
-    assert done(caller.send(_poll(key, revision=last, only="puts")))[0] == []
+    assert expect_ok(connection.send(_poll(key, revision=last, only="puts")))[0] == []
 
 
-def test_a_watch_of_compacted_history_says_where_one_can_begin(caller: Caller) -> None:
-    first = refused(caller.send(_poll(b"any", revision=1)), "compacted").get("first", 0)
+def test_compacted_error_reports_first_available_revision(connection: RawConnection) -> None:
+    first = expect_rejected(connection.send(_poll(b"any", revision=1)), "compacted").get("first", 0)
     assert first > 1, f"`first` is {first}"
-    refused(caller.send(_poll(b"any", revision=first - 1)), "compacted")
-    error = caller.send(_poll(b"any", revision=first, limit=1)).whole
+    expect_rejected(connection.send(_poll(b"any", revision=first - 1)), "compacted")
+    error = connection.send(_poll(b"any", revision=first, limit=1)).message_error
     assert not error or error.get("first", 0) > first, f"a watch from `first`: {error}"
 
 
-def test_history_has_all_versions_and_get_reads_each_by_its_revision(caller: Caller) -> None:
+def test_history_has_all_versions_and_get_reads_each_by_its_revision(connection: RawConnection) -> None:
     key = b"history"
-    wanted = [[*pair] for pair in zip((b"1", b"2", None), _change(caller, key), strict=True)]
-    newer, token = done(caller.ask("history", key=key, limit=2))[:2]
-    older, end = done(caller.ask("history", key=key, token=token))[:2]
-    assert [version[1:3] for version in newer + older] == wanted[::-1]
+    expected = [[*pair] for pair in zip((b"1", b"2", None), _write_versions(connection, key), strict=True)]
+    newer, token = expect_ok(connection.request("history", key=key, limit=2))[:2]
+    older, end = expect_ok(connection.request("history", key=key, token=token))[:2]
+    assert [version[1:3] for version in newer + older] == expected[::-1]
     assert end == b""
-    refused(caller.ask("history", key=key + b"2", token=token), "bad_request")
-    for value, revision in wanted:
-        found = done(caller.ask("get", key=key, revision=revision))
-        assert (found and found[0]) == value
+    expect_rejected(connection.request("history", key=key + b"2", token=token), "bad_request")
+    for value, revision in expected:
+        item = expect_ok(connection.request("get", key=key, revision=revision))
+        assert (item and item[0]) == value
 
 
-def test_only_its_own_connection_withdraws_a_poll(client: RawClient, caller: Caller) -> None:
+def test_poll_can_only_be_cancelled_by_its_connection(client: RawClient, connection: RawConnection) -> None:
     key = b"withdrawn"
-    number = 2**40
-    poll = _poll(key, cursor=done(caller.send(_poll(key)))[1], wait_ms=60_000)
-    with client.caller() as watcher:
+    message_id = 2**40
+    poll = _poll(key, cursor=expect_ok(connection.send(_poll(key)))[1], wait_ms=60_000)
+    with client.connect() as watcher:
         watcher.send_frames(
-            msgpack.packb((PROTOCOL_VERSION, number, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
+            msgpack.packb((PROTOCOL_VERSION, message_id, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
-        done(watcher.send(("get", key)))  # the poll has arrived
-        assert done(caller.send(("withdraw", number))) is False
-        assert done(watcher.send(("withdraw", number))) is True
-        assert done(watcher.send(("withdraw", number))) is False
-        done(caller.send(("put", key, b"v")))
-        done(watcher.send(("get", key)))  # an answer to the poll would come first
+        expect_ok(watcher.send(("get", key)))  # the poll has arrived
+        assert expect_ok(connection.send(("withdraw", message_id))) is False
+        assert expect_ok(watcher.send(("withdraw", message_id))) is True
+        assert expect_ok(watcher.send(("withdraw", message_id))) is False
+        expect_ok(connection.send(("put", key, b"v")))
+        expect_ok(watcher.send(("get", key)))  # an answer to the poll would come first
 
 
-def test_a_lease_from_grant_to_revoke(caller: Caller) -> None:
+def test_a_lease_from_grant_to_revoke(connection: RawConnection) -> None:
     lease = 7
     key = b"leased"
     grant = ("grant", lease, _TTL_MS)
     put = ("put", key, b"v", None, lease)
-    assert done(caller.send(grant)) == _TTL_MS
-    refused(caller.send(grant), "lease_exists", place=0)
-    done(caller.send(put))
-    assert done(caller.send(("renew", lease))) == _TTL_MS
-    rows = [row[:2] + row[4:6] for row in done(caller.send(("leases", lease)))[0]]
+    assert expect_ok(connection.send(grant)) == _TTL_MS
+    expect_rejected(connection.send(grant), "lease_exists", index=0)
+    expect_ok(connection.send(put))
+    assert expect_ok(connection.send(("renew", lease))) == _TTL_MS
+    rows = [row[:2] + row[4:6] for row in expect_ok(connection.send(("leases", lease)))[0]]
     assert rows == [[lease, _TTL_MS, 1, [key]]]
-    assert done(caller.send(("revoke", lease))) == 1
-    assert done(caller.send(("renew", lease))) == 0
-    for late in (put, ("revoke", lease)):
-        refused(caller.send(late), "no_such_lease", place=0)
-    assert done(caller.ask("get", key=key)) is None
+    assert expect_ok(connection.send(("revoke", lease))) == 1
+    assert expect_ok(connection.send(("renew", lease))) == 0
+    for op in (put, ("revoke", lease)):
+        expect_rejected(connection.send(op), "no_such_lease", index=0)
+    assert expect_ok(connection.request("get", key=key)) is None

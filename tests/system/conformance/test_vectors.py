@@ -14,43 +14,43 @@ from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import pack_txn, read_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
-from tests.system.conformance.vectors import from_json, kept
+from tests.system.conformance.vectors import from_json, load_vectors
 
-ALL = {vector["name"]: vector for vectors in kept().values() for vector in vectors}
-MESSAGES = [name for name in ALL if name.startswith("message: ")]
-REPLIES = [name for name in ALL if name.startswith("reply: ")]
-CHECKER = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+VECTORS = {vector["name"]: vector for vectors in load_vectors().values() for vector in vectors}
+MESSAGES = [name for name in VECTORS if name.startswith("message: ")]
+REPLIES = [name for name in VECTORS if name.startswith("reply: ")]
+VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 
 
-def read(name: str) -> tuple[bytes, Any]:
+def load_vector(name: str) -> tuple[bytes, Any]:
     """The frame of a vector, and its meaning."""
-    return bytes.fromhex(ALL[name]["frame"]), from_json(ALL[name]["means"])
+    return bytes.fromhex(VECTORS[name]["frame"]), from_json(VECTORS[name]["means"])
 
 
 @pytest.mark.parametrize("name", MESSAGES)
 def test_a_node_reads_each_message_as_recorded(name: str) -> None:
-    frame, means = read(name)
-    number, message = read_message(frame)
+    frame, decoded = load_vector(name)
+    message_id, message = read_message(frame)
     assert isinstance(message, RequestMessage)
-    assert (number, message) == (means[1], RequestMessage(*means[1:]))
-    assert [CHECKER.check(op).name for op in message.ops] == [op[0] for op in means[6]]
+    assert (message_id, message) == (decoded[1], RequestMessage(*decoded[1:]))
+    assert [VALIDATOR.check(op).name for op in message.ops] == [op[0] for op in decoded[6]]
     for body in [op[1] for op in message.ops if op[0] in ("txn", "read")]:
-        assert pack_txn(read_txn(body, CHECKER)) == body
+        assert pack_txn(read_txn(body, VALIDATOR)) == body
 
 
 @pytest.mark.parametrize("name", REPLIES)
 def test_the_library_reads_each_reply_as_recorded(name: str) -> None:
-    frame, means = read(name)
-    assert list(read_replies(frame)) == [Reply(*reply[:6]) for reply in means[1:]]
+    frame, decoded = load_vector(name)
+    assert list(read_replies(frame)) == [Reply(*reply[:6]) for reply in decoded[1:]]
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", VECTORS)
 def test_each_vector_has_the_shortest_encoding(name: str) -> None:
-    frame, means = read(name)
-    assert msgpack.packb(means) == frame
+    frame, decoded = load_vector(name)
+    assert msgpack.packb(decoded) == frame
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_each_operation_has_its_vectors(name: str) -> None:
-    missing = {f"message: {name}", f"reply: {name}"} - ALL.keys()
+    missing = {f"message: {name}", f"reply: {name}"} - VECTORS.keys()
     assert not missing, "make them, once: python -m tests.system.conformance.vectors NAME"

@@ -19,8 +19,8 @@ from dkv.protocol.frames import PROTOCOL_VERSION, build_error
 from dkv.protocol.ops import OPERATIONS
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
-_ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}
-BODY = msgpack.packb(
+_SAMPLE_ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}
+TXN_BODY = msgpack.packb(
     (
         (("value", "=", b"1", b"a"), ("count", "<", 3, b"q/", b"q0")),
         (
@@ -33,7 +33,7 @@ BODY = msgpack.packb(
 )
 _READ_BODY = msgpack.packb(((("version", ">", 0, b"a"),), (("get", b"b"),), ()))
 # Arguments that need a particular value.
-_SPECIAL = {
+_ARGUMENT_OVERRIDES = {
     "depth": 2,
     "password_id": bytes(range(32)),
     "public_key": bytes(range(32)),
@@ -54,7 +54,7 @@ _REVOCATION = (
     1_700_000_000_007,
 )
 _CURSOR = bytes(range(16)) + (10 * 4_096 - 1).to_bytes(8)
-_PARTS: dict[str, Any] = {
+_SAMPLE_RESULTS: dict[str, Any] = {
     "nil": None,
     "bool": True,
     "int": 2**53 + 1,
@@ -68,7 +68,7 @@ _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
 _FAILED = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
 
 
-def parts_of(returns: str) -> list[tuple[str, str]]:
+def parse_result_type(returns: str) -> list[tuple[str, str]]:
     """Return (name, type) of each part of a result, as `OperationKind.returns` describes it. A
     single value has no name."""
     if returns[0] not in "[{":
@@ -76,9 +76,9 @@ def parts_of(returns: str) -> list[tuple[str, str]]:
     return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]
 
 
-def messages() -> Iterator[tuple[str, Any]]:
-    for name, row in OPERATIONS.items():
-        arguments = [_SPECIAL.get(each.name, _ARGUMENTS[each.type]) for each in row.arguments]
+def sample_messages() -> Iterator[tuple[str, Any]]:
+    for name, op_kind in OPERATIONS.items():
+        arguments = [_ARGUMENT_OVERRIDES.get(element.name, _SAMPLE_ARGUMENTS[element.type]) for element in op_kind.arguments]
         if name in ("access_revoke", "access_unrevoke"):
             arguments[-1] = _REVOCATION[3]
         yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, ((name, *arguments),))
@@ -88,7 +88,7 @@ def messages() -> Iterator[tuple[str, Any]]:
         (PROTOCOL_VERSION, 0, 0, 0, 0, 0, (("list", b"a", None, 10), ("get", b"a"))),
     )
     for name, op in {
-        "a nested transaction": ("txn", BODY),
+        "a nested transaction": ("txn", TXN_BODY),
         "a negative amount": ("add", b"n", -(2**63)),
         "a stamped put with a lease": ("put", b"q/", b"v", None, 2**62 - 1, False, False, True),
         "a get as of a revision": ("get", b"a", None, 7),
@@ -98,21 +98,21 @@ def messages() -> Iterator[tuple[str, Any]]:
         yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, (op,))
 
 
-def replies() -> Iterator[tuple[str, Any]]:
-    for name, row in OPERATIONS.items():
-        parts = {part: _PARTS[kind] for part, kind in parts_of(row.returns)}
-        result = {"[": [*parts.values()], "{": parts}.get(row.returns[0], parts.get(""))
+def sample_replies() -> Iterator[tuple[str, Any]]:
+    for name, op_kind in OPERATIONS.items():
+        parts = {part: _SAMPLE_RESULTS[kind] for part, kind in parse_result_type(op_kind.returns)}
+        result = {"[": [*parts.values()], "{": parts}.get(op_kind.returns[0], parts.get(""))
         yield name, (PROTOCOL_VERSION, (1, 0, None, 300, (result,)))
     yield "items of a list", (PROTOCOL_VERSION, (1, 0, None, 7, ((_ITEMS, 2, b""),)))
     yield "serializable gets", (PROTOCOL_VERSION, (1, 2, None, 7, (None, None), 40))
     yield "one of three refused", (PROTOCOL_VERSION, (1, 0, (_FAILED,), 8, (7, None, 8)))
     for code, applied in ((Code.BUSY, "no"), (Code.TIMEOUT, "unknown")):
-        told = build_error(code, "", applied, "n1")  # type: ignore[arg-type]
-        yield f"all refused: {code.name.lower()}", (PROTOCOL_VERSION, (1, 0, (told,), 0, ()))
+        error = build_error(code, "", applied, "n1")  # type: ignore[arg-type]
+        yield f"all refused: {code.name.lower()}", (PROTOCOL_VERSION, (1, 0, (error,), 0, ()))
     yield "to several messages", (PROTOCOL_VERSION, (3, 1, None, 9, (9,)), (2, 0, None, 8, (8, 0)))
     newer = ((b"v", 5, 5, 1, "app", 1_700_000_000_000, "novel"), {"novel": 1})
     yield "of a newer node", (PROTOCOL_VERSION, (1, 0, None, 300, newer, None, "novel"))
-    yield from _replies_of_level_2()
+    yield from _txn_lease_and_watch_replies()
     names = (("old", ()), ("web", ((b"apps/web/", True, "admin", 1_700_000_000_000),)))
     access = {"required": True, "names": names, "revoked": (_REVOCATION,)}
     user = "web", "writer", "", 1_700_000_000_000, "admin", 1_700_000_000_000
@@ -120,7 +120,7 @@ def replies() -> Iterator[tuple[str, Any]]:
     yield "grants and revocations", (PROTOCOL_VERSION, (1, 0, None, 9, (access,)))
 
 
-def _replies_of_level_2() -> Iterator[tuple[str, Any]]:
+def _txn_lease_and_watch_replies() -> Iterator[tuple[str, Any]]:
     for name, result in {
         "a nested transaction": (True, (1, (True, (-1,)), _VERSION[1:]), 8, 2),
         "a get with a lease": _VERSION[1:],
@@ -130,12 +130,12 @@ def _replies_of_level_2() -> Iterator[tuple[str, Any]]:
         "rows of leases": (((9, 10_000, 7_500, "app", 1, (b"a",)),), b""),
     }.items():
         yield name, (PROTOCOL_VERSION, (1, 0, None, 9, (result,)))
-    for name, told in {
+    for name, error in {
         "a transaction is refused": build_error(Code.NO_SUCH_LEASE, "", "no", "n1", place=0, at=2),
         "a watch is compacted": build_error(Code.COMPACTED, "", "no", "n1", first=7),
         "an answer is dropped": build_error(Code.ANSWER_DROPPED, "", "yes", "n1"),
     }.items():
-        yield name, (PROTOCOL_VERSION, (1, 0, (told,), 9, (None,) if "place" in told else ()))
+        yield name, (PROTOCOL_VERSION, (1, 0, (error,), 9, (None,) if "place" in error else ()))
 
 
 # -- files -----------------------------------------------------------------------------------------
@@ -143,31 +143,31 @@ def to_json(value: Any) -> Any:
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     if isinstance(value, dict):
-        return {name: to_json(each) for name, each in value.items()}
-    return [to_json(each) for each in value] if isinstance(value, tuple | list) else value
+        return {name: to_json(element) for name, element in value.items()}
+    return [to_json(element) for element in value] if isinstance(value, tuple | list) else value
 
 
 def from_json(value: Any) -> Any:
     if isinstance(value, dict):
         if value.keys() == {"hex"}:
             return bytes.fromhex(value["hex"])
-        return {name: from_json(each) for name, each in value.items()}
+        return {name: from_json(element) for name, element in value.items()}
     return tuple(map(from_json, value)) if isinstance(value, list) else value
 
 
-def kept() -> dict[str, list[dict[str, Any]]]:
+def load_vectors() -> dict[str, list[dict[str, Any]]]:
     """The vectors of all files, by file name."""
     return {path.stem: json.loads(path.read_text()) for path in sorted(DIRECTORY.glob("*.json"))}
 
 
 def main(name: str) -> None:
-    known = {vector["name"] for vectors in kept().values() for vector in vectors}
-    made = [(f"message: {name}", value) for name, value in messages()]
-    made += [(f"reply: {name}", value) for name, value in replies()]
+    existing = {vector["name"] for vectors in load_vectors().values() for vector in vectors}
+    examples = [(f"message: {name}", value) for name, value in sample_messages()]
+    examples += [(f"reply: {name}", value) for name, value in sample_replies()]
     lines = [
         json.dumps({"name": name, "frame": msgpack.packb(value).hex(), "means": to_json(value)})
-        for name, value in made
-        if name not in known
+        for name, value in examples
+        if name not in existing
     ]
     with (DIRECTORY / f"{name}.json").open("x") as file:
         file.write("[\n" + ",\n".join(lines) + "\n]\n")

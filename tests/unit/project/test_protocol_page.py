@@ -11,7 +11,7 @@ from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role
-from tests.system.conformance.vectors import parts_of
+from tests.system.conformance.vectors import parse_result_type
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
@@ -49,7 +49,7 @@ def result(row: OperationKind) -> str:
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_each_operation_has_its_arguments_and_result(name: str) -> None:
     assert PAGE.count(f"\n{beginning(name)}") == 1, f"a row begins with {beginning(name)}"
-    parts = [part for part, _kind in parts_of(OPERATIONS[name].returns)]
+    parts = [part for part, _kind in parse_result_type(OPERATIONS[name].returns)]
     assert [part for part in parts if part and f"`{part}`" not in PAGE] == []
 
 

@@ -10,14 +10,14 @@ from collections.abc import Iterable
 import click
 
 from dkv.conformance.rules import RULES
-from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
+from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 from dkv.formatting.text import escape
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_rows
 
 _COLUMNS = ("rule", "outcome", "case", "message")
-_STYLE = {BROKEN: "red", PASSED: "green"}
+_COLORS = {BROKEN: "red", PASSED: "green"}
 
 
 @click.group(cls=CtlGroup)
@@ -29,7 +29,7 @@ def conformance() -> None:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="-- CMD...")
 @click.option(
     "--rule",
-    "chosen",
+    "rules",
     multiple=True,
     metavar="C7",
     help="Test only this rule. Can be given several times.",
@@ -50,7 +50,7 @@ def conformance() -> None:
 def client(
     global_options: GlobalOptions,
     command: tuple[str, ...],
-    chosen: tuple[str, ...],
+    rules: tuple[str, ...],
     jobs: int,
     only_list: bool,
     verbose: bool,
@@ -61,7 +61,7 @@ def client(
     docs/protocol.md. Rules C1 to C7 are checked in every test that runs. Exits with 8 if a rule is
     broken.
     """
-    if unknown := [rule for rule in chosen if rule not in RULES]:
+    if unknown := [rule for rule in rules if rule not in RULES]:
         raise click.UsageError(f"there is no rule {unknown[0]}: --list shows all rules")
     if only_list:
         print_rows(
@@ -74,39 +74,39 @@ def client(
         raise click.UsageError("the driver is missing: type dkvctl conformance client -- CMD")
     if shutil.which(command[0]) is None:
         raise click.UsageError(f"{command[0]} is not a program that can be started")
-    _report(global_options.output_format, judge_client(command, chosen, jobs), verbose)
+    _print_report(global_options.output_format, check_client(command, rules, jobs), verbose)
 
 
-def _report(form: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
+def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
     """Print each verdict as it comes, then a summary. Raises `Ended` if a rule is broken."""
-    found: list[Verdict] = []
+    results: list[Verdict] = []
     for verdict in verdicts:
-        found.append(verdict)
-        if form == "table":
-            _print(verdict, verbose)
-    if form != "table":
-        print_rows(form, ({**v._asdict(), "says": RULES[v.rule]} for v in found), _COLUMNS)
-    broken = sorted({v.rule for v in found if v.outcome == BROKEN}, key=lambda r: int(r[1:]))
-    tried = {v.rule for v in found if v.outcome != SKIPPED}
-    if not tried:
+        results.append(verdict)
+        if output_format == "table":
+            _print_verdict(verdict, verbose)
+    if output_format != "table":
+        print_rows(output_format, ({**verdict._asdict(), "says": RULES[verdict.rule]} for verdict in results), _COLUMNS)
+    broken = sorted({verdict.rule for verdict in results if verdict.outcome == BROKEN}, key=lambda r: int(r[1:]))
+    tested = {verdict.rule for verdict in results if verdict.outcome != SKIPPED}
+    if not tested:
         raise CommandError("no rule could be tested", Exit.UNHEALTHY)
     if broken:
         raise CommandError(
-            f"{len(broken)} of {len(tried)} rules broken: {', '.join(broken)}", Exit.UNHEALTHY
+            f"{len(broken)} of {len(tested)} rules broken: {', '.join(broken)}", Exit.UNHEALTHY
         )
-    if form == "table":
-        click.echo(_summary(tried, {v.rule for v in found if v.outcome == ADVICE}))
+    if output_format == "table":
+        click.echo(_format_summary(tested, {verdict.rule for verdict in results if verdict.outcome == ADVICE}))
 
 
-def _summary(tried: set[str], advised: set[str]) -> str:
-    kept = len(tried - advised)
-    message = "1 rule is kept" if kept == 1 else f"{kept} rules are kept"
-    ignored = ", ".join(sorted(advised, key=lambda r: int(r[1:])))
+def _format_summary(tested: set[str], advisory: set[str]) -> str:
+    passed = len(tested - advisory)
+    message = "1 rule is kept" if passed == 1 else f"{passed} rules are kept"
+    ignored = ", ".join(sorted(advisory, key=lambda r: int(r[1:])))
     return f"{message}; these recommendations (SHOULD) are not: {ignored}" if ignored else message
 
 
-def _print(verdict: Verdict, verbose: bool) -> None:
-    outcome = click.style(f"{verdict.outcome:7}", fg=_STYLE.get(verdict.outcome, "yellow"))
+def _print_verdict(verdict: Verdict, verbose: bool) -> None:
+    outcome = click.style(f"{verdict.outcome:7}", fg=_COLORS.get(verdict.outcome, "yellow"))
     title = f"{verdict.case.replace('_', ' ')}: " if verdict.case else ""
     click.echo(f"{verdict.rule:4} {outcome}  {title}{RULES[verdict.rule]}")
     if verdict.message:
