@@ -1,18 +1,17 @@
-"""The conformance kit: tests whether a client follows docs/protocol.md.
+"""The conformance kit, which tests whether a client library follows docs/protocol.md.
 
-A client under test is run through a small driver program, against simulated nodes with which
-something goes wrong. Its answers and its messages are judged by the numbered rules of the protocol.
+The library is wrapped in a small program, the driver, and runs against fake nodes that inject
+faults. Its results and its network traffic are checked against the protocol's numbered rules.
 
-    command       `dkvctl conformance client`: options, and verdicts as text
-    rules         the numbers and the sentences
-    driver        runs the program under test
-    credentials   keys, certificates and trust files, valid and invalid
-    fake_keys     keys, leases and history of the simulated nodes
-    fake_store    their sessions
-    fake_node     frames to requests, replies to frames
-    transcript    what the nodes received and sent, as lines for people
-    harness       one loop over the sockets, the driver and the clock
-    case          how test cases are declared, and what they expect
-    client_cases/ the test cases, by subject
-    runner        runs the test cases, and checks every message that they produced
+    runner        The entry point, `check_client`.
+    rules         The rule ids and their descriptions.
+    client_cases  The test cases, by subject.
+    case          Registration, assertions and fault injection for test cases.
+    harness       The event loop that serves the fake nodes and the driver.
+    driver        The driver subprocess.
+    credentials   Valid and invalid keys, certificates and trust files.
+    fake_node     Request validation and replies.
+    fake_store    Client sessions and deduplication.
+    fake_keys     Keys, leases and history.
+    transcript    Readable descriptions of the traffic.
 """

@@ -1,26 +1,38 @@
-"""What test cases are written with: their declaration, and what they expect of an answer."""
+"""Building blocks for conformance test cases: registration, assertions and fault injection.
+
+The driver is the program that wraps the client under test. The assertions examine the JSON outcomes
+that it reports (see docs/protocol.md), and raise `ConformanceError`.
+"""
 
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dkv.conformance.driver import ConformanceError
-from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
+from dkv.conformance.fake_node import FakeReply, Handler, ReceivedOp, build_error
 from dkv.conformance.harness import Harness
 
 _ERROR_CLASSES = ("rejected", "uncertain")
-_MAX_ERROR_CHARS = 160  # characters of a driver's words
-_ASKS_S = 0.05  # between two questions whether something is still held
-_OPERATIONS = {"lease": ("grant", "txn"), "lock": ("txn",)}  # of lines that have another name
+_MAX_ERROR_CHARS = 160
+_POLL_INTERVAL_S = 0.05
+# The protocol operations that may implement a driver command, where the names differ.
+_OPERATIONS = {"lease": ("grant", "txn"), "lock": ("txn",)}
 
 Fields = dict[str, Any]
-Handler = Callable[[ReceivedOp], list[FakeReply] | None]
 
 
 class Case(NamedTuple):
-    """A test case of one rule. It needs `size` nodes, and a driver that works on `outstanding`
-    lines at once. `sessionless`: the binding must offer writes without a session.
-    `bundle`: it must read bundles. `needs`: what the driver must name in `offers`."""
+    """A test case. It is skipped if the driver lacks a required capability.
+
+    Attributes:
+        rule: The id of the rule under test, such as "C10".
+        run: The test function.
+        size: The number of nodes.
+        outstanding: How many concurrent calls the driver must support.
+        sessionless: Whether the client must support writes without a session.
+        bundle: Whether the client must support bundles, which hold all credentials in one file.
+        needs: A required optional feature: "txn", "lease", "watch", "lock", or "" for none.
+    """
 
     rule: str
     run: Callable[[Harness], None]
@@ -32,6 +44,7 @@ class Case(NamedTuple):
 
     @property
     def name(self) -> str:
+        """The name of the test function."""
         return self.run.__name__
 
 
@@ -47,7 +60,7 @@ def client_case(
     bundle: bool = False,
     needs: str = "",
 ) -> Callable[[Callable[[Harness], None]], Callable[[Harness], None]]:
-    """Declare a test case of a rule."""
+    """Return a decorator that registers a test case. `Case` describes the arguments."""
 
     def register(run: Callable[[Harness], None]) -> Callable[[Harness], None]:
         CLIENT_CASES.append(Case(rule, run, size, outstanding, sessionless, bundle, needs))
@@ -56,18 +69,21 @@ def client_case(
     return register
 
 
-# -- what is expected ----------------------------------------------------------------------------
+# -- Assertions ----------------------------------------------------------------------------------
 def expect(condition: object, message: str) -> None:
+    """Fail the test case with `message` unless the condition is true."""
     if not condition:
         raise ConformanceError(message)
 
 
 def expect_ok(harness: Harness, call_id: int, description: str = "the call") -> Fields:
-    """Return the `ok` of a line's answer, for which a node must have been asked."""
+    """Wait for a call, check that it succeeded and reached a node, and return its result."""
     outcome = harness.wait_for_outcome(call_id)
     result = outcome.get("ok")
     if type(result) is not dict:
-        raise ConformanceError(f"{description} should have succeeded and ended as {_describe_error(outcome)}")
+        raise ConformanceError(
+            f"{description} should have succeeded and ended as {_describe_error(outcome)}"
+        )
     names = _OPERATIONS.get(harness.ops[call_id], (harness.ops[call_id],))
     message = f"{description} is said to have succeeded: no operation `{names[0]}` arrived"
     expect(harness.received(*names), message)
@@ -75,17 +91,16 @@ def expect_ok(harness: Harness, call_id: int, description: str = "the call") -> 
 
 
 def is_held(harness: Harness) -> bool:
-    """Return whether the client says that it holds its lease or lock. An error says no."""
+    """Return whether the client reports its lease or lock as held. An error counts as False."""
     result = harness.wait_for_outcome(harness.call("held")).get("ok")
     return type(result) is dict and result.get("held") is not False
 
 
 def is_lost_within(harness: Harness, timeout_s: float) -> bool:
-    """Ask until the client says that it has lost its lease or lock, for the last time after
-    `timeout_s`. Returns whether it did."""
+    """Return whether the client reports the loss of its lease or lock within the timeout."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline and is_held(harness):
-        harness.wait_for(lambda: False, _ASKS_S)
+        harness.run_for(_POLL_INTERVAL_S)
     return not is_held(harness)
 
 
@@ -94,19 +109,25 @@ def _expect_error(harness: Harness, call_id: int, kind: str, description: str) -
     error = outcome.get("error")
     if type(error) is not dict:
         raise ConformanceError(f"{description} should be {kind} and ended as {str(outcome)[:200]}")
-    expect(error.get("class") == kind, f"{description} should be {kind} and ended as {_describe_error(outcome)}")
+    expect(
+        error.get("class") == kind,
+        f"{description} should be {kind} and ended as {_describe_error(outcome)}",
+    )
     is_definite = error.get("applied") == "no"
-    expect(is_definite == (kind == "rejected"), f"class and `applied` differ: {_describe_error(outcome)}")
+    expect(
+        is_definite == (kind == "rejected"),
+        f"class and `applied` differ: {_describe_error(outcome)}",
+    )
     return error
 
 
 def expect_rejected(harness: Harness, call_id: int, description: str = "the call") -> Fields:
-    """Return the error of a line that must have failed definitely: nothing was executed."""
+    """Wait for a call, check that it failed as definitely not applied, and return its error."""
     return _expect_error(harness, call_id, "rejected", description)
 
 
 def expect_uncertain(harness: Harness, call_id: int, description: str = "the call") -> Fields:
-    """Return the error of a line whose outcome must be unknown."""
+    """Wait for a call, check that it failed as possibly applied, and return its error."""
     return _expect_error(harness, call_id, "uncertain", description)
 
 
@@ -115,12 +136,13 @@ def _describe_error(outcome: Fields) -> str:
     if type(error) is not dict:
         return str(outcome)[:200]
     if error.get("class") not in _ERROR_CLASSES:
-        return f"an error whose class is {error.get('class')!r}, not one of {', '.join(_ERROR_CLASSES)}"
+        classes = ", ".join(_ERROR_CLASSES)
+        return f"an error whose class is {error.get('class')!r}, not one of {classes}"
     details = f"{error['class']}, {error.get('code')}, applied {error.get('applied')}"
     return f"{details} ({str(error.get('words')).strip()[:_MAX_ERROR_CHARS]})"
 
 
-# -- what nodes do -------------------------------------------------------------------------------
+# -- Fault injection -----------------------------------------------------------------------------
 NO_REPLY: list[FakeReply] = []
 
 
@@ -131,22 +153,34 @@ def drop_reply(harness: Harness, request: ReceivedOp) -> list[FakeReply]:
 
 
 def reject(code: str, applied: str = "no", leader: str = "", **extra: Any) -> list[FakeReply]:
-    """Refuse the whole message with this error."""
+    """Return a reply that rejects the request. `build_error` describes the arguments."""
     return [FakeReply(errors=(build_error(code, applied, leader, **extra),))]
 
 
 def on_first(name: str, count: int, handler: Handler) -> Handler:
-    """Let `handler` answer the first `count` of these operations, and the node all others."""
-    left = [count]
+    """Return a handler that applies `handler` to the first `count` operations called `name`."""
+    remaining = count
 
-    def decide(request: ReceivedOp) -> list[FakeReply] | None:
-        if request.name != name or left[0] == 0:
+    def handle(request: ReceivedOp) -> list[FakeReply] | None:
+        nonlocal remaining
+        if request.name != name or remaining == 0:
             return None
-        left[0] -= 1
+        remaining -= 1
         return handler(request)
 
-    return decide
+    return handle
 
 
 def on_every(name: str, handler: Handler) -> Handler:
+    """Return a handler that applies `handler` to every operation called `name`."""
     return on_first(name, 1_000_000, handler)
+
+
+def chain(primary: Handler, fallback: Handler) -> Handler:
+    """Return a handler that uses `fallback` for the operations that `primary` does not handle."""
+
+    def handle(request: ReceivedOp) -> list[FakeReply] | None:
+        replies = primary(request)
+        return fallback(request) if replies is None else replies
+
+    return handle

@@ -1,7 +1,7 @@
-"""Runs the driver of a binding under test: a program that answers each line with one line.
+"""Runs a driver: a program that wraps the client library (language binding) under test.
 
-docs/protocol.md has the contract. A program that breaks it fails the rule that is
-being tested.
+The driver reads one JSON command per line from stdin, and writes one JSON outcome per line to
+stdout, as docs/protocol.md specifies. A driver that deviates from this fails the current test case.
 """
 
 import contextlib
@@ -15,15 +15,15 @@ from typing import Any
 READY_TIMEOUT_S = 10.0
 _MAX_LINE_BYTES = 64 * 1024 * 1024
 _PIPE_BYTES = 1 << 20
-_STDERR_BYTES = 2_000  # of its stderr, for people
+_STDERR_BYTES = 2_000  # Only the end of the driver's stderr is retained for the report.
 
 
 class ConformanceError(Exception):
-    """The binding or its driver broke the rule. The text says how."""
+    """The client or its driver violated the rule under test."""
 
 
 class BindingDriver:
-    """A running driver, until `kill`. `env` is added to this process's environment."""
+    """A driver subprocess. `env` replaces the DKV_* variables of the inherited environment."""
 
     def __init__(self, command: Sequence[str], env: dict[str, str]) -> None:
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
@@ -45,18 +45,20 @@ class BindingDriver:
         self._stdin = process.stdin
         self._stdout = process.stdout
         self._stderr = process.stderr
-        self.stdout_fd, self.stderr_fd = self._stdout.fileno(), self._stderr.fileno()
+        self.stdout_fd = self._stdout.fileno()
+        self.stderr_fd = self._stderr.fileno()
         for descriptor in (self.stdout_fd, self.stderr_fd):
             os.set_blocking(descriptor, False)
-        if hasattr(fcntl, "F_SETPIPE_SZ"):  # otherwise a line of megabytes needs a turn per 64 KiB
+        # With the default pipe size, a line of several megabytes would need one poll per 64 KiB.
+        if hasattr(fcntl, "F_SETPIPE_SZ"):
             with contextlib.suppress(OSError):
                 fcntl.fcntl(self.stdout_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         self._buffer = bytearray()
-        self.stdout_closed = False  # whether its stdout has ended
+        self.stdout_closed = False
         self._is_ready = False
 
     def send(self, line: dict[str, Any]) -> None:
-        """Send a line. Raises `ConformanceError` if the driver has ended."""
+        """Send a command. Raises `ConformanceError` if the driver has exited."""
         try:
             self._stdin.write(json.dumps(line).encode() + b"\n")
             self._stdin.flush()
@@ -64,8 +66,10 @@ class BindingDriver:
             raise ConformanceError("the driver accepts no more lines: it has ended") from error
 
     def read_lines(self) -> list[dict[str, Any]]:
-        """Return the lines that have arrived since the last call. What comes before the first of
-        them is kept for people, like its stderr."""
+        """Return the JSON objects that have arrived since the last call, without blocking.
+
+        Any output before the first JSON line is treated like stderr.
+        """
         try:
             data = os.read(self.stdout_fd, 1 << 20)
         except BlockingIOError:
@@ -80,14 +84,15 @@ class BindingDriver:
         messages = []
         for line in lines:
             if self._is_ready or line.startswith(b"{"):
-                messages += [_parse_line(bytes(line))] if line.strip() else []
+                if line.strip():
+                    messages.append(_parse_line(bytes(line)))
                 self._is_ready = True
             else:
                 self._diagnostics += line + b"\n"
         return messages
 
     def read_stderr(self) -> bool:
-        """Read what it wrote to stderr. Returns False once stderr has ended."""
+        """Collect the available stderr output. Returns False at end of file."""
         try:
             data = os.read(self.stderr_fd, 1 << 16)
         except BlockingIOError:
@@ -97,17 +102,20 @@ class BindingDriver:
 
     @property
     def stderr(self) -> str:
+        """The driver's most recent diagnostic output."""
         return self._diagnostics.decode(errors="replace").strip()
 
     def close_stdin(self) -> None:
+        """Close the driver's stdin, which signals it to exit."""
         with contextlib.suppress(OSError):
             self._stdin.close()
 
     def exit_code(self) -> int | None:
-        """Return its exit code, or None while it runs."""
+        """Return the driver's exit code, or None if it is still running."""
         return self._process.poll()
 
     def kill(self) -> None:
+        """Kill the driver and close its pipes."""
         self.close_stdin()
         if self._process.poll() is None:
             self._process.kill()
@@ -120,7 +128,9 @@ def _parse_line(line: bytes) -> dict[str, Any]:
     try:
         message = json.loads(line)
     except ValueError as error:
-        raise ConformanceError(f"the driver wrote a line that is not JSON: {line[:80]!r}") from error
+        raise ConformanceError(
+            f"the driver wrote a line that is not JSON: {line[:80]!r}"
+        ) from error
     if type(message) is not dict:
         raise ConformanceError(f"the driver wrote a line that is not an object: {line[:80]!r}")
     return message

@@ -1,7 +1,7 @@
-"""The keys of the simulated nodes, with their leases and their history.
+"""The in-memory key-value store behind the fake nodes, with leases and history.
 
-This is a small implementation of its own, on purpose: a client is judged by docs/protocol.md, not
-by the code of the real node. A lease ends only when a client or a test case revokes it.
+It deliberately does not reuse the real state machine, so that clients are tested against
+docs/protocol.md and not against one implementation. Leases never expire, but can be revoked.
 """
 
 import operator
@@ -22,7 +22,9 @@ _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operat
 
 
 class KeyVersion(NamedTuple):
-    value: bytes | None  # None: deleted or absent
+    """A version of a key, like etcd's KeyValue. `value` is None if the key does not exist."""
+
+    value: bytes | None
     key_revision: int
     created: int
     version: int
@@ -30,15 +32,24 @@ class KeyVersion(NamedTuple):
 
     @property
     def fields(self) -> tuple[Any, ...]:
-        """As `get` returns it."""
-        return (*self[:4], _AUTHOR, _WALL_MS, self.lease)
+        """The wire form of this version, as `get` returns it."""
+        return (
+            self.value,
+            self.key_revision,
+            self.created,
+            self.version,
+            _AUTHOR,
+            _WALL_MS,
+            self.lease,
+        )
 
 
 _ABSENT = KeyVersion(None, 0, 0, 0)
+_SHORT_ITEM_FIELDS = 4  # By default, `list` omits the fields after `version`.
 
 
 class Change(NamedTuple):
-    """A put or a deletion. `sub` is its place in its revision."""
+    """A put or a delete. `sub` is the sub-revision: the change's index within its revision."""
 
     key: bytes
     after: KeyVersion
@@ -46,11 +57,12 @@ class Change(NamedTuple):
 
     @property
     def version_id(self) -> int:
+        """The revision and sub-revision, combined into one integer that orders all changes."""
         return self.after.key_revision * MAX_SUB_REVISIONS + self.sub
 
 
 class OperationRejectedError(Exception):
-    """An operation is refused with this code. `extra` are further fields of the error."""
+    """A single operation was rejected. `extra` holds additional fields for the error reply."""
 
     def __init__(self, code: str, **extra: Any) -> None:
         super().__init__(code)
@@ -59,9 +71,18 @@ class OperationRejectedError(Exception):
 
 
 class FakeKeys:
-    """`revision` is the newest one, and `compacted` the first that can be watched. `leases` has
-    the TTL of each in ms. `executed` has the puts and deletes that were not refused, in order.
-    Pages and polls end after `max_page_size` items, as real ones do that are too large."""
+    """Executes operations in their wire form: a name followed by positional arguments.
+
+    Attributes:
+        revision: The current revision.
+        compacted: The oldest revision that can still be watched.
+        max_page_size: The maximum number of items per list or watch result, which simulates a real
+            node's size limit.
+        keys: The current version of each key.
+        leases: The TTL of each lease in milliseconds, by id.
+        history: All committed changes, in order.
+        executed: The accepted puts and deletes, in order.
+    """
 
     def __init__(self) -> None:
         self.revision = 0
@@ -71,32 +92,39 @@ class FakeKeys:
         self.leases: dict[int, int] = {}
         self.history: list[Change] = []
         self.executed: list[RawOp] = []
-        self._changes: list[Change] = []  # of the operation that is being executed
+        self._changes: list[Change] = []  # The uncommitted changes of the current operation.
 
     def execute(self, *op: Any) -> Any:
-        """Return the result of an operation, whose changes share one revision. Raises
-        `OperationRejectedError`, and then has changed nothing."""
+        """Execute an operation atomically in one revision, and return its result.
+
+        Raises:
+            OperationRejectedError: The operation was rejected, and nothing was changed.
+        """
         self._changes = []
-        if op[0] not in ("txn", "read"):
+        name = op[0]
+        if name not in ("txn", "read"):
             result = self._apply(op)
             self._commit()
-            is_revision = op[0] in ("put", "delete") and result
-            return self.revision if is_revision else result
-        before = dict(self.keys), dict(self.leases)
+            returns_revision = name in ("put", "delete") and result
+            return self.revision if returns_revision else result
+        keys_before = dict(self.keys)
+        leases_before = dict(self.leases)
         try:
-            outcome = self._txn(op[1], before[0])
+            succeeded, results = self._txn(named_arguments(op)["body"], keys_before)
         except OperationRejectedError:
-            self.keys, self.leases = before
+            self.keys = keys_before
+            self.leases = leases_before
             raise
         self._commit()
-        return *outcome, self.revision, len(self._changes)
+        return succeeded, results, self.revision, len(self._changes)
 
     def _commit(self) -> None:
-        self.revision += bool(self._changes)
+        if self._changes:
+            self.revision += 1
         self.history += self._changes
 
     def _apply(self, op: RawOp) -> Any:
-        """Return the result that an operation has in a transaction."""
+        """Apply an operation without committing, and return its result as within a transaction."""
         arguments = named_arguments(op)
         match op[0]:
             case "get":
@@ -147,7 +175,9 @@ class FakeKeys:
         revision = self.revision + 1
         after = KeyVersion(None, revision, 0, 0, lease)
         if value is not None:
-            after = KeyVersion(value, revision, stored.created or revision, stored.version + 1, lease)
+            after = KeyVersion(
+                value, revision, stored.created or revision, stored.version + 1, lease
+            )
             self.keys[key] = after
         self._changes.append(Change(key, after, len(self._changes)))
 
@@ -174,17 +204,23 @@ class FakeKeys:
         keys = self._keys_at(revision)
         limit = min(arguments["limit"], self.max_page_size)
         names = sorted(name for name in keys if _is_within(name, start, arguments["end"]))
-        items = [
-            (name, *keys[name].fields[: None if arguments["full"] or keys[name].lease else 4])
-            for name in names[:limit]
-        ]
+        items = []
+        for name in names[:limit]:
+            fields = keys[name].fields
+            if not arguments["full"] and not keys[name].lease:
+                fields = fields[:_SHORT_ITEM_FIELDS]
+            items.append((name, *fields))
         token = msgpack.packb((revision, names[limit])) if len(names) > limit else b""
-        return items, len(items), token, *((len(names), self.revision) if arguments["total"] else ())
+        if arguments["total"]:
+            return items, len(items), token, len(names), self.revision
+        return items, len(items), token
 
     def _watch(self, arguments: dict[str, Any]) -> Any:
-        """Return the changes that there are now; the node does the waiting."""
+        """Return the events available now. `FakeNode` implements the long polling."""
         newest = (self.revision + 1) * MAX_SUB_REVISIONS - 1
-        position = arguments["revision"] * MAX_SUB_REVISIONS - 1 if arguments["revision"] else newest
+        position = (
+            arguments["revision"] * MAX_SUB_REVISIONS - 1 if arguments["revision"] else newest
+        )
         if arguments["cursor"]:
             try:
                 position = read_cursor(arguments["cursor"]).version_id
@@ -206,11 +242,15 @@ class FakeKeys:
         return events, cursor.pack(), cursor.through, cursor.is_at_revision_end
 
 
-def _evaluate_compare(keys: dict[bytes, KeyVersion], target: str, relation: str, operand: Any, *bounds: bytes) -> bool:
+def _evaluate_compare(
+    keys: dict[bytes, KeyVersion], target: str, relation: str, operand: Any, *bounds: bytes
+) -> bool:
     start, end = bounds if len(bounds) == 2 else (bounds[0], bounds[0] + b"\0")
     matches = [stored for name, stored in keys.items() if _is_within(name, start, end)]
     field = "key_revision" if target == "revision" else target
-    values = [len(matches)] if target == "count" else [getattr(k, field) for k in matches or [_ABSENT]]
+    values = (
+        [len(matches)] if target == "count" else [getattr(k, field) for k in matches or [_ABSENT]]
+    )
     return all(value is not None and _RELATIONS[relation](value, operand) for value in values)
 
 

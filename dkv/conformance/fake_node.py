@@ -1,6 +1,7 @@
-"""A simulated node: reads what arrives at its socket, and answers unless the test case does.
+"""A fake dkv node, which validates requests and lets a test case override its replies.
 
-It records messages that break the rules of the wire. It has no socket itself.
+The node performs no I/O: `Harness` owns its socket. Ids such as "C4" refer to `rules.RULES`.
+Clients authenticate by sending their certificate in a `present` operation.
 """
 
 from collections.abc import Callable
@@ -29,13 +30,22 @@ from dkv.security.certificate import LABEL, Certificate
 from dkv.security.errors import CorruptFileError
 
 _VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
-_MARGIN_MS = 500  # a poll stops waiting so long before the end of its `ttl_ms`
+_MARGIN_MS = 500  # A long poll returns this long before the request's deadline.
 
 
 class ReceivedOp(NamedTuple):
-    """An operation as it arrived. `client` is its connection, `op_index` its place in the message.
-    `group_size` operations from here on are answered together; 0 if it is answered with one before it.
-    `arrival_order` counts the messages of the test case."""
+    """One operation of a message that a node received.
+
+    Attributes:
+        at_s: The monotonic time of arrival.
+        node: The receiving node's name.
+        client: The connection's routing id.
+        arrival_order: Orders the messages across all nodes.
+        message: The enclosing message.
+        op_index: The operation's index in the message.
+        group_size: How many operations, starting with this one, share a reply. It is 0 if this
+            operation belongs to the group of an earlier operation.
+    """
 
     at_s: float
     node: str
@@ -47,31 +57,44 @@ class ReceivedOp(NamedTuple):
 
     @property
     def op(self) -> RawOp:
+        """The operation in its wire form."""
         return self.message.ops[self.op_index]
 
     @property
     def name(self) -> str:
+        """The operation's name, such as "put"."""
         return str(self.op[0])
 
     @property
     def arguments(self) -> dict[str, Any]:
+        """The operation's arguments by name."""
         return named_arguments(self.op)
 
     @property
     def sequence(self) -> int:
+        """The operation's sequence number in its session."""
         return self.message.first + self.op_index
 
 
 class Violation(NamedTuple):
-    """A message broke this rule of the wire."""
+    """A violation of one of the rules that apply to every message."""
 
     rule: str
     message: str
 
 
 class FakeReply(NamedTuple):
-    """A reply that a test case sends. `extra` are elements after the results. `id` and `op_index` are
-    those of the request if they are None."""
+    """A reply in a form that test cases can modify.
+
+    Attributes:
+        results: One result per operation.
+        errors: The errors, as `build_error` returns them.
+        revision: The store's revision.
+        extra: Additional fields to send after the results.
+        delay_s: How long after the request's arrival to send the reply.
+        id: Overrides the request's message id.
+        op_index: Overrides the index of the first operation that the reply covers.
+    """
 
     results: tuple[Any, ...] = ()
     errors: tuple[dict[str, Any], ...] | None = None
@@ -83,7 +106,7 @@ class FakeReply(NamedTuple):
 
 
 class OutgoingReply(NamedTuple):
-    """A reply for a connection, and when to send it; or the frames of an invalid message."""
+    """A reply to send to `client` at time `due_s`. If set, `frames` are sent verbatim instead."""
 
     due_s: float
     client: bytes
@@ -91,13 +114,21 @@ class OutgoingReply(NamedTuple):
     frames: tuple[bytes, ...] = ()
 
 
-# How a test case answers operations: None lets the node answer, an empty list sends nothing.
+# A test case's hook for incoming operations. It returns the replies to send, which may be an empty
+# list, or None to let the node process the operation normally.
 Handler = Callable[[ReceivedOp], list[FakeReply] | None]
 
 
 def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) -> dict[str, Any]:
-    """Return an error of a whole message. `retry` comes from the table of errors; `extra` can give
-    it for a code that the table does not have, and the `op_index` of a single operation."""
+    """Return an error in its wire form.
+
+    Args:
+        code: The error code. A known code determines the default retry hint and text.
+        applied: Whether the request took effect: "no", "unknown" or "yes".
+        leader: The leader hint.
+        **extra: Wire fields to add or override, such as `retry`, `words` (the error text), or
+            `place` (the index of the failed operation, if not the entire message failed).
+    """
     known_code = CODE_BY_NAME.get(code)
     retry = RULES[known_code].retry if known_code is not None else "never"
     message = RULES[known_code].message if known_code is not None else "A newer node says so."
@@ -106,7 +137,7 @@ def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) 
 
 
 def _presents_certificate(present: ReceivedOp, certificate: bytes) -> bool:
-    """Return whether `present` shows this certificate and no other. Comments do not count."""
+    """Return whether the request contains exactly this certificate, ignoring PEM comments."""
     try:
         presented = decode_pem(LABEL, present.arguments["certificate"], "present")
     except CorruptFileError:
@@ -115,17 +146,38 @@ def _presents_certificate(present: ReceivedOp, certificate: bytes) -> bool:
 
 
 def _must_wait(request: ReceivedOp, reply: FakeReply, now_s: float) -> bool:
-    """Return whether this is a poll that has no events yet, and still has time."""
-    if request.name != "watch" or reply.errors or reply.results[0][0]:
+    """Return whether the request is a long poll that has no events and has not timed out."""
+    if request.name != "watch" or reply.errors:
+        return False
+    events, *_ = reply.results[0]
+    if events:
         return False
     arguments = request.arguments
     wait_ms = min(arguments["wait_ms"], request.message.ttl_ms - _MARGIN_MS)
-    return bool(arguments["revision"] or arguments["cursor"]) and now_s < request.at_s + wait_ms / 1_000
+    return (
+        bool(arguments["revision"] or arguments["cursor"])
+        and now_s < request.at_s + wait_ms / 1_000
+    )
 
 
 class FakeNode:
-    """`certificate`: the text that each connection must present, or None without security. `handler`
-    may answer operations before the store does. `members` answers the operation `members`."""
+    """One node of the fake cluster.
+
+    Attributes:
+        name: The node's name.
+        store: The state shared by all nodes.
+        certificate: The certificate that clients must present, or None to skip authentication.
+        forget_certificate_min_ops: If nonzero, the next message with at least this many operations
+            finds its connection unauthenticated.
+        certificate_error: If set, every certificate is rejected with this error code.
+        splits_reads: Whether each get in a batch receives a separate reply.
+        requests: All operations received so far.
+        polls: The watch requests that are waiting for an event.
+        messages: The routing id and message id of every message other than `present`.
+        violations: The rule violations found in individual messages.
+        trace: A log of the node's traffic.
+        client_keys: The public key of each connection. See `Harness.identify_clients`.
+    """
 
     def __init__(
         self,
@@ -140,18 +192,18 @@ class FakeNode:
         self.certificate = certificate
         self._handler = handler
         self._members = members
-        self.forget_certificate_min_ops = 0  # at the next message of so many operations, forget the certificate
-        self.certificate_error = ""  # refuse certificates with this code
-        self.splits_reads = False  # answer each read by itself
+        self.forget_certificate_min_ops = 0
+        self.certificate_error = ""
+        self.splits_reads = False
         self.requests: list[ReceivedOp] = []
-        self.polls: list[ReceivedOp] = []  # of watches, while they wait for a change
-        self.messages: list[tuple[bytes, int]] = []  # (connection, id), without `present`
+        self.polls: list[ReceivedOp] = []
+        self.messages: list[tuple[bytes, int]] = []
         self.violations: list[Violation] = []
         self.trace: list[transcript.TraceEntry] = []
         self._authenticated: set[bytes] = set()
         self._connections: set[bytes] = set()
         self._has_disconnected = False
-        self.client_keys: dict[bytes, bytes] = {}  # by connection; see `Harness.identify_clients`
+        self.client_keys: dict[bytes, bytes] = {}
         self._required_key: bytes | None = None
         self._other_certificate_code = "certificate_refused"
 
@@ -160,7 +212,7 @@ class FakeNode:
 
         Args:
             certificate: The successor of the client's certificate.
-            code: The error for any other one: `certificate_expired`, or `denied` if it is revoked.
+            code: The error for other certificates: `certificate_expired`, or `denied` if revoked.
         """
         self.certificate = certificate.text
         self._required_key = certificate.curve_key
@@ -171,15 +223,14 @@ class FakeNode:
         return self._required_key not in (None, self.client_keys.get(client))
 
     def on_disconnect(self) -> None:
-        """Note that the node's connections have ended.
+        """Record that all of the node's connections were closed.
 
-        libzmq may connect again between a client's look at its monitor and its next send. So a
-        later connection may begin without `present`, and then C30 applies instead of C4.
+        libzmq may reconnect after a client checks its socket monitor and before its next send. A
+        later connection may therefore start without `present`, so C4 is no longer enforced.
         """
         self._has_disconnected = bool(self._connections)
         self.polls.clear()
 
-    # -- in --------------------------------------------------------------------------------------
     def receive(
         self, client: bytes, frames: tuple[bytes, ...], now_s: float, arrival_order: int
     ) -> list[OutgoingReply]:
@@ -210,7 +261,7 @@ class FakeNode:
         return [self._schedule(request, reply) for request, reply in responses]
 
     def _validate(self, message: RequestMessage, size: int) -> None:
-        """Raise `InvalidRequestError` for what a real node would refuse, and note the rule."""
+        """Raise `InvalidRequestError` where a real node would, and check the sequence window."""
         for op in message.ops:
             op_kind = _VALIDATOR.check(op)
             if message.session and not op_kind.is_sequenced:
@@ -229,10 +280,12 @@ class FakeNode:
         if message.session and not (
             1 <= lowest <= first and first + len(message.ops) - lowest <= SEQUENCE_WINDOW
         ):
-            self._report_violation("C6", f"{len(message.ops)} writes from {first} on, with lowest {lowest}")
+            self._report_violation(
+                "C6", f"{len(message.ops)} writes from {first} on, with lowest {lowest}"
+            )
 
     def _group_operations(self, message: RequestMessage) -> list[tuple[int, int]]:
-        """Return each place of the message, and how many operations are answered there."""
+        """Return the index and `group_size` of each operation, grouping adjacent writes or gets."""
 
         def group_key(op_index: int) -> Any:
             op = message.ops[op_index]
@@ -250,7 +303,7 @@ class FakeNode:
     def _reject_invalid(
         self, client: bytes, message_id: int, error: InvalidRequestError, now_s: float
     ) -> OutgoingReply:
-        """Answer an invalid message as a real node does, so that the client's author reads why."""
+        """Record an invalid message, and reply with the explanation that a real node would give."""
         self._report_violation("C3", error.message)
         self.log(now_s, f"got id {message_id}, invalid: {error.message}")
         rejection = build_error(error.code.name.lower(), words=error.message)
@@ -261,12 +314,14 @@ class FakeNode:
         self.violations.append(Violation(rule, message))
 
     def log(self, at_s: float, message: str) -> None:
+        """Append a line to the trace."""
         self.trace.append(transcript.TraceEntry(at_s, self.name, message))
 
-    # -- what is answered ------------------------------------------------------------------------
-    def _dispatch(self, requests: list[ReceivedOp], size: int) -> list[tuple[ReceivedOp, FakeReply]]:
+    def _dispatch(
+        self, requests: list[ReceivedOp], size: int
+    ) -> list[tuple[ReceivedOp, FakeReply]]:
         head = requests[0]
-        client = requests[0].client
+        client = head.client
         is_authentication = len(requests) == 1 and head.name == "present"
         if not is_authentication:
             self.messages.append((client, head.message.id))
@@ -294,13 +349,19 @@ class FakeNode:
                     self.polls.append(request)
                     continue
             if not replies:
-                self.log(request.at_s, f"says nothing to id {request.message.id}[{request.op_index}]")
+                self.log(
+                    request.at_s, f"says nothing to id {request.message.id}[{request.op_index}]"
+                )
             responses += [(request, reply) for reply in replies]
         return responses
 
-    def _check_authentication_rules(self, client: bytes, is_authentication: bool, size: int) -> None:
+    def _check_authentication_rules(
+        self, client: bytes, is_authentication: bool, size: int
+    ) -> None:
         if client not in self._connections and not is_authentication and not self._has_disconnected:
-            self._report_violation("C4", "the first message of a connection presents no certificate")
+            self._report_violation(
+                "C4", "the first message of a connection presents no certificate"
+            )
         if is_authentication and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             self._report_violation("C4", f"a `present` of {size} bytes")
         self._connections.add(client)
@@ -316,8 +377,7 @@ class FakeNode:
         return FakeReply(({"name": "app", "role": "writer", "not_after": 2**33},))
 
     def process(self, request: ReceivedOp) -> FakeReply:
-        """Execute an operation and those that are answered with it. Return the reply of a node
-        that works normally."""
+        """Execute the request's group of operations, and return the reply of a healthy node."""
         if request.name == "members":
             return FakeReply(({"node": self.name, **self._members()},))
         if request.name == "status":
@@ -325,7 +385,9 @@ class FakeNode:
         if request.name == "withdraw":
             poll = request.client, request.arguments["id"]
             count = len(self.polls)
-            self.polls[:] = [request for request in self.polls if (request.client, request.message.id) != poll]
+            self.polls[:] = [
+                other for other in self.polls if (other.client, other.message.id) != poll
+            ]
             return FakeReply((len(self.polls) < count,))
         ops = request.message.ops[request.op_index : request.op_index + request.group_size]
         try:
@@ -340,12 +402,11 @@ class FakeNode:
         results = tuple(
             None if isinstance(result, OperationRejectedError) else result for result in outcomes
         )
-        extra = (1,) if request.arguments.get("serializable") else ()
+        extra = (1,) if request.arguments.get("serializable") else ()  # This is `lag_ms`.
         return FakeReply(results, errors or None, self.store.revision, extra)
 
-    # -- out -------------------------------------------------------------------------------------
     def complete_polls(self, now_s: float) -> list[OutgoingReply]:
-        """Return the replies to the polls that have events now, or whose time is over."""
+        """Return the replies to the long polls that now have events or have timed out."""
         outgoing = []
         for poll in list(self.polls):
             reply = self.process(poll)
@@ -360,7 +421,8 @@ class FakeNode:
         results = reply.results
         errors = reply.errors
         is_partial = reply.op_index is None and request.group_size < len(request.message.ops)
-        if errors and not results and is_partial:  # others of the message may have been executed
+        if errors and not results and is_partial:
+            # The rest of the message may have been executed, so reject only this group.
             results = (None,) * request.group_size
             errors = tuple({**errors[0], "place": op_index + n} for n in range(request.group_size))
         fields = (message_id, op_index, errors, reply.revision, results, *reply.extra)

@@ -1,6 +1,6 @@
-"""The data of the simulated nodes: their keys, and sessions that remember their answers."""
+"""Adds client sessions, which deduplicate retried writes, to the fake key-value store."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.conformance.fake_keys import FakeKeys, OperationRejectedError
 from dkv.limits import SEQUENCE_WINDOW
@@ -8,18 +8,30 @@ from dkv.protocol.frames import RequestMessage
 from dkv.protocol.schema import RawOp
 
 
+class CachedMessage(NamedTuple):
+    """The operations of an executed message, and the results to return for a retry."""
+
+    ops: tuple[RawOp, ...]
+    results: list[Any]
+
+
 class FakeSession:
-    """`answers`: first sequence of a message → its operations and their results. `last_used_s`: when it
-    was last used."""
+    """A client session.
+
+    Attributes:
+        cache: The executed messages, by their first sequence number.
+        lowest: The lowest sequence number that the client may still retry.
+        last_used_s: The monotonic time of the last request.
+    """
 
     def __init__(self, now_s: float) -> None:
-        self.answers: dict[int, tuple[tuple[RawOp, ...], list[Any]]] = {}
+        self.cache: dict[int, CachedMessage] = {}
         self.lowest = 1
         self.last_used_s = now_s
 
 
 class MessageRejectedError(Exception):
-    """A whole message is refused, with this code."""
+    """An entire message was rejected with the error `code`."""
 
     def __init__(self, code: str) -> None:
         super().__init__(code)
@@ -27,7 +39,7 @@ class MessageRejectedError(Exception):
 
 
 class FakeStore(FakeKeys):
-    """Executes whole messages, and those of a session only once."""
+    """The state shared by all fake nodes. A message in a session is executed at most once."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -36,25 +48,31 @@ class FakeStore(FakeKeys):
         self._last_session_id = 0
 
     def process(self, message: RequestMessage, ops: tuple[RawOp, ...], now_s: float) -> list[Any]:
-        """Return the results of these operations of a message; a `OperationRejectedError` stands for each
-        that is refused. Raises `MessageRejectedError`."""
+        """Execute `ops`, which are some or all of a message's operations.
+
+        Returns:
+            One result per operation, which is an `OperationRejectedError` if the operation failed.
+
+        Raises:
+            MessageRejectedError: The session has expired, or the sequence numbers are invalid.
+        """
         if not message.session:
             return [self._execute(op, now_s) for op in ops]
         session = self._touch_session(message.session, now_s)
         session.lowest = max(session.lowest, message.lowest)
-        known = session.answers.get(message.first)
-        if known is not None and known[0] == ops:
-            return known[1]
+        cached = session.cache.get(message.first)
+        if cached is not None and cached.ops == ops:
+            return cached.results
         end = message.first + len(ops)
-        for first, (others, _results) in session.answers.items():
-            if first < end and message.first < first + len(others):
+        for first, other in session.cache.items():
+            if first < end and message.first < first + len(other.ops):
                 raise MessageRejectedError("sequence_reused")
         if message.first < session.lowest:
             raise MessageRejectedError("stale")
         if end - session.lowest > SEQUENCE_WINDOW:
             raise MessageRejectedError("sequence_window")
         results = [self._execute(op, now_s) for op in ops]
-        session.answers[message.first] = ops, results
+        session.cache[message.first] = CachedMessage(ops, results)
         return results
 
     def _touch_session(self, session_id: int, now_s: float) -> FakeSession:
@@ -66,15 +84,15 @@ class FakeStore(FakeKeys):
 
     def _execute(self, op: RawOp, now_s: float) -> Any:
         try:
-            match op[0]:
-                case "open_session":
+            match op:
+                case ("open_session", *_):
                     self._last_session_id += 1
                     self.sessions[self._last_session_id] = FakeSession(now_s)
                     return self._last_session_id, self.session_ttl_ms
-                case "keep_alive" | "close_session":
-                    self._touch_session(op[1], now_s)
-                    if op[0] == "close_session":
-                        del self.sessions[op[1]]
+                case ("keep_alive" | "close_session" as name, session_id, *_):
+                    self._touch_session(session_id, now_s)
+                    if name == "close_session":
+                        del self.sessions[session_id]
                     return None
             return self.execute(*op)
         except MessageRejectedError as error:

@@ -1,7 +1,6 @@
-"""The numbered rules that docs/protocol.md gives to clients. A rule keeps its number for ever.
+"""The rules for clients, as `dkvctl conformance` prints them. docs/protocol.md explains each.
 
-A client that breaks a rule of `ADVISORY_RULES` is slow, but not wrong. The numbers that are missing are
-those of rules that are gone; they are not reused.
+Rule ids are permanent, and the id of a removed rule is never reused.
 """
 
 RULES: dict[str, str] = {
@@ -44,7 +43,7 @@ RULES: dict[str, str] = {
     "C42": "If a connection is lost, the request continues at another node.",
     "C43": "Writes go to the leader that `members` or an error names (advice).",
     "C44": "Nodes that `members` names are found (advice).",
-    # refusals and retries
+    # errors and retries
     "C50": "`retry: never` ends a call; nothing of it is sent again.",
     "C51": "`retry: later` is followed by pauses that grow, up to about 500 ms.",
     "C52": "Pauses are random: two calls do not wait equally long.",
@@ -68,7 +67,7 @@ RULES: dict[str, str] = {
     "C72": "A session that has idled is kept alive, or replaced before it is used again.",
     "C73": "An error with `applied: yes` is no refusal: it was done.",
     "C74": "What has ended as rejected is never sent again, also not for others of its message.",
-    # the end
+    # shutdown
     "C80": "A program ends within 2 s, also if nobody takes what it sent.",
     "C81": "A session is closed when its owner ends (advice).",
     # transactions
@@ -95,5 +94,7 @@ RULES: dict[str, str] = {
     "C133": "No error message contains a secret key or a password.",
 }
 
+# A client that violates one of these recommendations is inefficient, but still correct.
 ADVISORY_RULES = frozenset(("C43", "C44", "C71", "C81"))
-WIRE_RULES = ("C1", "C2", "C3", "C4", "C5", "C6", "C7")  # each message is checked against these
+# Every message of every test case is checked against these rules.
+WIRE_RULES = ("C1", "C2", "C3", "C4", "C5", "C6", "C7")

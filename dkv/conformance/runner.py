@@ -1,4 +1,4 @@
-"""Judges a client: runs the test cases, several at a time, and checks every message they caused."""
+"""Runs the conformance test cases in parallel, and checks all the traffic that they produce."""
 
 import tempfile
 import time
@@ -9,40 +9,39 @@ from typing import NamedTuple
 
 from dkv.conformance.case import CLIENT_CASES, Case
 from dkv.conformance.client_cases import (
-    answers,
+    batching,
     leases,
     locks,
     nodes,
+    replies,
     retries,
     rotation,
     security,
-    shared,
     transactions,
     watches,
     writes,
 )
 from dkv.conformance.credentials import TestCredentials
 from dkv.conformance.driver import ConformanceError
-from dkv.conformance.fake_node import Violation
+from dkv.conformance.fake_node import ReceivedOp, Violation
 from dkv.conformance.harness import Harness
 from dkv.conformance.rules import ADVISORY_RULES, WIRE_RULES
-from dkv.protocol.schema import RawOp
 
-# Importing these declares their cases.
+# Importing these modules registers their test cases.
 _CASE_MODULES = (
-    answers,
+    replies,
     leases,
     locks,
     nodes,
     retries,
     rotation,
     security,
-    shared,
+    batching,
     transactions,
     watches,
     writes,
 )
-_MAX_TRACE_LINES = 80  # lines shown for a broken rule
+_MAX_TRACE_LINES = 80
 PASSED = "passed"
 BROKEN = "BROKEN"
 ADVICE = "advice"
@@ -50,9 +49,16 @@ SKIPPED = "skipped"
 
 
 class Verdict(NamedTuple):
-    """How a rule was kept: `outcome` is one of the four above, `message` says why if that is not
-    obvious. `case` names the test case. `trace` has the messages of the nodes, `stderr` what the
-    driver printed."""
+    """The result of checking one rule.
+
+    Attributes:
+        rule: The rule id, such as "C10".
+        outcome: `PASSED`, `BROKEN`, `SKIPPED`, or `ADVICE` for an ignored recommendation.
+        case: The name of the test case.
+        message: Why the case failed or was skipped.
+        trace: The nodes' traffic, if the case failed.
+        stderr: The driver's diagnostic output, if the case failed.
+    """
 
     rule: str
     outcome: str
@@ -62,12 +68,26 @@ class Verdict(NamedTuple):
     stderr: str = ""
 
 
+class _CaseResult(NamedTuple):
+    verdict: Verdict
+    violations: list[Violation]
+    message_count: int
+
+
 def check_client(
     command: Sequence[str], rules: Iterable[str] = (), jobs: int = 1
 ) -> Iterator[Verdict]:
-    """Run the test cases of these rules (all if `rules` is empty), `jobs` at a time. Yields a
-    verdict per test case, then one per rule of the wire. If only rules without a test case are
-    wanted, all test cases run, because nothing else shows whether these rules are kept."""
+    """Run the conformance tests against a client library.
+
+    Args:
+        command: The command line of the driver, the program that wraps the library.
+        rules: The ids of the rules to check, or empty for all. If none of them has a dedicated
+            test case, all cases run in order to produce traffic to check.
+        jobs: The number of test cases to run in parallel.
+
+    Yields:
+        A verdict per test case, and then a verdict per rule in `WIRE_RULES`.
+    """
     selected_rules = set(rules)
     cases = [case for case in CLIENT_CASES if case.rule in selected_rules] or list(CLIENT_CASES)
     cases.sort(key=lambda case: int(case.rule[1:]))
@@ -76,65 +96,65 @@ def check_client(
     with tempfile.TemporaryDirectory(prefix="dkv-conformance-") as directory:
         credentials = TestCredentials(Path(directory), time.time_ns() // 1_000_000)
         with ThreadPoolExecutor(max(jobs, 1)) as pool:
-            for verdict, case_violations, message_count in pool.map(
-                lambda case: _run_case(case, command, credentials), cases
-            ):
-                violations += case_violations
-                messages += message_count
-                if not selected_rules or verdict.rule in selected_rules:
-                    yield verdict
+            for result in pool.map(lambda case: _run_case(case, command, credentials), cases):
+                violations += result.violations
+                messages += result.message_count
+                if not selected_rules or result.verdict.rule in selected_rules:
+                    yield result.verdict
     yield from _wire_rule_verdicts(violations, selected_rules, messages)
 
 
-def _wire_rule_verdicts(violations: list[Violation], rules: set[str], messages: int) -> Iterator[Verdict]:
-    """Yield verdicts on the rules of the wire. A client that sent nothing has kept none of them."""
+def _wire_rule_verdicts(
+    violations: list[Violation], rules: set[str], messages: int
+) -> Iterator[Verdict]:
+    """Yield the verdicts for `WIRE_RULES`. A client that sent nothing fails them all."""
     for rule in WIRE_RULES:
         reasons = [violation.message for violation in violations if violation.rule == rule]
         is_selected = not rules or rule in rules
         if is_selected and not messages:
             reasons.append("no request came by which it could be judged")
-        if reasons or is_selected:
-            yield (
-                Verdict(rule, BROKEN, "the wire", reasons[0]) if reasons else Verdict(rule, PASSED)
-            )
+        if reasons:
+            yield Verdict(rule, BROKEN, "the wire", reasons[0])
+        elif is_selected:
+            yield Verdict(rule, PASSED)
 
 
-def _run_case(
-    case: Case, command: Sequence[str], credentials: TestCredentials
-) -> tuple[Verdict, list[Violation], int]:
-    """Run one test case. Returns its verdict, the broken rules of the wire, and how many messages
-    arrived."""
+def _run_case(case: Case, command: Sequence[str], credentials: TestCredentials) -> _CaseResult:
     with Harness(command, credentials, size=case.size) as harness:
         try:
             skip_reason = _skip_reason(case, harness)
             if skip_reason:
-                return Verdict(case.rule, SKIPPED, case.name, skip_reason), [], 0
+                return _CaseResult(Verdict(case.rule, SKIPPED, case.name, skip_reason), [], 0)
             case.run(harness)
             verdict = Verdict(case.rule, PASSED, case.name)
         except ConformanceError as error:
             outcome = ADVICE if case.rule in ADVISORY_RULES else BROKEN
             stderr = harness.driver.stderr if harness.driver is not None else ""
             message = f"{error}{_describe_cause(harness, str(error))}"
-            verdict = Verdict(case.rule, outcome, case.name, message, _format_trace(harness), stderr)
+            verdict = Verdict(
+                case.rule, outcome, case.name, message, _format_trace(harness), stderr
+            )
         messages = sum(len(node.messages) for node in harness.nodes.values())
-        return verdict, [*_find_violations(harness)], messages
+        return _CaseResult(verdict, list(_find_violations(harness)), messages)
 
 
 def _describe_cause(harness: Harness, reason: str) -> str:
-    """Name a rule of the wire that was broken meanwhile: usually it is why the test case failed."""
+    """Describe the first invalid message, if any, because it usually explains a failure."""
     violation = next(_find_violations(harness), None)
     if violation is None:
         return ""
-    what = (
-        f": {violation.message}" if violation.message not in reason else ""
-    )  # the driver may have said it
-    return f"; on the way {violation.rule} was broken{what}"
+    # The client's error may already quote the node's explanation.
+    detail = "" if violation.message in reason else f": {violation.message}"
+    return f"; on the way {violation.rule} was broken{detail}"
 
 
 def _format_trace(harness: Harness) -> tuple[str, ...]:
-    """Return what the nodes received and sent, as lines for people."""
-    trace = sorted((n for node in harness.nodes.values() for n in node.trace), key=lambda n: n.at_s)
-    lines = [f"{n.at_s - trace[0].at_s:7.3f} s  {n.node} {n.message}" for n in trace]
+    """Return the most recent traffic of all nodes, in chronological order."""
+    entries = [entry for node in harness.nodes.values() for entry in node.trace]
+    entries.sort(key=lambda entry: entry.at_s)
+    lines = [
+        f"{entry.at_s - entries[0].at_s:7.3f} s  {entry.node} {entry.message}" for entry in entries
+    ]
     omitted = len(lines) - _MAX_TRACE_LINES
     if omitted <= 0:
         return tuple(lines)
@@ -142,7 +162,7 @@ def _format_trace(harness: Harness) -> tuple[str, ...]:
 
 
 def _skip_reason(case: Case, harness: Harness) -> str:
-    """Return what the test case needs and the driver cannot do, or an empty text."""
+    """Return why the driver cannot run the test case, or "" if it can."""
     if case.outstanding > 1 or case.sessionless or case.bundle or case.needs:
         harness.start()
     if case.needs and case.needs not in (harness.capabilities.get("offers") or ()):
@@ -158,23 +178,24 @@ def _skip_reason(case: Case, harness: Harness) -> str:
 
 
 def _find_violations(harness: Harness) -> Iterator[Violation]:
-    """Yield the messages that broke a rule of the wire."""
+    """Yield all violations of `WIRE_RULES`, including those that span several messages."""
     for name, node in harness.nodes.items():
         yield from node.violations
         ids: set[tuple[bytes, int]] = set()
-        for place in node.messages:
-            if place in ids:
-                yield Violation("C2", f"{name} got the id {place[1]} twice")
-            ids.add(place)
-    known: dict[tuple[int, int], tuple[RawOp, int, int]] = {}
+        for client, message_id in node.messages:
+            if (client, message_id) in ids:
+                yield Violation("C2", f"{name} got the id {message_id} twice")
+            ids.add((client, message_id))
+    first_attempts: dict[tuple[int, int], ReceivedOp] = {}
     for request in harness.requests:
         message = request.message
         if not message.session:
             continue
-        now = request.op, message.first, len(message.ops)
-        before = known.setdefault((message.session, request.sequence), now)
-        which = f"sequence {request.sequence} of session {message.session}"
-        if before[0] != now[0]:
-            yield Violation("C5", f"{which} came with two operations")
-        elif before != now:
-            yield Violation("C7", f"{which} came in two messages that are not the same")
+        original = first_attempts.setdefault((message.session, request.sequence), request)
+        subject = f"sequence {request.sequence} of session {message.session}"
+        if original.op != request.op:
+            yield Violation("C5", f"{subject} came with two operations")
+        elif original.message.first != message.first or len(original.message.ops) != len(
+            message.ops
+        ):
+            yield Violation("C7", f"{subject} came in two messages that are not the same")

@@ -1,4 +1,4 @@
-"""Describes the messages between a client and the simulated nodes, for the client's author."""
+"""Formats the traffic of the fake nodes for `dkvctl conformance client --verbose`."""
 
 from typing import Any, NamedTuple
 
@@ -6,7 +6,7 @@ import msgpack
 
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage
 
-_PREVIEW_BYTES = 24  # bytes of a frame
+_PREVIEW_BYTES = 24
 
 
 class TraceEntry(NamedTuple):

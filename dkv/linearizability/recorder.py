@@ -156,5 +156,5 @@ class AsyncRecorder(_BaseRecorder):
 def merge_histories(*recorders: _BaseRecorder) -> Iterator[Operation]:
     """Return the operations of several recorders in the order in which they began."""
     return iter(
-        sorted((o for recorder in recorders for o in recorder.history), key=lambda o: o.call)
+        sorted((op for recorder in recorders for op in recorder.history), key=lambda op: op.call)
     )

@@ -17,7 +17,7 @@ from dkv.linearizability.window import Window
 
 def find_revision_violation(operations: Sequence[Operation]) -> Window | None:
     """Return the first pair of operations that violates a rule, or None."""
-    completed = [o for o in operations if o.is_known]
+    completed = [op for op in operations if op.is_known]
     violations = chain(
         _find_duplicate_revisions(operations),
         _find_regressions(completed),
@@ -43,11 +43,11 @@ def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Windo
 
 def _find_regressions(completed: list[Operation]) -> Iterator[Window]:
     """Find operations whose revision is behind one that was reported before they started."""
-    by_return_time = sorted(completed, key=lambda o: o.ret or 0)
+    by_return_time = sorted(completed, key=lambda op: op.ret or 0)
     highest = 0
     witness = None
     index = 0
-    for operation in sorted(completed, key=lambda o: o.call):
+    for operation in sorted(completed, key=lambda op: op.call):
         while index < len(by_return_time) and (by_return_time[index].ret or 0) < operation.call:
             reported = max(by_return_time[index].store or 0, by_return_time[index].revision or 0)
             if reported > highest:

@@ -111,21 +111,21 @@ class _Search:
     ) -> None:
         everything = (*operations, *optional)
         self._track_revisions = any(
-            o.revision is not None or o.expected is not None for o in everything
+            op.revision is not None or op.expected is not None for op in everything
         )
-        known = sorted((o for o in operations if o.is_known), key=lambda o: o.call)
-        unknown = sorted((o for o in operations if _is_unknown_write(o)), key=lambda o: o.call)
-        unknown = [o for o in optional if not o.is_read_only] + unknown
+        known = sorted((op for op in operations if op.is_known), key=lambda op: op.call)
+        unknown = sorted((op for op in operations if _is_unknown_write(op)), key=lambda op: op.call)
+        unknown = [op for op in optional if not op.is_read_only] + unknown
         self._known = known
         self._ops = known + unknown
-        self._calls = [o.call for o in known]
-        self._rets = [o.ret or 0 for o in known]
-        self._read_only = [o.is_read_only for o in known]
-        self._blind = [o.is_blind_write for o in self._ops]
-        self._required_values = [_required_value(o) for o in self._ops]
-        optional_count = len(unknown) - sum(_is_unknown_write(o) for o in operations)
+        self._calls = [op.call for op in known]
+        self._rets = [op.ret or 0 for op in known]
+        self._read_only = [op.is_read_only for op in known]
+        self._blind = [op.is_blind_write for op in self._ops]
+        self._required_values = [_required_value(op) for op in self._ops]
+        optional_count = len(unknown) - sum(_is_unknown_write(op) for op in operations)
         self._unknown_calls = [min(self._calls, default=0)] * optional_count + [
-            o.call for o in unknown[optional_count:]
+            op.call for op in unknown[optional_count:]
         ]
         self._duplicates = _find_duplicates(unknown)
         self._states = list(initial_states)

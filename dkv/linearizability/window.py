@@ -39,13 +39,17 @@ class Window(NamedTuple):
 
 def minimize(operations: Sequence[Operation], blocked_at: int) -> Window:
     """Return a counterexample for one key's history, given the failed search's `blocked_at`."""
-    started = [o for o in operations if o.call <= blocked_at]
+    started = [op for op in operations if op.call <= blocked_at]
     relevant = [
-        o for o in started if not (o.is_read_only and (o.ret is None or o.ret > blocked_at))
+        op for op in started if not (op.is_read_only and (op.ret is None or op.ret > blocked_at))
     ]
-    remaining, initial_states = _drop_prefix(sorted(relevant, key=lambda o: (o.call, o.ret or 0)))
+    remaining, initial_states = _drop_prefix(
+        sorted(relevant, key=lambda op: (op.call, op.ret or 0))
+    )
     minimal = _Reduction(remaining, initial_states).reduce()
-    optional = sum(not o.is_read_only for o in remaining) - sum(not o.is_read_only for o in minimal)
+    optional = sum(not op.is_read_only for op in remaining) - sum(
+        not op.is_read_only for op in minimal
+    )
     return Window(
         "No order of these explains every answer:", tuple(minimal), optional, initial_states
     )
@@ -65,7 +69,7 @@ def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[Ke
         head = operations[: cut_points[-distance]]
         tail = operations[cut_points[-distance] :]
         initial_states = find_final_states(head) or []
-        remaining = [o for o in head if not o.is_known and o.op != "get"] + tail
+        remaining = [op for op in head if not op.is_known and op.op != "get"] + tail
         if 0 < len(initial_states) <= _MAX_INITIAL_STATES:
             outcome = search(remaining, (), _MAX_STATES_PER_SEARCH, initial_states)
             if outcome.verdict is KeyVerdict.NOT_LINEARIZABLE:
@@ -112,9 +116,11 @@ class _Reduction:
         start = 0
         while start < len(self._remaining) and self._has_budget():
             chunk = self._remaining[start : start + size]
-            writes = [o for o in chunk if reads_only and not o.is_read_only]
+            writes = [op for op in chunk if reads_only and not op.is_read_only]
             remaining = self._remaining[:start] + writes + self._remaining[start + size :]
-            optional = self._optional + [o for o in chunk if not reads_only and not o.is_read_only]
+            optional = self._optional + [
+                op for op in chunk if not reads_only and not op.is_read_only
+            ]
             if len(writes) < len(chunk) and self._fails(remaining, optional):
                 self._remaining = remaining
                 self._optional = optional
@@ -142,21 +148,24 @@ def describe(window: Window) -> Iterator[str]:
     """
     yield window.message
     if window.initial_states != (ABSENT,):
-        yield f"  before, the key is {' or '.join(_format_state(state) for state in window.initial_states)}"
+        states = " or ".join(_format_state(state) for state in window.initial_states)
+        yield f"  before, the key is {states}"
     visible = window.operations[-_MAX_PRINTED_OPERATIONS:]
     if len(visible) < len(window.operations):
         hidden = len(window.operations) - len(visible)
         yield f"  … {hidden:,} earlier operations of this key, which may be needed too"
-    start = min(o.call for o in visible)
-    rows = [(_format_client(o), _format_interval(o, start), _format_operation(o)) for o in visible]
+    start = min(op.call for op in visible)
+    rows = [
+        (_format_client(op), _format_interval(op, start), _format_operation(op)) for op in visible
+    ]
     widths = [max(len(row[column]) for row in rows) for column in range(2)]
     for client, interval, description in rows:
         yield f"  {client:{widths[0]}}  {interval:{widths[1]}}  {description}"
     if window.omitted_writes:
         writes = "write" if window.omitted_writes == 1 else "writes"
         yield (
-            f"(this holds whatever {window.omitted_writes:,} other {writes} of the key did that began "
-            "before its end)"
+            f"(this holds whatever {window.omitted_writes:,} other {writes} of the key did "
+            "that began before its end)"
         )
 
 
@@ -179,15 +188,15 @@ def _format_operation(operation: Operation) -> str:
 
 
 _REQUEST_FORMATTERS = {
-    "get": lambda o: f"get {_format_bytes(o.key)}",
-    "put": lambda o: f"put {_format_bytes(o.key)} = {_format_bytes(o.value)}",
-    "append": lambda o: f"append to {_format_bytes(o.key)}: {_format_bytes(o.value)}",
-    "delete": lambda o: f"delete {_format_bytes(o.key)}",
-    "cas": lambda o: (
-        f"put {_format_bytes(o.key)} = {_format_bytes(o.value)} if it is {_format_bytes(o.source)}"
+    "get": lambda op: f"get {_format_bytes(op.key)}",
+    "put": lambda op: f"put {_format_bytes(op.key)} = {_format_bytes(op.value)}",
+    "append": lambda op: f"append to {_format_bytes(op.key)}: {_format_bytes(op.value)}",
+    "delete": lambda op: f"delete {_format_bytes(op.key)}",
+    "cas": lambda op: (
+        f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} if it is {_format_bytes(op.source)}"
     ),
-    "cap": lambda o: (
-        f"put {_format_bytes(o.key)} = {_format_bytes(o.value)} {_format_condition(o.expected)}"
+    "cap": lambda op: (
+        f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} {_format_condition(op.expected)}"
     ),
 }
 

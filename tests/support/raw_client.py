@@ -1,9 +1,9 @@
-"""Connections to a real node with hand-made frames, and what tests expect of its answers."""
+"""A minimal client that sends hand-built frames to a real node, for protocol-level tests."""
 
 import itertools
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import msgpack
@@ -22,8 +22,16 @@ Error = dict[str, Any]
 
 
 class RawResponse:
-    """All replies to a message of `count` operations. `results` and `errors` are by place; `message_error`
-    is the error of the whole message."""
+    """The combined replies to one message.
+
+    Attributes:
+        count: The number of operations in the message.
+        revision: The store's revision in the last reply.
+        results: The results by operation index.
+        errors: The errors by operation index, which is called "place" on the wire.
+        message_error: The error that rejected the entire message, if any.
+        extra: The last reply's optional fields after its results.
+    """
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -31,9 +39,11 @@ class RawResponse:
         self.results: dict[int, Any] = {}
         self.errors: dict[int, Error] = {}
         self.message_error: Error | None = None
-        self.extra: tuple[Any, ...] = ()  # what the last reply has after its results
+        self.extra: tuple[Any, ...] = ()
 
-    def add(self, first_index: int, errors: Any, revision: int, results: list[Any], *extra: Any) -> None:
+    def add(
+        self, first_index: int, errors: Any, revision: int, results: list[Any], *extra: Any
+    ) -> None:
         """Add a reply, which must not contradict itself or an earlier one."""
         self.revision = revision
         self.extra = extra
@@ -42,11 +52,17 @@ class RawResponse:
                 self.message_error = error
             else:
                 self.errors[error["place"]] = error
-        assert len(errors) == 1 and not results if self.message_error else results, (errors, results)
+        if self.message_error:
+            assert len(errors) == 1, errors
+            assert not results, results
+        else:
+            assert results, errors
         for index, result in enumerate(results, first_index):
-            assert index in range(self.count), f"there is no place {index}"
-            assert index not in self.results, f"place {index} is answered twice"
-            assert index not in self.errors or result is None, f"place {index} has an error and a result"
+            assert index in range(self.count), f"there is no operation {index}"
+            assert index not in self.results, f"duplicate result for operation {index}"
+            assert index not in self.errors or result is None, (
+                f"operation {index} has both an error and a result"
+            )
             self.results[index] = result
 
     @property
@@ -55,7 +71,7 @@ class RawResponse:
 
 
 class RawConnection:
-    """One connection. `pair` None means without CURVE."""
+    """A connection to a node. It is unencrypted if the key `pair` is None."""
 
     def __init__(
         self,
@@ -82,23 +98,34 @@ class RawConnection:
     def send(
         self, *ops: Any, session: Any = 0, first: Any = 0, lowest: Any = None, **fields: Any
     ) -> RawResponse:
-        """Send a message and return its answer. `lowest` is `first` if it is not given; `fields`
-        are `id` and `ttl_ms`. Raises `TimeoutError` if none comes."""
+        """Send a message and wait for all its replies.
+
+        Args:
+            *ops: The operations in their wire form.
+            session: The session id, or 0.
+            first: The sequence number of the first operation.
+            lowest: The lowest sequence number that may still be retried. Defaults to `first`.
+            **fields: Overrides for the header fields `id` and `ttl_ms`.
+
+        Raises:
+            TimeoutError: The node did not reply.
+        """
         message_id = fields.get("id", next(self._ids))
         header = (session, first, first if lowest is None else lowest, fields.get("ttl_ms", 5_000))
         self.send_frames(msgpack.packb((PROTOCOL_VERSION, message_id, *header, ops)))
         return self.receive(message_id, len(ops) or 1)
 
     def receive(self, message_id: int, count: int) -> RawResponse:
+        """Wait for the replies to a message with `count` operations."""
         response = RawResponse(count)
         while not response.is_complete:
             if not self._socket.poll(int(self.timeout_s * 1_000)):
-                raise TimeoutError(f"no answer within {self.timeout_s:g} s")
+                raise TimeoutError(f"no reply within {self.timeout_s:g} s")
             (frame,) = self._socket.recv_multipart()
             version, *replies = msgpack.unpackb(frame)
             assert version == PROTOCOL_VERSION
             for reply_id, *reply in replies:
-                assert reply_id == message_id, f"asked under the id {message_id}, answered under {reply_id}"
+                assert reply_id == message_id, f"expected reply id {message_id}, got {reply_id}"
                 response.add(*reply)
         return response
 
@@ -111,7 +138,7 @@ class RawConnection:
 
 
 class RawClient:
-    """A node's client address. `identity` is None for a cluster without security."""
+    """Opens connections to one node. `identity` is None for an insecure cluster."""
 
     def __init__(self, address: str, identity: Identity | None, timeout_s: float) -> None:
         self.address = address
@@ -126,7 +153,7 @@ class RawClient:
             self._trusted_keys = tuple(z85.encode(server.curve_key) for server in servers)
 
     def find_server_key(self) -> None:
-        """Find out which of the trust file's servers this node is."""
+        """Try each trusted server key, and keep the one with which the node responds."""
         for key in self._trusted_keys:
             self._server_key = key
             with self.connect_unauthenticated() as unauthenticated:
@@ -135,7 +162,7 @@ class RawClient:
                 except TimeoutError:
                     continue
                 return
-        raise TimeoutError("it does not answer, or does not prove a server key of the trust file")
+        raise TimeoutError("the node is down, or uses none of the trusted server keys")
 
     @contextmanager
     def connect(self) -> Iterator[RawConnection]:
@@ -146,14 +173,15 @@ class RawClient:
                 expect_ok(connection.request("present", certificate=self.identity.text))
             yield connection
 
-    def connect_unauthenticated(self) -> Any:
-        """Open a connection with a key that the node has never seen, or without any key in a
-        cluster without security."""
+    def connect_unauthenticated(self) -> AbstractContextManager[RawConnection]:
+        """Open a connection without a certificate, with a fresh key if the cluster is secure."""
         return self._open_connection(generate_curve_pair() if self.identity is not None else None)
 
     @contextmanager
     def _open_connection(self, pair: CurvePair | None) -> Iterator[RawConnection]:
-        connection = RawConnection(self._context, self._resolved_address, pair, self._server_key, self.timeout_s)
+        connection = RawConnection(
+            self._context, self._resolved_address, pair, self._server_key, self.timeout_s
+        )
         try:
             yield connection
         finally:
@@ -163,19 +191,17 @@ class RawClient:
         self._context.destroy(0)
 
 
-# -- what comes back -----------------------------------------------------------------------------
 def expect_ok(response: RawResponse) -> Any:
-    """Return the first result of a message, none of whose operations may have failed."""
+    """Assert that all operations succeeded, and return the first result."""
     assert not response.message_error, response.message_error
     assert not response.errors, response.errors
     return response.results[0]
 
 
 def expect_rejected(response: RawResponse, *codes: str, index: int | None = None) -> Error:
-    """Return the error at this place, or that of the whole message. It must have one of these
-    codes, and `applied: no`."""
+    """Assert that the message, or its operation at `index`, was rejected with one of `codes`."""
     error = response.message_error if index is None else response.errors.get(index)
-    assert error, f"it should be {' or '.join(codes)}: {response.errors or response.results}"[:300]
+    assert error, f"expected {' or '.join(codes)}, got {response.errors or response.results}"[:300]
     assert error["code"] in codes, error
     assert error["applied"] == "no", error
     return error

@@ -1,4 +1,4 @@
-"""The test cases for clients, one file per subject.
+"""The conformance test cases, with one module per subject.
 
-A test case is a function that gets a harness. It raises `Broken` if the binding breaks its rule.
+Each case takes a `Harness`, and raises `ConformanceError` if the client violates the case's rule.
 """

@@ -1,23 +1,23 @@
-"""Test cases about leases (rules C100 to C103): renewals, the holder's clock, and the end."""
+"""Conformance cases for lease renewal, expiry and revocation (rules C100 to C103)."""
 
 from dkv.conformance.case import (
     NO_REPLY,
-    on_every,
     client_case,
-    expect_ok,
+    drop_reply,
     expect,
-    on_first,
+    expect_ok,
     is_held,
     is_lost_within,
+    on_every,
+    on_first,
     reject,
-    drop_reply,
 )
 from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import Harness
 
-VALID_TTL_FRACTION = 0.9  # of a TTL
-TIMER_SLACK_S = 0.1  # by which the timer that ends this trust may be late
-_SLOW_REPLY_S = 1.0  # an answer that takes so long is still waited for
+VALID_TTL_FRACTION = 0.9  # A client must consider its lease lost after this part of the TTL.
+TIMER_SLACK_S = 0.1  # How late the client's expiry timer may fire.
+_SLOW_REPLY_S = 1.0  # Clients must wait at least this long for a reply.
 
 
 def _grant(harness: Harness, ttl_s: int) -> float:
@@ -29,9 +29,11 @@ def _grant(harness: Harness, ttl_s: int) -> float:
 
 @client_case("C100", size=2, needs="lease")
 def renewal_fails_over(harness: Harness) -> None:
+    """Check that the client renews through another node if the first does not reply."""
     ttl_s = 9
     harness.handler = on_every(
-        "renew", lambda request: NO_REPLY if request.node == harness.received("renew")[0].node else None
+        "renew",
+        lambda request: NO_REPLY if request.node == harness.received("renew")[0].node else None,
     )
     harness.run_until(_grant(harness, ttl_s) + VALID_TTL_FRACTION * ttl_s)
     nodes = {request.node for request in harness.received("renew")}
@@ -42,24 +44,30 @@ def renewal_fails_over(harness: Harness) -> None:
 
 @client_case("C101", needs="lease")
 def expiry_after_slow_grant(harness: Harness) -> None:
+    """Check that a delayed reply to the grant does not extend the lease."""
     _expect_expiry_from_send_time(harness, "grant", "txn")
 
 
 @client_case("C101", needs="lease")
 def expiry_after_slow_renewal(harness: Harness) -> None:
+    """Check that a delayed reply to a renewal does not extend the lease."""
     _expect_expiry_from_send_time(harness, "renew")
 
 
 @client_case("C101", needs="lease")
 def expiry_after_retried_grant(harness: Harness) -> None:
-    """The second attempt gets the answer of the first, and does not start the TTL again."""
+    """Check that the TTL counts from the first attempt, since the retry is deduplicated."""
     _expect_expiry_from_send_time(harness, "grant", "txn", send_reply=False)
 
 
 def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: bool = True) -> None:
-    """The first of these operations is answered late or never, and no renewal after it. A request
-    is sent before it arrives, so no delay on this machine can make a correct client fail."""
-    ttl_s = 3 if send_reply else 4  # a repetition then comes within half of it
+    """Delay or drop the reply to the first of the named operations, and ignore later renewals.
+
+    The check measures from the request's arrival, which is never earlier than its send time. A slow
+    machine therefore cannot make a correct client fail.
+    """
+    # Without a reply, the TTL is longer so that the retry arrives within its first half.
+    ttl_s = 3 if send_reply else 4
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name in names and request is harness.received(*names)[0]:
@@ -70,11 +78,12 @@ def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: boo
 
     harness.handler = handler
     if "ok" not in harness.wait_for_outcome(harness.call("lease", ttl_ms=ttl_s * 1_000)):
-        return  # it does not claim to hold it
+        return  # Failing is safe, because the client does not claim to hold the lease.
     harness.wait_for(lambda: bool(harness.received(*names)), ttl_s)
     attempts = harness.received(*names) or harness.received("grant", "txn")
     expect(attempts, "no lease was granted")
-    attempts = [request for request in attempts if request.op == attempts[-1].op]  # it may have drawn another id
+    # The client may have started over with a new lease id, so consider only its latest lease.
+    attempts = [request for request in attempts if request.op == attempts[-1].op]
     harness.run_until(attempts[0].at_s + VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
     message = f"the lease counts as held after 90% of its TTL since `{attempts[0].name}` was sent"
     expect(not is_held(harness), message)
@@ -82,6 +91,7 @@ def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: boo
 
 @client_case("C102", needs="lease")
 def revoked_lease_is_lost(harness: Harness) -> None:
+    """Check that the client notices a revoked lease, and stops renewing it."""
     ttl_s = 6
     _grant(harness, ttl_s)
     harness.store.execute("revoke", *harness.store.leases)
@@ -89,7 +99,7 @@ def revoked_lease_is_lost(harness: Harness) -> None:
     is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s)
     expect(is_renewed, "the lease was not renewed")
     expect(is_lost_within(harness, ttl_s / 3), "the lease counts as held after `renew` returned 0")
-    harness.wait_for(lambda: False, _SLOW_REPLY_S)  # for an attempt that was on its way
+    harness.run_for(_SLOW_REPLY_S)  # Let any renewal that is still in flight arrive.
     before = len(harness.received("renew"))
     is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s / 3)
     expect(not is_renewed, "a lost lease was renewed")
@@ -97,7 +107,7 @@ def revoked_lease_is_lost(harness: Harness) -> None:
 
 @client_case("C103", needs="lease")
 def lease_is_revoked_on_exit(harness: Harness) -> None:
-    """The first `revoke` is refused, so a client that does not wait for the answer fails."""
+    """Reject the first revoke, to catch a client that exits without waiting for the reply."""
     _grant(harness, 60)
     harness.handler = on_first("revoke", 1, lambda _request: reject("not_leader"))
     harness.stop_driver()

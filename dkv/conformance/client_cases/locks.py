@@ -1,16 +1,20 @@
-"""Test cases about locks (rules C120 to C125). The test cases play the other contenders."""
+"""Conformance cases for locks (rules C120 to C125).
+
+As in etcd, each contender creates the key NAME/LEASE_ID attached to its lease, and the oldest such
+key holds the lock. The cases simulate other contenders by writing to the store directly.
+"""
 
 import time
 from collections.abc import Callable
 
 from dkv.conformance.case import (
     NO_REPLY,
-    on_every,
     client_case,
-    expect_ok,
     expect,
+    expect_ok,
     is_held,
     is_lost_within,
+    on_every,
     reject,
 )
 from dkv.conformance.client_cases.leases import TIMER_SLACK_S, VALID_TTL_FRACTION
@@ -19,12 +23,12 @@ from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import Harness
 
 _NAME = b"lock"
-# their keys sort after the client's
+# The lease ids of two other contenders. They are large so that their keys sort after the client's.
 _HOLDER = 16**15 - 1
 _WAITER = 16**15 - 2
 _LONG_MS = 30_000
 _SHORT_MS = 700
-_REACTION_TIMEOUT_S = 5.0  # for what a client does at once
+_REACTION_TIMEOUT_S = 5.0
 
 
 def _key(lease: int) -> bytes:
@@ -32,14 +36,15 @@ def _key(lease: int) -> bytes:
 
 
 def _enqueue(harness: Harness, *leases: int) -> None:
-    """Let other contenders queue."""
+    """Add a contender for each lease id."""
     for lease in leases:
         harness.store.execute("grant", lease, _LONG_MS)
         harness.store.execute("put", _key(lease), b"", None, lease)
 
 
 def _start_lock(harness: Harness, wait_ms: int = _LONG_MS, ttl_ms: int = _LONG_MS) -> int:
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")  # now it is connected
+    # The put establishes the connection first, so that connecting does not use up `wait_ms`.
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     return harness.call("lock", key=_NAME, ttl_ms=ttl_ms, wait_ms=wait_ms)
 
 
@@ -48,39 +53,51 @@ def _find_client_key(harness: Harness) -> KeyVersion:
     versions = [
         version
         for key, version, _sub in harness.store.history
-        if key == _key(version.lease) and version.version == 1 and version.lease not in (_HOLDER, _WAITER)
+        if key == _key(version.lease)
+        and version.version == 1
+        and version.lease not in (_HOLDER, _WAITER)
     ]
     expect(versions, "the client has put no key NAME/ID with the lease ID")
     return versions[-1]
 
 
 def _expect_acquired(harness: Harness, call_id: int) -> KeyVersion:
-    """Return the key with which this line must have taken the lock."""
+    """Check that the call acquired the lock with the right fencing token, and return its key."""
     token = expect_ok(harness, call_id, "a lock that is free").get("token")
     client_key = _find_client_key(harness)
-    expect(token == client_key.created, f"the token is {token}, its key was created at {client_key.created}")
+    expect(
+        token == client_key.created,
+        f"the token is {token}, its key was created at {client_key.created}",
+    )
     return client_key
 
 
 def _expect_waiting(harness: Harness, call_id: int, failure_message: str) -> None:
-    """Let time pass until the client waits for another contender in a new poll. It must not take
-    the lock. A poll of its own key says nothing, because a holder has one too."""
+    """Run until the client starts watching another contender, and check that it is still blocked.
+
+    A watch on the client's own key does not count, because a holder also watches its key.
+    """
     since_s = time.monotonic()
     others = (_key(_HOLDER), _key(_WAITER))
 
     def is_waiting() -> bool:
-        return any(p.at_s > since_s and p.op[1] in others for p in harness.nodes["n1"].polls)
+        return any(
+            poll.at_s > since_s and poll.arguments["start"] in others
+            for poll in harness.nodes["n1"].polls
+        )
 
     harness.wait_for(lambda: call_id in harness.outcomes or is_waiting(), _REACTION_TIMEOUT_S)
     expect(call_id not in harness.outcomes, f"{failure_message}: {harness.outcomes.get(call_id)}")
 
 
 def _expect_key_deleted(harness: Harness, client_key: KeyVersion, after: str) -> None:
-    is_gone = harness.wait_for(lambda: _key(client_key.lease) not in harness.store.keys, _REACTION_TIMEOUT_S)
+    is_gone = harness.wait_for(
+        lambda: _key(client_key.lease) not in harness.store.keys, _REACTION_TIMEOUT_S
+    )
     expect(is_gone, f"its key stays in the queue after {after}")
 
 
-# -- how a key leaves the queue ------------------------------------------------------------------
+# -- Ways to remove a key from the queue ---------------------------------------------------------
 def _delete(harness: Harness, client_key: KeyVersion) -> None:
     harness.store.execute("delete", _key(client_key.lease))
 
@@ -102,9 +119,10 @@ def _reattach_lease(harness: Harness, client_key: KeyVersion) -> None:
 Dequeue = Callable[[Harness, KeyVersion], None]
 
 
-# -- the queue -----------------------------------------------------------------------------------
+# -- Queueing ------------------------------------------------------------------------------------
 @client_case("C120", needs="lock")
 def unrelated_keys_are_ignored(harness: Harness) -> None:
+    """Check that only keys named after their own lease count as contenders."""
     harness.store.execute("grant", _HOLDER, _LONG_MS)
     harness.store.execute("put", _key(_WAITER), b"without a lease")
     harness.store.execute("put", _key(7), b"with another lease", None, _HOLDER)
@@ -115,6 +133,7 @@ def unrelated_keys_are_ignored(harness: Harness) -> None:
 
 @client_case("C120", needs="lock")
 def holder_on_last_page(harness: Harness) -> None:
+    """Check that the client reads every page of the queue."""
     harness.store.max_page_size = 1
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
@@ -125,6 +144,7 @@ def holder_on_last_page(harness: Harness) -> None:
 
 @client_case("C121", needs="lock")
 def earlier_waiter_gives_up(harness: Harness) -> None:
+    """Check that the client keeps waiting for the holder after its predecessor leaves."""
     _enqueue(harness, _HOLDER, _WAITER)
     call_id = _start_lock(harness)
     _expect_waiting(harness, call_id, "it did not wait for two older contenders")
@@ -136,11 +156,13 @@ def earlier_waiter_gives_up(harness: Harness) -> None:
 
 @client_case("C122", needs="lock")
 def waiter_key_deleted(harness: Harness) -> None:
+    """Check that a waiter starts over after its key is deleted."""
     _expect_requeue_with_new_lease(harness, _delete)
 
 
 @client_case("C122", needs="lock")
 def waiter_lease_reattached(harness: Harness) -> None:
+    """Check that a waiter starts over after its key was briefly detached from its lease."""
     _expect_requeue_with_new_lease(harness, _reattach_lease)
 
 
@@ -155,30 +177,33 @@ def _expect_requeue_with_new_lease(harness: Harness, dequeue: Dequeue) -> None:
     expect(_expect_acquired(harness, call_id).lease != old.lease, message)
 
 
-# -- the fence -----------------------------------------------------------------------------------
+# -- Fencing -------------------------------------------------------------------------------------
 @client_case("C123", needs="lock")
 def write_after_key_recreated(harness: Harness) -> None:
+    """Check that a guarded write compares the lock key's creation revision."""
     _expect_write_fenced(harness, _recreate)
 
 
 @client_case("C123", needs="lock")
 def write_after_lease_detached(harness: Harness) -> None:
+    """Check that a guarded write compares the lock key's lease."""
     _expect_write_fenced(harness, _detach_lease)
 
 
 @client_case("C123", needs="lock")
 def write_after_lease_reattached(harness: Harness) -> None:
+    """Check that a guarded write compares the lock key's version."""
     _expect_write_fenced(harness, _reattach_lease)
 
 
 def _expect_write_fenced(harness: Harness, dequeue: Dequeue) -> None:
-    """The key leaves the queue while a guarded write is on its way, so only the fence stops it."""
+    """Take the lock away while a guarded write is in flight, so only its compares can stop it."""
     client_key = _expect_acquired(harness, _start_lock(harness))
     call_id = harness.call("txn", key=b"k", value=b"in time", guard=True)
     expect(expect_ok(harness, call_id).get("succeeded"), "the guard of a lock that is held failed")
 
     def handler(request: ReceivedOp) -> None:
-        if request.name == "txn" and b"too late" in request.op[1]:
+        if request.name == "txn" and b"too late" in request.arguments["body"]:
             dequeue(harness, client_key)
             harness.handler = lambda _request: None
 
@@ -188,17 +213,21 @@ def _expect_write_fenced(harness: Harness, dequeue: Dequeue) -> None:
     expect(harness.store.keys[b"k"].value == b"in time", message)
 
 
-# -- the end -------------------------------------------------------------------------------------
+# -- Releasing and losing the lock ---------------------------------------------------------------
 @client_case("C124", needs="lock")
 def acquire_times_out(harness: Harness) -> None:
+    """Check that a waiter removes its key after a timeout."""
     _enqueue(harness, _HOLDER)
-    token = expect_ok(harness, _start_lock(harness, _SHORT_MS), "a wait with a timeout").get("token")
+    token = expect_ok(harness, _start_lock(harness, _SHORT_MS), "a wait with a timeout").get(
+        "token"
+    )
     expect(token == 0, f"another contender holds the lock, and the token is {token}")
     _expect_key_deleted(harness, _find_client_key(harness), "a timeout")
 
 
 @client_case("C124", needs="lock")
 def release_after_lease_detached(harness: Harness) -> None:
+    """Check that releasing deletes the key even if revoking the lease would not."""
     client_key = _expect_acquired(harness, _start_lock(harness))
     _detach_lease(harness, client_key)
     harness.wait_for_outcome(harness.call("release"))
@@ -207,7 +236,7 @@ def release_after_lease_detached(harness: Harness) -> None:
 
 @client_case("C124", needs="lock")
 def enqueue_with_unknown_outcome(harness: Harness) -> None:
-    """It is executed, but the client is told `unknown`, and `stale` when it asks again."""
+    """Create the client's key but report an unknown outcome, and check that it cleans up."""
     queued: list[KeyVersion] = []
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -225,21 +254,27 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
 
 @client_case("C125", needs="lock")
 def holder_renewals_time_out(harness: Harness) -> None:
+    """Check that the lock is lost when its lease cannot be renewed."""
     ttl_s = 3
     harness.handler = on_every("renew", lambda _request: NO_REPLY)
     harness.wait_for_outcome(_start_lock(harness, _SHORT_MS, ttl_s * 1_000))
-    harness.wait_for(lambda: False, VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
+    harness.run_for(VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
     expect(not is_held(harness), "the lock counts as held after 90% of its TTL without a renewal")
 
 
 @client_case("C125", needs="lock")
 def holder_key_deleted(harness: Harness) -> None:
+    """Check that the holder notices the deletion of its key."""
     _delete(harness, _expect_acquired(harness, _start_lock(harness)))
-    expect(is_lost_within(harness, _REACTION_TIMEOUT_S), "the lock counts as held after its key was deleted")
+    expect(
+        is_lost_within(harness, _REACTION_TIMEOUT_S),
+        "the lock counts as held after its key was deleted",
+    )
 
 
 @client_case("C125", needs="lock")
 def holder_lease_detached(harness: Harness) -> None:
+    """Check that the holder notices when its key is detached from its lease."""
     _detach_lease(harness, _expect_acquired(harness, _start_lock(harness)))
     message = "the lock counts as held after its key was put without its lease"
     expect(is_lost_within(harness, _REACTION_TIMEOUT_S), message)
@@ -247,8 +282,9 @@ def holder_lease_detached(harness: Harness) -> None:
 
 @client_case("C125", needs="lock")
 def previous_holder_restored_from_backup(harness: Harness) -> None:
+    """Check that the holder rechecks the queue when a restore invalidates its watch."""
     store = harness.store
-    store.max_page_size = 1  # the predecessor is on the last page
+    store.max_page_size = 1  # This puts the previous holder on the last page.
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
     _expect_waiting(harness, call_id, "it did not wait for an older contender")

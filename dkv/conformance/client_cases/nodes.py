@@ -1,8 +1,8 @@
-"""Test cases about several nodes (rules C40 to C44): dead, silent, leading, not configured."""
+"""Conformance cases for failover, leader routing and member discovery (rules C40 to C44)."""
 
 import socket
 
-from dkv.conformance.case import NO_REPLY, client_case, expect_ok, expect, reject
+from dkv.conformance.case import NO_REPLY, client_case, expect, expect_ok, reject
 from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import HOST, Harness, free_port
 
@@ -11,6 +11,7 @@ _WRITES = 8
 
 @client_case("C40", size=2)
 def first_endpoint_is_down(harness: Harness) -> None:
+    """Check that the client skips an endpoint that refuses connections."""
     harness.endpoints = [f"{HOST}:{free_port()}", *harness.endpoints]
     for index in range(3):
         expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put")
@@ -19,7 +20,7 @@ def first_endpoint_is_down(harness: Harness) -> None:
 
 @client_case("C40")
 def first_endpoint_hangs(harness: Harness) -> None:
-    """This endpoint accepts connections and never sends a byte."""
+    """Check that the client skips an endpoint that accepts connections but never sends data."""
     with socket.create_server((HOST, 0)) as listener:
         harness.endpoints = [f"{HOST}:{listener.getsockname()[1]}", *harness.endpoints]
         expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
@@ -27,8 +28,11 @@ def first_endpoint_hangs(harness: Harness) -> None:
 
 
 def _hang_first_recipient(harness: Harness, op: str) -> list[str]:
-    """Make the node that gets the first such request silent for ever. The returned list has its
-    name as soon as it is known."""
+    """Make the first node that receives the operation `op` stop replying.
+
+    Returns:
+        A list to which that node's name will be added.
+    """
     hung_nodes: list[str] = []
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -42,6 +46,7 @@ def _hang_first_recipient(harness: Harness, op: str) -> list[str]:
 
 @client_case("C41", size=2)
 def failover_after_timeout(harness: Harness) -> None:
+    """Check that a read is retried on another node if no reply arrives."""
     expect_ok(harness, harness.call("get", key=b"k"), "a get")
     hung_nodes = _hang_first_recipient(harness, "get")
     expect_ok(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get of a silent node")
@@ -50,6 +55,7 @@ def failover_after_timeout(harness: Harness) -> None:
 
 @client_case("C42", size=2)
 def failover_after_disconnect(harness: Harness) -> None:
+    """Check that a write is retried on another node if the connection is lost."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     stopped_nodes: list[str] = []
 
@@ -67,6 +73,7 @@ def failover_after_disconnect(harness: Harness) -> None:
 
 @client_case("C43", size=3)
 def writes_go_to_the_leader(harness: Harness) -> None:
+    """Check that most writes go directly to the leader, before and after a leader change."""
     harness.leader = "n2"
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -76,7 +83,7 @@ def writes_go_to_the_leader(harness: Harness) -> None:
 
     harness.handler = handler
     expect_ok(harness, harness.call("put", key=b"k", value=b"first"), "a put")
-    harness.wait_for(lambda: False, 0.3)
+    harness.run_for(0.3)
     for leader in ("n2", "n3"):
         harness.leader = leader
         before = len(harness.received("put"))
@@ -89,7 +96,7 @@ def writes_go_to_the_leader(harness: Harness) -> None:
 
 @client_case("C44", size=3)
 def members_are_discovered(harness: Harness) -> None:
-    """The client knows one endpoint. `members` names two more nodes, then the first one stops."""
+    """Stop the only configured node, so that the client must use nodes from the member list."""
     harness.endpoints = harness.endpoints[:1]
     harness.leader = "n2"
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")

@@ -1,81 +1,111 @@
-"""Test cases about refusals (rules C50 to C57, C63): what is sent again, when, and until when."""
+"""Conformance cases for retries, backoff and deadlines (rules C50 to C57, and C63)."""
 
 import time
 from itertools import pairwise
 
 from dkv.conformance.case import (
     NO_REPLY,
-    on_every,
+    chain,
     client_case,
-    expect_ok,
     expect,
-    on_first,
-    reject,
+    expect_ok,
     expect_rejected,
     expect_uncertain,
+    on_every,
+    on_first,
+    reject,
 )
 from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import DEADLINE_GRACE_S, Harness
 
 _PERMANENT_ERRORS = ("denied", "too_large", "bad_request", "unsupported", "compacted")
-_REJECTIONS_PER_CALL = 5  # per call, before it is answered
+_REJECTIONS_PER_CALL = 5
 _CALLS = 8
-_COMPARED_DELAYS = 4  # so many shortest pauses differ little if the client does not randomize them
+# Backoff counts as jittered if the shortest few delays differ by at least both minimum spreads.
+_COMPARED_DELAYS = 4
 _MIN_RELATIVE_SPREAD = 0.12
 _MIN_SPREAD_S = 0.006
-_TIMER_SLACK_S = 0.003  # a timer may end a pause this much too early
+_TIMER_SLACK_S = 0.003  # How early the client's timer may fire.
 
 
 @client_case("C50")
 def permanent_error_is_not_retried(harness: Harness) -> None:
+    """Check that errors with `retry: never` reach the caller after one attempt."""
     for index, code in enumerate(_PERMANENT_ERRORS):
         value = b"%d" % index
         harness.handler = on_every("put", lambda _request, code=code: reject(code))  # type: ignore[misc]
-        error = expect_rejected(harness, harness.call("put", key=b"k", value=value), f"a put: {code}")
+        error = expect_rejected(
+            harness, harness.call("put", key=b"k", value=value), f"a put: {code}"
+        )
         expect(error.get("code") == code, f"the code {code} became {error.get('code')}")
         count = sum(request.arguments["value"] == value for request in harness.received("put"))
         expect(count == 1, f"after {code} it was sent {count - 1} times more")
 
 
 def _measure_backoff(harness: Harness, calls: int) -> list[list[float]]:
-    """Return the pauses (s) between the attempts of each of `calls` calls."""
+    """Reject each call several times, and return the seconds between its attempts."""
     delays = []
     for call in range(calls):
         value = b"%d" % call
         harness.handler = on_first("put", _REJECTIONS_PER_CALL, lambda _request: reject("busy"))
-        expect_ok(harness, harness.call("put", key=b"k", value=value), "a put refused as busy at first")
-        times = [request.at_s for request in harness.received("put") if request.arguments["value"] == value]
+        expect_ok(
+            harness, harness.call("put", key=b"k", value=value), "a put refused as busy at first"
+        )
+        times = [
+            request.at_s
+            for request in harness.received("put")
+            if request.arguments["value"] == value
+        ]
         gaps = [b - a for a, b in pairwise(times)][:_REJECTIONS_PER_CALL]
-        expect(len(gaps) == _REJECTIONS_PER_CALL, f"{len(gaps)} attempts more after {_REJECTIONS_PER_CALL} refusals")
+        expect(
+            len(gaps) == _REJECTIONS_PER_CALL,
+            f"{len(gaps)} attempts more after {_REJECTIONS_PER_CALL} refusals",
+        )
         delays.append(gaps)
     return delays
 
 
 @client_case("C51")
 def backoff_grows(harness: Harness) -> None:
+    """Check that the delays between retries increase, and stay within bounds."""
     delays = _measure_backoff(harness, 3)
     for gaps in delays:
         soonest = min(gaps)
-        expect(soonest > 0.010 - _TIMER_SLACK_S, f"the next attempt came {soonest * 1e3:.1f} ms later")
+        expect(
+            soonest > 0.010 - _TIMER_SLACK_S, f"the next attempt came {soonest * 1e3:.1f} ms later"
+        )
         expect(max(gaps) < 2.0, f"a pause of {max(gaps):.1f} s")
-    shortest = [min(gaps) * 1e3 for gaps in zip(*delays, strict=True)]  # a busy machine adds some
+    # A busy machine lengthens some delays, so use the shortest sample of each retry.
+    shortest = [min(gaps) * 1e3 for gaps in zip(*delays, strict=True)]
     summary = ", ".join(f"{gap:.0f}" for gap in shortest)
     expect(shortest[-1] > 2 * shortest[0], f"pauses of {summary} ms do not grow")
 
 
 @client_case("C52")
 def backoff_has_jitter(harness: Harness) -> None:
-    """A busy machine can only lengthen pauses, so the shortest pauses after each attempt are
-    compared. They must differ after at least one of the last four attempts. A client that
-    randomizes its pauses fails by chance once in 5,000 runs."""
-    shortest_by_retry = [sorted(gaps)[:_COMPARED_DELAYS] for gaps in zip(*_measure_backoff(harness, _CALLS), strict=True)][1:]
-    lacks_jitter = [gaps[-1] - gaps[0] < max(_MIN_RELATIVE_SPREAD * gaps[0], _MIN_SPREAD_S) for gaps in shortest_by_retry]
-    summary = ", ".join(f"{gaps[0] * 1e3:.0f} to {gaps[-1] * 1e3:.0f} ms" for gaps in shortest_by_retry)
-    expect(not all(lacks_jitter), f"the pauses of {_CALLS} calls are alike: the shortest four {summary}")
+    """Check that the delay varies between calls for at least one of the last four retries.
+
+    A busy machine can only lengthen delays, so the shortest samples are compared. A correct client
+    fails by chance once in 5,000 runs.
+    """
+    _, *later_retries = zip(*_measure_backoff(harness, _CALLS), strict=True)
+    shortest_by_retry = [sorted(gaps)[:_COMPARED_DELAYS] for gaps in later_retries]
+    lacks_jitter = [
+        gaps[-1] - gaps[0] < max(_MIN_RELATIVE_SPREAD * gaps[0], _MIN_SPREAD_S)
+        for gaps in shortest_by_retry
+    ]
+    summary = ", ".join(
+        f"{gaps[0] * 1e3:.0f} to {gaps[-1] * 1e3:.0f} ms" for gaps in shortest_by_retry
+    )
+    expect(
+        not all(lacks_jitter),
+        f"the pauses of {_CALLS} calls are alike: the shortest four {summary}",
+    )
 
 
 @client_case("C53", size=2)
 def transient_error_is_retried_promptly(harness: Harness) -> None:
+    """Check that `not_leader` is retried within half a second."""
     harness.handler = on_first("put", 1, lambda _request: reject("not_leader"))
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put after `not_leader`")
     times = [request.at_s for request in harness.received("put")]
@@ -85,21 +115,27 @@ def transient_error_is_retried_promptly(harness: Harness) -> None:
 
 @client_case("C54", size=2)
 def failover_from_stopping_node(harness: Harness) -> None:
+    """Check that the client leaves a node that is shutting down."""
     stopping_nodes: list[str] = []
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name == "put" and not stopping_nodes:
             stopping_nodes.append(request.node)
-        return reject("stopping") if request.name == "put" and request.node in stopping_nodes else None
+        return (
+            reject("stopping") if request.name == "put" and request.node in stopping_nodes else None
+        )
 
     harness.handler = handler
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v", timeout_ms=3_000), "a put at two nodes")
+    expect_ok(
+        harness, harness.call("put", key=b"k", value=b"v", timeout_ms=3_000), "a put at two nodes"
+    )
     count = sum(request.node in stopping_nodes for request in harness.received("put"))
     expect(count <= 3, f"the node that stops was asked {count} times")
 
 
 @client_case("C55", size=2)
 def read_is_retried_after_timeout(harness: Harness) -> None:
+    """Check that a read is sent again if no reply arrives."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     harness.handler = on_first("get", 1, lambda _request: NO_REPLY)
     item = expect_ok(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get")
@@ -108,6 +144,7 @@ def read_is_retried_after_timeout(harness: Harness) -> None:
 
 @client_case("C56")
 def deadline_is_respected(harness: Harness) -> None:
+    """Check that a call fails at its deadline, and propagates the deadline to the node."""
     expect_ok(harness, harness.call("get", key=b"k"), "a get")
     harness.handler = lambda _request: NO_REPLY
     start = time.monotonic()
@@ -124,6 +161,7 @@ def deadline_is_respected(harness: Harness) -> None:
 
 @client_case("C57")
 def every_attempt_rejected(harness: Harness) -> None:
+    """Check that a write is reported as not applied if all its attempts were rejected."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.handler = on_every("put", lambda _request: reject("busy"))
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
@@ -132,11 +170,10 @@ def every_attempt_rejected(harness: Harness) -> None:
 
 @client_case("C63")
 def timeout_then_rejection(harness: Harness) -> None:
-    """The first attempt gets no reply. Every later attempt is refused with `applied: no`, which
-    speaks only of that attempt."""
+    """Check that rejected retries do not hide the unknown outcome of the first attempt."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     ignore_first = on_first("put", 1, lambda _request: NO_REPLY)
     reject_rest = on_every("put", lambda _request: reject("busy"))
-    harness.handler = lambda request: reject_rest(request) if (replies := ignore_first(request)) is None else replies
+    harness.handler = chain(ignore_first, reject_rest)
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=3_500)
     expect_uncertain(harness, call_id, "a put of which one attempt is without an answer")

@@ -1,10 +1,22 @@
-"""Test cases about reloading credentials and keeping them secret (rules C130 to C133)."""
+"""Conformance cases for reloading credentials and keeping them secret (rules C130 to C133).
+
+A client has a certificate, a secret key, and a trust file with the CA and the server certificates.
+A bundle combines all three in one file.
+"""
 
 import base64
 import tempfile
 from pathlib import Path
 
-from dkv.conformance.case import client_case, expect_ok, expect, on_first, is_held, reject, expect_rejected
+from dkv.conformance.case import (
+    client_case,
+    expect,
+    expect_ok,
+    expect_rejected,
+    is_held,
+    on_first,
+    reject,
+)
 from dkv.conformance.credentials import TestFiles, TestIdentity
 from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
 from dkv.conformance.harness import Harness
@@ -54,11 +66,13 @@ def _put(harness: Harness, when: str) -> None:
 
 @client_case("C130")
 def certificate_and_key_rotation(harness: Harness) -> None:
+    """Check that the client picks up a renewed certificate, and later a new key."""
     _renew_and_replace(harness, _Rotation(harness))
 
 
 @client_case("C130", bundle=True)
 def bundle_rotation(harness: Harness) -> None:
+    """Check that the client picks up a renewed certificate and a new key from its bundle."""
     _renew_and_replace(harness, _Rotation(harness, bundle=True))
 
 
@@ -73,6 +87,7 @@ def _renew_and_replace(harness: Harness, rotation: _Rotation) -> None:
 
 @client_case("C130")
 def trust_file_rotation(harness: Harness) -> None:
+    """Check that the client reloads its trust file when the server key changes."""
     _Rotation(harness).write(harness.credentials.original, harness.credentials.two_servers.trust)
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.next_server_key)
@@ -81,7 +96,7 @@ def trust_file_rotation(harness: Harness) -> None:
 
 @client_case("C130", needs="watch")
 def key_rotation_during_watch(harness: Harness) -> None:
-    """The old key is revoked while a poll waits, so the error is that of the one operation."""
+    """Revoke the client's key during a long poll, which yields a per-operation error."""
     rotation = _Rotation(harness)
 
     def revoke(request: ReceivedOp) -> list[FakeReply]:
@@ -98,8 +113,11 @@ def key_rotation_during_watch(harness: Harness) -> None:
 
 @client_case("C130", needs="lock")
 def key_rotation_while_holding_lock(harness: Harness) -> None:
+    """Check that a lock's lease is renewed with the new credentials."""
     rotation = _Rotation(harness)
-    expect_ok(harness, harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS), "a lock")
+    expect_ok(
+        harness, harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS), "a lock"
+    )
     accepted: list[str] = []
     harness.handler = lambda request: accepted.append(request.name)
     rotation.write(harness.credentials.replaced)
@@ -111,11 +129,13 @@ def key_rotation_while_holding_lock(harness: Harness) -> None:
 
 @client_case("C131")
 def incomplete_files(harness: Harness) -> None:
+    """Check that the client keeps its credentials while a file is truncated or missing."""
     _survive_incomplete_files(harness, _Rotation(harness))
 
 
 @client_case("C131", bundle=True)
 def incomplete_bundle(harness: Harness) -> None:
+    """Check that the client keeps its credentials while the bundle is truncated or missing."""
     _survive_incomplete_files(harness, _Rotation(harness, bundle=True))
 
 
@@ -140,6 +160,7 @@ def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
 
 @client_case("C132", bundle=True)
 def bundle_as_text(harness: Harness) -> None:
+    """Check that the client accepts a bundle's contents instead of its path."""
     harness.kill_driver()
     harness.files = harness.credentials.bundle(harness.address("n1")).read_text().strip()
     harness.endpoints = []
@@ -148,6 +169,7 @@ def bundle_as_text(harness: Harness) -> None:
 
 @client_case("C133", bundle=True)
 def mangled_bundle(harness: Harness) -> None:
+    """Check that the error for a wrongly encoded bundle does not leak the key."""
     text = harness.credentials.bundle(harness.address("n1")).read_text()
     encoded = base64.b64encode(text.encode()).decode()
     harness.kill_driver()
@@ -159,6 +181,7 @@ def mangled_bundle(harness: Harness) -> None:
 
 @client_case("C133")
 def key_text_instead_of_path(harness: Harness) -> None:
+    """Check that a key passed by mistake as a file name is not quoted in the error."""
     key_line = _key_line(harness)
     for text in (harness.credentials.original.key_text.decode(), key_line):
         harness.files = harness.credentials.default_files._replace(key=Path(text))
@@ -167,6 +190,7 @@ def key_text_instead_of_path(harness: Harness) -> None:
 
 @client_case("C133")
 def password_in_endpoint(harness: Harness) -> None:
+    """Check that the error for an invalid endpoint does not leak a password."""
     for endpoint in ("app:swordfish", f"app:swordfish@{harness.address('n1')}"):
         harness.endpoints = [endpoint]
         _expect_error_without(harness, "swordfish")

@@ -1,11 +1,16 @@
-"""Test cases about certificates, keys, handshakes (rules C30 to C39) and a client's end."""
+"""Conformance cases for authentication (rules C30 to C39) and shutdown (C80 and C81).
+
+A client verifies the server against its trust file, which holds the CA and the server certificates.
+It then authenticates by sending its certificate in a `present` operation. A bundle is a single file
+with all of a client's credentials and endpoints.
+"""
 
 import re
 import socket
 from contextlib import suppress
 from pathlib import Path
 
-from dkv.conformance.case import NO_REPLY, client_case, expect_ok, expect, on_first, expect_rejected
+from dkv.conformance.case import NO_REPLY, client_case, expect, expect_ok, expect_rejected, on_first
 from dkv.conformance.credentials import TestFiles
 from dkv.conformance.driver import ConformanceError
 from dkv.conformance.harness import HOST, Harness, free_port
@@ -17,28 +22,35 @@ _HTTP_RESPONSE = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 
 @client_case("C30")
 def reauthenticates_on_demand(harness: Harness) -> None:
+    """Check that the client presents its certificate again after `certificate_needed`."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.nodes["n1"].forget_certificate_min_ops = 1
-    expect_ok(harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`")
+    expect_ok(
+        harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`"
+    )
     expect(len(harness.received("present")) >= 2, "the certificate was not presented again")
 
 
 @client_case("C30")
 def reauthenticates_after_restart(harness: Harness) -> None:
-    """libzmq reconnects without telling the client. The new process has seen no certificate."""
+    """Restart the node. libzmq reconnects silently, but the new connection is unauthenticated."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.stop_node("n1")
     harness.start_node("n1")
-    expect_ok(harness, harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS), "a put")
+    expect_ok(
+        harness, harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS), "a put"
+    )
 
 
 @client_case("C31")
 def certificate_rejected(harness: Harness) -> None:
+    """Check that calls fail quickly if the node rejects the certificate."""
     _expect_authentication_failure(harness, "certificate_refused")
 
 
 @client_case("C31")
 def key_revoked(harness: Harness) -> None:
+    """Check that calls fail quickly if the client's key is revoked."""
     _expect_authentication_failure(harness, "denied")
 
 
@@ -55,7 +67,9 @@ def _expect_authentication_failure(harness: Harness, code: str) -> None:
     expect(error.get("code") in codes, f"its code is {error.get('code')}")
 
 
-def _expect_credentials_rejected(harness: Harness, files: TestFiles | Path, description: str) -> None:
+def _expect_credentials_rejected(
+    harness: Harness, files: TestFiles | Path, description: str
+) -> None:
     harness.files = files
     expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=1_500), "a get")
     expect(not harness.requests, f"requests went to a server by {description}")
@@ -63,48 +77,62 @@ def _expect_credentials_rejected(harness: Harness, files: TestFiles | Path, desc
 
 @client_case("C32")
 def server_signed_by_other_authority(harness: Harness) -> None:
+    """Check that the client verifies the signature of the server certificate."""
     _expect_credentials_rejected(harness, harness.credentials.forged, "a forged certificate")
 
 
 @client_case("C32")
 def authority_with_bad_signature(harness: Harness) -> None:
+    """Check that the client verifies the CA's self-signature."""
     files = harness.credentials.bad_signature
-    _expect_credentials_rejected(harness, files, "a trust file whose authority has a wrong signature")
+    _expect_credentials_rejected(
+        harness, files, "a trust file whose authority has a wrong signature"
+    )
 
 
 @client_case("C32")
 def server_certificate_with_wrong_role(harness: Harness) -> None:
-    _expect_credentials_rejected(harness, harness.credentials.wrong_role, "a certificate with the role writer")
+    """Check that a client certificate is not accepted as a server certificate."""
+    _expect_credentials_rejected(
+        harness, harness.credentials.wrong_role, "a certificate with the role writer"
+    )
 
 
 @client_case("C33")
 def expired_authority(harness: Harness) -> None:
-    _expect_credentials_rejected(harness, harness.credentials.expired_authority, "a trust file whose authority has expired")
+    """Check that the client rejects an expired CA."""
+    _expect_credentials_rejected(
+        harness, harness.credentials.expired_authority, "a trust file whose authority has expired"
+    )
 
 
 @client_case("C33")
 def expired_server_certificate_is_skipped(harness: Harness) -> None:
-    """The newest certificate of the trust file has expired. The other one is valid."""
+    """Check that an expired certificate in the trust file does not invalidate the others."""
     harness.files = harness.credentials.expired_server
     expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get")
 
 
 @client_case("C33")
 def server_uses_expired_certificate(harness: Harness) -> None:
+    """Check that the client sends nothing to a server whose certificate has expired."""
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.expired_server_key)
-    _expect_credentials_rejected(harness, harness.credentials.expired_server, "a certificate that has expired")
+    _expect_credentials_rejected(
+        harness, harness.credentials.expired_server, "a certificate that has expired"
+    )
 
 
 @client_case("C34")
 def fallback_to_older_server_key(harness: Harness) -> None:
-    """The trust file also names a newer key pair. The node still uses the older one."""
+    """Check that the client tries an older trusted key if the node does not use the newest."""
     harness.files = harness.credentials.two_servers
     expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get")
 
 
 @client_case("C34")
 def server_key_changes(harness: Harness) -> None:
+    """Check that the client reconnects after the node switches to another trusted key."""
     harness.files = harness.credentials.two_servers
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.next_server_key)
@@ -116,7 +144,7 @@ def server_key_changes(harness: Harness) -> None:
 
 @client_case("C35")
 def reconnects_after_wrong_protocol(harness: Harness) -> None:
-    """At first a server that does not speak ZeroMQ answers, twice. Then the node starts."""
+    """Let an HTTP server accept two connections on the port before the node starts there."""
     harness.stop_node("n1")
     harness.ports["n1"] = free_port()
     harness.endpoints = [harness.address("n1")]
@@ -133,7 +161,7 @@ def reconnects_after_wrong_protocol(harness: Harness) -> None:
     try:
         call_id = harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS)
         harness.wait_for(accept_two_connections, 2.0)
-        harness.wait_for(lambda: False, 0.2)
+        harness.run_for(0.2)
     finally:
         for sock in (*connections, http_server):
             sock.close()
@@ -143,6 +171,7 @@ def reconnects_after_wrong_protocol(harness: Harness) -> None:
 
 @client_case("C36")
 def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
+    """Check that a refused connection and a failed handshake produce different messages."""
     dead = free_port()
     alive = harness.ports["n1"]
     harness.stop_node("n1")
@@ -155,7 +184,7 @@ def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
 
 
 def _get_error_message(harness: Harness, address: str) -> str:
-    """Return why a get was refused, without numbers, because addresses and times do not matter."""
+    """Return the error message of a get, without digits so that ports and times are ignored."""
     harness.endpoints = [address]
     error = expect_rejected(
         harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get of {address}"
@@ -165,12 +194,16 @@ def _get_error_message(harness: Harness, address: str) -> str:
 
 @client_case("C37")
 def world_readable_key(harness: Harness) -> None:
-    _expect_credentials_rejected(harness, harness.credentials.readable_key, "a key file that others can read")
+    """Check that the client rejects a key file that other users can read."""
+    _expect_credentials_rejected(
+        harness, harness.credentials.readable_key, "a key file that others can read"
+    )
 
 
 # -- bundles -------------------------------------------------------------------------------------
 @client_case("C37", bundle=True)
 def world_readable_bundle(harness: Harness) -> None:
+    """Check that the client rejects a bundle that other users can read."""
     harness.kill_driver()
     bundle = harness.credentials.bundle(harness.address("n1"), 0o644)
     _expect_credentials_rejected(harness, bundle, "a bundle that others can read")
@@ -178,17 +211,21 @@ def world_readable_bundle(harness: Harness) -> None:
 
 @client_case("C38", bundle=True)
 def secret_key_is_never_sent(harness: Harness) -> None:
+    """Check that the client presents only the certificate from its bundle."""
     harness.kill_driver()
     harness.files = harness.credentials.bundle(harness.address("n1"))
     call_id = harness.call("get", key=b"k")
     harness.wait_for_outcome(call_id)
-    presented = b"".join(request.arguments["certificate"] for request in harness.received("present"))
+    presented = b"".join(
+        request.arguments["certificate"] for request in harness.received("present")
+    )
     expect(b"SECRET KEY-----" not in presented, "the secret key was sent with `present`")
     expect_ok(harness, call_id, "a get")
 
 
 @client_case("C39", bundle=True)
 def bundle_endpoints_are_the_default(harness: Harness) -> None:
+    """Check that the bundle's endpoints are used unless the caller overrides them."""
     harness.kill_driver()
     dead = f"{HOST}:{free_port()}"
     alive = harness.address("n1")
@@ -201,9 +238,10 @@ def bundle_endpoints_are_the_default(harness: Harness) -> None:
     expect_ok(harness, harness.call("get", key=b"k"), "a get at the caller's endpoint")
 
 
-# -- the end -------------------------------------------------------------------------------------
+# -- shutdown ------------------------------------------------------------------------------------
 @client_case("C80")
 def exits_while_cluster_is_down(harness: Harness) -> None:
+    """Check that undeliverable messages do not prevent the client from exiting."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     harness.handler = on_first("get", 9, lambda _request: NO_REPLY)
     call_id = harness.call("get", key=b"k", timeout_ms=600)
@@ -215,6 +253,7 @@ def exits_while_cluster_is_down(harness: Harness) -> None:
 
 @client_case("C81")
 def session_is_closed_on_exit(harness: Harness) -> None:
+    """Check that the client closes its session instead of letting it expire."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     _expect_clean_exit(harness)
     expect(harness.received("close_session"), "its session was left to expire")

@@ -1,17 +1,19 @@
-"""Test cases about transactions (rule C90)."""
+"""Conformance cases for transactions (rule C90)."""
 
-from dkv.conformance.case import client_case, expect_ok, expect, on_first, drop_reply
+from dkv.conformance.case import client_case, drop_reply, expect, expect_ok, on_first
 from dkv.conformance.harness import Harness
 
 
 @client_case("C90", size=2, needs="txn")
 def transaction_reply_is_lost(harness: Harness) -> None:
-    """A second execution would find that its compare fails."""
+    """Check that the retry is deduplicated. A second execution would fail its compare."""
     before = harness.store.execute("put", b"k", b"before")
     harness.handler = on_first("txn", 1, lambda request: drop_reply(harness, request))
     call_id = harness.call("txn", key=b"k", value=b"once", expected=before)
     outcome = expect_ok(harness, call_id, "a transaction whose first answer was lost")
-    dedup_keys = {(request.message.session, request.sequence) for request in harness.received("txn")}
+    dedup_keys = {
+        (request.message.session, request.sequence) for request in harness.received("txn")
+    }
     expect(len(dedup_keys) == 1, "session or sequence changed with the retry")
     actual = outcome.get("succeeded"), outcome.get("revision")
     expect(actual == (True, before + 1), f"it succeeded at revision {before + 1}, not as {outcome}")
@@ -19,6 +21,7 @@ def transaction_reply_is_lost(harness: Harness) -> None:
 
 @client_case("C90", needs="txn")
 def failed_compare_runs_else_branch(harness: Harness) -> None:
+    """Check that the client reports a failed compare, with the results of the else branch."""
     before = harness.store.execute("put", b"k", b"before")
     call_id = harness.call("txn", key=b"k", value=b"never", expected=before + 1)
     outcome = expect_ok(harness, call_id, "a transaction whose compare fails")

@@ -1,11 +1,12 @@
-"""Test cases about watches (rules C110 and C111): every event once and in order, or an error.
+"""Conformance cases for watches (rules C110 and C111): every event once and in order, or an error.
 
-The store has more events than the driver takes, so that a client that skips some still answers.
+The store holds more events than the client is to collect. A client that skips events therefore
+returns a wrong result instead of hanging.
 """
 
 import msgpack
 
-from dkv.conformance.case import NO_REPLY, client_case, expect_ok, expect, expect_rejected
+from dkv.conformance.case import NO_REPLY, client_case, expect, expect_ok, expect_rejected
 from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import Harness
 
@@ -30,6 +31,8 @@ def _expect_events(harness: Harness, call_id: int, after: int, count: int) -> No
 
 @client_case("C110", size=2, needs="watch")
 def failover_within_a_revision(harness: Harness) -> None:
+    """Stop the node after it has delivered only some of a transaction's events."""
+
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name == "watch" and len(harness.received("watch")) == 2:
             harness.stop_node(request.node)
@@ -50,7 +53,7 @@ def failover_within_a_revision(harness: Harness) -> None:
 
 @client_case("C110", size=2, needs="watch")
 def event_during_failover(harness: Harness) -> None:
-    """A watch of the present has had no event yet, so only its cursor says where it is."""
+    """Write during a failover before the first event, when only the cursor marks the position."""
     stopped_nodes: list[str] = []
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -72,6 +75,8 @@ def event_during_failover(harness: Harness) -> None:
 
 @client_case("C111", needs="watch")
 def compaction_is_reported(harness: Harness) -> None:
+    """Check that a watch fails if its next event has been compacted."""
+
     def handler(request: ReceivedOp) -> None:
         if len(harness.received("watch")) > 1:
             harness.store.compacted = 4

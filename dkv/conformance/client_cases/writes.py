@@ -1,16 +1,22 @@
-"""Test cases about writes (rules C60 to C72): sessions, unknown outcomes, execution only once."""
+"""Conformance cases for exactly-once writes and unknown outcomes (rules C60 to C73).
+
+Nodes deduplicate writes by client session and sequence number (Raft thesis, section 6.3). In each
+message, `first` is the sequence number of the first write, and `lowest` is the lowest sequence
+number that the client may still retry.
+"""
 
 from dkv.conformance.case import (
     NO_REPLY,
-    on_every,
+    chain,
     client_case,
-    expect_ok,
+    drop_reply,
     expect,
-    on_first,
-    reject,
+    expect_ok,
     expect_rejected,
     expect_uncertain,
-    drop_reply,
+    on_every,
+    on_first,
+    reject,
 )
 from dkv.conformance.driver import ConformanceError
 from dkv.conformance.fake_node import FakeReply, ReceivedOp
@@ -34,6 +40,7 @@ def _attempts(harness: Harness, value: bytes) -> list[ReceivedOp]:
 # -- in a session --------------------------------------------------------------------------------
 @client_case("C60", size=2)
 def write_reply_is_lost(harness: Harness) -> None:
+    """Check that a retry reuses the session and sequence number."""
     expect_ok(harness, _put_with_lost_reply(harness, b"once"), "a put whose first answer was lost")
     attempts = _attempts(harness, b"once")
     expect(len(attempts) >= 2, "it was not sent again")
@@ -46,6 +53,7 @@ def write_reply_is_lost(harness: Harness) -> None:
 
 @client_case("C64", size=2)
 def unknown_outcome_is_retried(harness: Harness) -> None:
+    """Check that `applied: unknown` is retried with the same sequence number."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.handler = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
     expect_ok(
@@ -57,15 +65,17 @@ def unknown_outcome_is_retried(harness: Harness) -> None:
 
 @client_case("C64")
 def unknown_outcome_then_rejection(harness: Harness) -> None:
+    """Check that rejected retries do not hide an earlier unknown outcome."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     unknown_first = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
-    harness.handler = lambda request: unknown_first(request) or on_every("put", lambda _request: reject("busy"))(request)
+    harness.handler = chain(unknown_first, on_every("put", lambda _request: reject("busy")))
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
     expect_uncertain(harness, call_id, "a put told `unknown`, and then refused")
 
 
 @client_case("C65", size=2)
 def failed_condition_on_retry_is_definite(harness: Harness) -> None:
+    """Check that a cached `condition_failed` resolves the outcome of an earlier attempt."""
     call_id = _put_with_lost_reply(harness, b"never", expected=99)
     error = expect_rejected(harness, call_id, "a put whose condition failed, told on its retry")
     expect(error.get("code") == "condition_failed", f"its code became {error.get('code')}")
@@ -74,27 +84,29 @@ def failed_condition_on_retry_is_definite(harness: Harness) -> None:
 
 @client_case("C66", size=2)
 def session_lost_on_retry(harness: Harness) -> None:
+    """Check that `session_lost` on a retry leaves the outcome unknown."""
     _expect_uncertain_after_rejected_retry(harness, "session_lost")
 
 
 @client_case("C66", size=2)
 def stale_sequence_on_retry(harness: Harness) -> None:
+    """Check that `stale` on a retry leaves the outcome unknown."""
     _expect_uncertain_after_rejected_retry(harness, "stale")
 
 
 def _expect_uncertain_after_rejected_retry(harness: Harness, code: str) -> None:
-    """The first attempt gets no reply. A node that never saw it refuses the retry with `code` and
-    `applied: no`, which speaks only of the retry."""
+    """Ignore the first attempt and reject the retry, whose `applied: no` covers only the retry."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     ignore_first = on_first("put", 1, lambda _request: NO_REPLY)
     reject_rest = on_first("put", 9, lambda _request: reject(code))
-    harness.handler = lambda request: reject_rest(request) if (replies := ignore_first(request)) is None else replies
+    harness.handler = chain(ignore_first, reject_rest)
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS)
     expect_uncertain(harness, call_id, f"a put whose retry was told {code}")
 
 
 @client_case("C67", size=2)
 def write_is_not_retried_in_new_session(harness: Harness) -> None:
+    """Check that a write stays in its session, because a new session would apply it twice."""
     call_id = _put_with_lost_reply(harness, b"once")
     harness.wait_for(lambda: bool(_attempts(harness, b"once")), 3.0)
     harness.store.sessions.clear()
@@ -107,9 +119,11 @@ def write_is_not_retried_in_new_session(harness: Harness) -> None:
 
 @client_case("C68")
 def lost_session_is_replaced(harness: Harness) -> None:
+    """Check that the client opens a new session after `session_lost`."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.store.sessions.clear()
-    harness.wait_for_outcome(harness.call("put", key=b"k", value=b"2"))  # refused, or done in a new session
+    # This put may either fail or succeed in a new session.
+    harness.wait_for_outcome(harness.call("put", key=b"k", value=b"2"))
     expect_ok(harness, harness.call("put", key=b"k", value=b"3"), "the put after `session_lost`")
     session = _attempts(harness, b"3")[-1].message.session
     expect(session in harness.store.sessions, f"it names the session {session}")
@@ -117,7 +131,7 @@ def lost_session_is_replaced(harness: Harness) -> None:
 
 @client_case("C73")
 def error_for_applied_write(harness: Harness) -> None:
-    """No node of today says `applied: yes`."""
+    """Check that an error with `applied: yes` is not reported as a rejection."""
     harness.handler = on_first("put", 1, lambda _request: reject("novel_answer", "yes"))
     call_id = harness.call("put", key=b"k", value=b"2")
     if "ok" not in harness.wait_for_outcome(call_id):
@@ -127,7 +141,7 @@ def error_for_applied_write(harness: Harness) -> None:
 
 @client_case("C70", outstanding=2)
 def lowest_sequence_waits_for_replies(harness: Harness) -> None:
-    """The first of three puts is answered after the other two."""
+    """Delay the first of three puts, and check that `lowest` does not advance past it."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -141,13 +155,15 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
     for value in (b"x", b"y"):
         expect_ok(harness, harness.call("put", key=b"b", value=value), "a put beside a slow one")
     pending_sequence = _attempts(harness, b"slow")[0].sequence
-    premature = [request for v in (b"x", b"y") for request in _attempts(harness, v) if request.message.lowest > pending_sequence]
+    later_puts = _attempts(harness, b"x") + _attempts(harness, b"y")
+    premature = [request for request in later_puts if request.message.lowest > pending_sequence]
     expect(not premature, f"`lowest` passed {pending_sequence}, which had no answer")
     expect_ok(harness, slow, "a slow put")
 
 
 @client_case("C71")
 def lowest_sequence_advances(harness: Harness) -> None:
+    """Check that `lowest` advances, so that nodes can discard cached results."""
     for index in range(5):
         expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put")
     last = harness.received("put")[-1].message
@@ -157,9 +173,10 @@ def lowest_sequence_advances(harness: Harness) -> None:
 
 @client_case("C72")
 def idle_session_expires(harness: Harness) -> None:
+    """Check that an idle session is either kept alive or replaced before its next use."""
     harness.store.session_ttl_ms = _SESSION_TTL_MS
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
-    harness.wait_for(lambda: False, _SESSION_TTL_MS * 1.3 / 1_000)
+    harness.run_for(_SESSION_TTL_MS * 1.3 / 1_000)
     expect_ok(harness, harness.call("put", key=b"k", value=b"2"), "a put after the session's time")
     old, new = (_attempts(harness, value)[0].message.session for value in (b"1", b"2"))
     message = "it was sent in the session whose time was over"
@@ -173,9 +190,14 @@ def _put_without_session(harness: Harness, value: bytes) -> int:
 
 @client_case("C61", size=2, sessionless=True)
 def lost_reply_without_session(harness: Harness) -> None:
+    """Check that a write that cannot be deduplicated is not retried after a timeout."""
     expect_ok(harness, _put_without_session(harness, b"before"), "a put")
     harness.handler = on_first("put", 9, lambda request: drop_reply(harness, request))
-    expect_uncertain(harness, _put_without_session(harness, b"once"), "a put without a session and without an answer")
+    expect_uncertain(
+        harness,
+        _put_without_session(harness, b"once"),
+        "a put without a session and without an answer",
+    )
     attempts = _attempts(harness, b"once")
     expect(len(attempts) == 1, f"it was sent {len(attempts)} times")
     expect(not attempts[0].message.session, "it was sent in a session")
@@ -183,16 +205,28 @@ def lost_reply_without_session(harness: Harness) -> None:
 
 @client_case("C61", size=2, sessionless=True)
 def unknown_outcome_without_session(harness: Harness) -> None:
+    """Check that a write that cannot be deduplicated is not retried after `applied: unknown`."""
     expect_ok(harness, _put_without_session(harness, b"before"), "a put")
     harness.handler = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
-    expect_uncertain(harness, _put_without_session(harness, b"once"), "a put without a session whose outcome is unknown")
+    expect_uncertain(
+        harness,
+        _put_without_session(harness, b"once"),
+        "a put without a session whose outcome is unknown",
+    )
     count = len(_attempts(harness, b"once"))
     expect(count == 1, f"it was sent {count} times")
 
 
 @client_case("C62", sessionless=True)
 def busy_without_session(harness: Harness) -> None:
+    """Check that a write is retried if it was definitely not applied."""
     harness.handler = on_first("put", 2, lambda _request: reject("busy"))
-    expect_ok(harness, _put_without_session(harness, b"v"), "a put without a session, refused as busy at first")
-    if harness.received("open_session") and any(request.message.session for request in harness.received("put")):
+    expect_ok(
+        harness,
+        _put_without_session(harness, b"v"),
+        "a put without a session, refused as busy at first",
+    )
+    if harness.received("open_session") and any(
+        request.message.session for request in harness.received("put")
+    ):
         raise ConformanceError("it was sent in a session")

@@ -15,7 +15,7 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.letters import from_json, to_json
 from tests.support.processes.cluster import Cluster
-from tests.support.raw_client import RawConnection, RawClient, expect_ok, open_session
+from tests.support.raw_client import RawClient, RawConnection, expect_ok, open_session
 from tests.support.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -111,7 +111,9 @@ def _use_level_3(cluster: Cluster) -> dict[str, Any]:
 def access(cluster: Cluster) -> dict[str, Any]:
     """Return the grants, revocations and users."""
     with connected(cluster) as connection:
-        return {name: to_json(part) for name, part in expect_ok(connection.request("access")).items()}
+        return {
+            name: to_json(part) for name, part in expect_ok(connection.request("access")).items()
+        }
 
 
 def exchange(connection: RawConnection, op: Any, session: int) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
 from tests.support import next_release
-from tests.support.raw_client import RawResponse, RawClient
+from tests.support.raw_client import RawClient, RawResponse
 
 DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
 WAIT_TIMEOUT_S = 60.0

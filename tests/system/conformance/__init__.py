@@ -1,1 +1,1 @@
-"""Tests of the conformance kit, with correct clients and with clients that make mistakes."""
+"""Tests of the wire protocol, and of the conformance kit for client libraries."""

@@ -1,4 +1,4 @@
-"""A real node, and hand-made connections to it, for the tests of one file."""
+"""Fixtures that provide raw protocol connections to a real cluster."""
 
 import time
 from collections.abc import Iterator
@@ -10,29 +10,34 @@ import pytest
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
 from tests.support.processes.cluster import Cluster
-from tests.support.raw_client import RawConnection, RawClient
+from tests.support.raw_client import RawClient, RawConnection
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 def _is_fully_upgraded(member_list: dict[str, Any]) -> bool:
+    """Return whether the cluster has enabled all features of this release."""
     return member_list["level"] == CURRENT_RELEASE.level and not member_list["pending"]
 
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
-    """A writer at a follower, in a cluster that has compacted its first revision."""
+    """Connect to a follower with the writer role, after the first revision was compacted."""
     with Cluster(tmp_path_factory.mktemp("cluster"), size=3) as cluster:
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv:
             kv.put(b"k", b"1")
             kv.compact(kv.put(b"k", b"2").revision)
-            wait_until(lambda: _is_fully_upgraded(kv.execute("member_list")), "the feature level has risen")
+            wait_until(
+                lambda: _is_fully_upgraded(kv.execute("member_list")), "the feature level has risen"
+            )
         follower = min(set(cluster.names) - {cluster.leader()})
-        cluster.wait_serving(follower)  # so it has applied all that
+        cluster.wait_serving(follower)  # This ensures that the follower has caught up.
         files = cluster.client_options("writer")
         identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
-        with closing(RawClient(cluster.endpoints(follower)[0], identity, WAIT_TIMEOUT_S)) as raw_client:
+        with closing(
+            RawClient(cluster.endpoints(follower)[0], identity, WAIT_TIMEOUT_S)
+        ) as raw_client:
             raw_client.find_server_key()
             yield raw_client
 

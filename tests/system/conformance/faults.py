@@ -1,4 +1,4 @@
-"""The mistakes that the reference client makes on purpose: those on its command line."""
+"""The bugs to inject into the reference client, which are named on its command line."""
 
 import sys
 

@@ -2,7 +2,8 @@
 
     python -m tests.system.conformance.library
 
-It translates lines to calls of `AsyncClient` and back, and never retries or sorts anything itself.
+The driver translates the JSON commands of docs/protocol.md into calls of `AsyncClient`. It adds no
+retries or ordering of its own, so that the kit tests only the library.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from dkv.client import (
 from dkv.errors import DkvError
 
 JsonObject = dict[str, Any]
-resources: list[AsyncLease | AsyncLock] = []  # at most one
+resources: list[AsyncLease | AsyncLock] = []  # The driver holds at most one lease or lock.
 
 
 def write_line(message: JsonObject) -> None:
@@ -39,8 +40,9 @@ def to_json(value: Any) -> Any:
 
 
 def error_to_json(error: DkvError) -> JsonObject:
-    kind = "rejected" if isinstance(error, Rejected) or not isinstance(error, RequestError) else ""
-    fields: JsonObject = {"class": kind or "uncertain", "applied": "no", "words": str(error)}
+    is_uncertain = isinstance(error, RequestError) and not isinstance(error, Rejected)
+    error_class = "uncertain" if is_uncertain else "rejected"
+    fields: JsonObject = {"class": error_class, "applied": "no", "words": str(error)}
     if isinstance(error, RequestError):
         fields |= {"code": error.name, "applied": error.applied, "leader": error.leader}
     if isinstance(error, ConditionFailed):
@@ -80,9 +82,17 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
             return {"found": False}
         return {"found": True, **{f: to_json(getattr(item, f)) for f in item._fields if f != "key"}}
     if op == "list":
-        options = {"start": read_bytes("start"), "end": read_bytes("end"), "limit": command.get("limit")}
+        options: dict[str, Any] = {
+            "start": read_bytes("start"),
+            "end": read_bytes("end"),
+            "limit": command.get("limit"),
+        }
         pages = kv.list(read_bytes("prefix"), **options)
-        return {"items": [to_json(item[:5]) async for item in pages]}
+        items = [
+            (item.key, item.value, item.key_revision, item.created, item.version)
+            async for item in pages
+        ]
+        return {"items": to_json(items)}
     if op == "txn":
         return await transact(kv, key, read_bytes("value") or b"", command)
     if op == "lease":
@@ -97,8 +107,11 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
         await release()
         return {}
     if op == "watch":
-        async with kv.watch(prefix=read_bytes("prefix"), revision=command.get("after", -1) + 1) as watch:
-            return {"events": [to_json((await anext(watch))[1:4]) for _ in range(command["count"])]}
+        async with kv.watch(
+            prefix=read_bytes("prefix"), revision=command.get("after", -1) + 1
+        ) as watch:
+            events = [await anext(watch) for _ in range(command["count"])]
+        return {"events": [to_json((event.key, event.value, event.revision)) for event in events]}
     return {"node": (await kv.status())["node"]["name"]}
 
 
@@ -129,7 +142,11 @@ async def serve(kv: AsyncClient, lines: asyncio.StreamReader, timeout_s: float) 
 
 async def main() -> None:
     env = os.environ
-    capabilities = {"lacks": ["sessionless"], "bundle": True, "offers": ["txn", "lease", "watch", "lock"]}
+    capabilities = {
+        "lacks": ["sessionless"],
+        "bundle": True,
+        "offers": ["txn", "lease", "watch", "lock"],
+    }
     write_line({"ready": "dkv for Python", "outstanding": 2_000, **capabilities})
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader(limit=1 << 26)

@@ -1,13 +1,14 @@
 """Transactions, leases, watches and locks of the reference client, written from docs/protocol.md.
 
-Each is a generator. It yields an operation and is sent its result, or yields None to let time pass.
+Each recipe is a generator that yields an operation and receives its result, or yields None to wait.
+The `has_fault` branches are deliberate bugs that the conformance kit must detect.
 """
 
 import random
 import time
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
@@ -19,11 +20,24 @@ JsonObject = dict[str, Any]
 Recipe = Generator[Op | None, Any, T]
 OFFERS = ("txn", "lease", "watch", "lock")
 COMMANDS = (*OFFERS, "held", "release")
-WAIT_MS = 500  # of a poll: less than the silence that this client allows any call
+WAIT_MS = 500  # A long poll must return before the client's attempt timeout.
+
+
+class ListItem(NamedTuple):
+    """A key with all its metadata, in wire order."""
+
+    key: bytes
+    value: bytes
+    revision: int
+    created: int
+    version: int
+    author: str
+    wall_ms: int
+    lease: int
 
 
 class OperationError(Exception):
-    """An operation ended with this error of the driver."""
+    """An operation failed. `error` has the form that is reported to the conformance kit."""
 
     def __init__(self, error: JsonObject) -> None:
         super().__init__(error)
@@ -41,7 +55,7 @@ def txn(when: list[Op], then: list[Op], otherwise: list[Op]) -> Op:
 
 
 def watch(prefix: bytes, revision: int, count: int) -> Recipe[list[Any]]:
-    """Return the first events from `revision` on; 0: from now."""
+    """Return `count` events from `revision` on, or from now if `revision` is 0."""
     events: list[Any] = []
     cursor = b""
     while len(events) < count:
@@ -60,7 +74,8 @@ def watch(prefix: bytes, revision: int, count: int) -> Recipe[list[Any]]:
             revision = progress_revision + 1
             cursor = b""
         if has_fault("resumes_after_its_last_event") and batch:
-            revision = batch[-1][2] + 1
+            _key, _value, last_revision = events[-1]
+            revision = last_revision + 1
             cursor = b""
     return events[:count]
 
@@ -89,7 +104,9 @@ class Lease:
                 if not (yield "renew", self.id) and not has_fault("ignores_zero_ttl"):
                     self.is_lost = True
                 elif self.is_held:
-                    self.sent_at = time.monotonic() if has_fault("starts_ttl_at_renewal_reply") else now
+                    self.sent_at = (
+                        time.monotonic() if has_fault("starts_ttl_at_renewal_reply") else now
+                    )
 
     def release(self) -> Recipe[None]:
         self.is_lost = True
@@ -99,19 +116,24 @@ class Lease:
 
 
 class Contender(Lease):
-    """One place in the queue of a lock."""
+    """An entry in a lock's queue: the key NAME/LEASE_ID. The oldest entry holds the lock."""
 
     def __init__(self, name: bytes, ttl_ms: int, lease: int) -> None:
-        """With `lease` 0 it draws one."""
+        """Use the given lease id, or a random id if `lease` is 0."""
         super().__init__(ttl_ms)
         self.id = lease or self.id
-        self.prefix, self.key = name + b"/", b"%b/%x" % (name, self.id)
-        self.list_op = "list", self.prefix, prefix_end(self.prefix), *[None] * 6, True
+        self.prefix = name + b"/"
+        self.key = b"%b/%x" % (name, self.id)
         self.created = 0
         self.version = 1
 
+    def _list_op(self, token: bytes | None = None) -> Op:
+        """Return the operation that lists a page of the queue, with full metadata."""
+        return "list", self.prefix, prefix_end(self.prefix), None, token, *[None] * 4, True
+
     @property
     def fence(self) -> list[Op]:
+        """The compares that succeed only if this contender has stayed in the queue."""
         compares = {
             "fences_without_created": ("created", "=", self.created, self.key),
             "fences_without_lease": ("lease", "=", self.id, self.key),
@@ -120,46 +142,54 @@ class Contender(Lease):
         return [compare for fault, compare in compares.items() if not has_fault(fault)]
 
     def enqueue(self) -> Recipe[tuple[Any, int]]:
-        """Return the first page of the queue, and its revision."""
-        then = [("grant", self.id, self.ttl_ms), ("put", self.key, b"", None, self.id), self.list_op]
+        """Join the queue, and return its first page and the revision."""
+        then = [
+            ("grant", self.id, self.ttl_ms),
+            ("put", self.key, b"", None, self.id),
+            self._list_op(),
+        ]
         _succeeded, results, self.created, *_ = yield txn([], then, [])
         return results[2], self.created
 
     def wait(self, page: Any, revision: int, deadline: float) -> Recipe[bool]:
-        """Return whether this place has become the first in time."""
+        """Wait to reach the head of the queue. Returns False on timeout or loss of the key."""
         while predecessors := (yield from self._list_predecessors(page)):
-            yield from self._wait_for_departure(predecessors[-1][0], revision, deadline)
+            yield from self._wait_for_departure(predecessors[-1].key, revision, deadline)
             if time.monotonic() >= deadline or not self.is_held:
                 return False
             if has_fault("skips_queue_recheck"):
                 break
             fence = [] if has_fault("lists_without_a_fence") else self.fence
-            is_queued, results, revision, *_ = yield "read", txn(fence, [self.list_op], [])[1]
+            is_queued, results, revision, *_ = yield "read", txn(fence, [self._list_op()], [])[1]
             if not is_queued:
                 return False
             page = results[0]
         return True
 
-    def _list_predecessors(self, page: Any) -> Recipe[list[Any]]:
-        """Return the older contenders, the oldest first."""
-        items = page[0]
-        while page[2] and not has_fault("reads_one_page_of_the_queue"):
-            page = yield (*self.list_op[:4], page[2], *self.list_op[5:])
-            items += page[0]
+    def _list_predecessors(self, page: Any) -> Recipe[list[ListItem]]:
+        """Return the older contenders, oldest first."""
+        rows, _count, token, *_ = page
+        while token and not has_fault("reads_one_page_of_the_queue"):
+            next_rows, _count, token, *_ = yield self._list_op(token)
+            rows += next_rows
+        items = [ListItem(*row[: len(ListItem._fields)]) for row in rows]
         if not has_fault("treats_any_key_as_contender"):
-            items = [item for item in items if item[0] == b"%b%x" % (self.prefix, item[7])]
+            items = [item for item in items if item.key == b"%b%x" % (self.prefix, item.lease)]
         if has_fault("queues_by_key"):
-            return [item for item in items if item[0] < self.key]
-        return sorted((item for item in items if item[3] < self.created), key=lambda item: item[3])
+            return [item for item in items if item.key < self.key]
+        older = [item for item in items if item.created < self.created]
+        return sorted(older, key=lambda item: item.created)
 
     def _wait_for_departure(self, key: bytes, revision: int, deadline: float) -> Recipe[None]:
-        """Return when a contender has left the queue, or this one's time or lease is over."""
+        """Watch until `key` leaves the queue, the deadline passes, or our lease is lost."""
         position: Op = revision + 1, b""
         while self.is_held and time.monotonic() < deadline:
             events, cursor, *_ = yield "watch", key, key + b"\0", *position, WAIT_MS
             position = 0, cursor
             for _key, value, _revision, _created, version, _author, _wall, lease, *_ in events:
-                is_contender = key == b"%b%x" % (self.prefix, lease) or has_fault("sees_only_deletes")
+                is_contender = key == b"%b%x" % (self.prefix, lease) or has_fault(
+                    "sees_only_deletes"
+                )
                 if value is None or not is_contender:
                     return
                 if key == self.key:
@@ -178,20 +208,22 @@ class Contender(Lease):
 
 
 class Recipes:
-    """Executes the driver's commands. The caller runs what is added to `background`."""
+    """Executes the kit's multi-step commands. The caller must run the recipes in `background`."""
 
     def __init__(self) -> None:
         self.lease: Lease | None = None
         self.background: list[Recipe[None]] = []
 
     def execute(self, command: JsonObject) -> Recipe[JsonObject]:
-        """Return the `ok` of a line."""
+        """Execute a command and return its result."""
         match command["op"]:
             case "txn":
                 return (yield from self._txn(command))
             case "watch":
                 revision = command["after"] + 1 if "after" in command else 0
-                events = yield from watch(bytes.fromhex(command["prefix"]), revision, command["count"])
+                events = yield from watch(
+                    bytes.fromhex(command["prefix"]), revision, command["count"]
+                )
                 return {"events": events}
             case "lease":
                 lease = Lease(command["ttl_ms"])
@@ -213,13 +245,13 @@ class Recipes:
     def _txn(self, command: JsonObject) -> Recipe[JsonObject]:
         key = bytes.fromhex(command["key"])
         value = bytes.fromhex(command["value"])
-        when: list[Op] = [("revision", "=", command["expected"], key)] if "expected" in command else []
+        when: list[Op] = (
+            [("revision", "=", command["expected"], key)] if "expected" in command else []
+        )
         if command.get("guard"):
             assert isinstance(self.lease, Contender)
             when += self.lease.fence
-        succeeded, results, revision, *_ = yield txn(
-            when, [("put", key, value)], [("get", key)]
-        )
+        succeeded, results, revision, *_ = yield txn(when, [("put", key, value)], [("get", key)])
         if succeeded or has_fault("ignores_failed_compare"):
             return {"succeeded": True, "revision": revision}
         return {"succeeded": False, "revision": revision, "value": results[0] and results[0][0]}

@@ -1,8 +1,11 @@
-"""An independent client, written from docs/protocol.md, as a driver for the conformance kit.
+"""An independent client, written from docs/protocol.md, for testing the conformance kit.
 
-It can make typical mistakes of clients on purpose: `python -m tests.system.conformance.reference
-FAULT...`. It must not import the library's client, because neither would reveal a mistake that they
-share.
+    python -m tests.system.conformance.reference [FAULT...]
+
+The program reads the kit's JSON commands from stdin. Each FAULT enables a deliberate bug that the
+kit must detect. This module must not import `dkv.client`, or the two could share a bug unnoticed.
+
+In errors on the wire, "words" is the error text, and "place" is the index of the failed operation.
 """
 
 import base64
@@ -17,7 +20,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 import nacl.exceptions
@@ -27,7 +30,14 @@ import zmq
 from zmq.utils import z85 as zmq_z85
 
 from tests.system.conformance.faults import has_fault
-from tests.system.conformance.recipes import COMMANDS, OFFERS, OperationError, Recipes, Recipe, prefix_end
+from tests.system.conformance.recipes import (
+    COMMANDS,
+    OFFERS,
+    OperationError,
+    Recipe,
+    Recipes,
+    prefix_end,
+)
 
 Op = tuple[Any, ...]
 Error = dict[str, Any]
@@ -37,6 +47,7 @@ RECONNECT_DELAY_S = 0.3
 MAX_BATCH_CALLS = 64
 MAX_BATCH_BYTES = 128 * 1024
 SEQUENCE_WINDOW = 1024
+SIGNATURE_BYTES = 64
 WRITES = ("put", "delete", "txn", "grant", "revoke")
 MONITORED_EVENTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -50,7 +61,7 @@ MONITORED_EVENTS = (
 
 # -- files -----------------------------------------------------------------------------------------
 class ConfigError(Exception):
-    """The credentials cannot be used; the text says why."""
+    """The credentials or endpoints are invalid."""
 
 
 def decode_pem_blocks(label: str, text: bytes) -> list[bytes]:
@@ -69,7 +80,7 @@ def read_secret(path: str, fault: str) -> bytes:
 
 
 def read_bundle(path: str) -> tuple["Credentials", str]:
-    """Return the credentials of a bundle, and its endpoints."""
+    """Return the credentials and the endpoints from a bundle, a single file that holds both."""
     is_text = "-----BEGIN " in path and not has_fault("treats_bundle_text_as_path")
     text = path.encode() if is_text else read_secret(path, "accepts_readable_bundle")
     certificate, key, trust = re.split(rb"(?<=-----\n)(?=#|-----BEGIN)", text, maxsplit=2)
@@ -89,9 +100,11 @@ def read_credentials() -> tuple["Credentials", str]:
         key = read_secret(os.environ["DKV_KEY"], "accepts_readable_key")
         return Credentials(trust, certificate, key), ""
     except OSError as error:
-        raise ConfigError(error if has_fault("quotes_unreadable_paths") else error.strerror) from None
+        raise ConfigError(
+            error if has_fault("quotes_unreadable_paths") else error.strerror
+        ) from None
     except (ValueError, IndexError):
-        raise ConfigError("the credentials are damaged") from None
+        raise ConfigError("the credentials are corrupt") from None
 
 
 class Credentials:
@@ -100,7 +113,9 @@ class Credentials:
         *_head, secret = msgpack.unpackb(decode_pem_blocks("DKV SECRET KEY", key)[0])
         self.secret = z85(secret)
         self.public = z85(bytes(nacl.public.PrivateKey(secret).public_key))
-        if z85(msgpack.unpackb(decode_pem_blocks("DKV CERTIFICATE", certificate)[0][64:])[2]) != self.public:
+        signed = decode_pem_blocks("DKV CERTIFICATE", certificate)[0]
+        _version, _name, public_key, *_ = msgpack.unpackb(signed[SIGNATURE_BYTES:])
+        if z85(public_key) != self.public:
             raise ConfigError("the key does not match the certificate")
         self.server_keys = list(self._read_server_keys(trust))
         if not self.server_keys:
@@ -108,23 +123,30 @@ class Credentials:
 
     def _read_server_keys(self, text: bytes) -> Iterator[bytes]:
         (blob,) = decode_pem_blocks("DKV AUTHORITY", text)
-        _version, authority, *times = msgpack.unpackb(blob[64:])
+        _version, authority, valid_from, valid_until, *_ = msgpack.unpackb(blob[SIGNATURE_BYTES:])
         signer = nacl.signing.VerifyKey(authority)
         try:
-            signer.verify(b"dkv authority 1\0" + blob[64:], blob[:64])
+            signer.verify(b"dkv authority 1\0" + blob[SIGNATURE_BYTES:], blob[:SIGNATURE_BYTES])
         except nacl.exceptions.BadSignatureError:
             if not has_fault("trusts_any_authority"):
                 raise ConfigError("the trust file's authority has a wrong signature") from None
-        if not times[0] <= time.time() <= times[1] and not has_fault("accepts_expired_authority"):
+        if not valid_from <= time.time() <= valid_until and not has_fault(
+            "accepts_expired_authority"
+        ):
             raise ConfigError("the trust file's authority is not valid now")
         servers = []
         for certificate in decode_pem_blocks("DKV CERTIFICATE", text):
             try:
-                signer.verify(b"dkv certificate 1\0" + certificate[64:], certificate[:64])
+                signer.verify(
+                    b"dkv certificate 1\0" + certificate[SIGNATURE_BYTES:],
+                    certificate[:SIGNATURE_BYTES],
+                )
             except nacl.exceptions.BadSignatureError:
                 if not has_fault("accepts_forged_certificates"):
                     raise ConfigError("the trust file holds a forged certificate") from None
-            _version, _name, key, role, not_before, not_after, serial = msgpack.unpackb(certificate[64:])
+            _version, _name, key, role, not_before, not_after, serial = msgpack.unpackb(
+                certificate[SIGNATURE_BYTES:]
+            )
             is_valid = not_before <= time.time() <= not_after or has_fault("ignores_expiry")
             if (role == "server" or has_fault("ignores_server_role")) and is_valid:
                 servers.append((serial, key))
@@ -139,7 +161,7 @@ class Connection:
         self._context = context
         self.node = ""
         self.is_up = False
-        self.down_reason = "nothing answers there"
+        self.down_reason = "connection refused"
         self._key_index = 0
         self.reconnect_at = 0.0
         self.open()
@@ -162,9 +184,9 @@ class Connection:
         self.socket.connect(f"tcp://{self.address}")
 
     def reconnect(self) -> None:
-        """Open a new socket.
+        """Replace the socket, and try the next trusted server key.
 
-        libzmq gives up for good after some handshakes, and never changes a socket's key.
+        libzmq stops reconnecting after some handshake failures, and never changes a socket's key.
         """
         self._key_index = self._key_index + 1
         self.reconnect_at = 0.0
@@ -179,9 +201,22 @@ class Connection:
 
 # -- calls and messages ----------------------------------------------------------------------------
 class Call:
-    """A line of the driver, or a request of the client itself. `pinned_connection`: the one node to ask."""
+    """One operation, from its submission until its outcome.
 
-    def __init__(self, op: Op, timeout_s: float, call_id: int = 0, pinned_connection: Connection | None = None) -> None:
+    Attributes:
+        call_id: The id of the kit's command, or 0 for an internal call.
+        pinned_connection: If set, the call must use this connection.
+        sequenced: Whether the call is a write that gets a sequence number in the session.
+        items: The list items received so far.
+    """
+
+    def __init__(
+        self,
+        op: Op,
+        timeout_s: float,
+        call_id: int = 0,
+        pinned_connection: Connection | None = None,
+    ) -> None:
         self.op = op
         self.call_id = call_id
         self.pinned_connection = pinned_connection
@@ -195,8 +230,14 @@ class Call:
 
 
 class Message:
-    """Operations that are sent together; in a session always the same ones. `connection` is where an
-    attempt is under way. `outcome_unknown`: an attempt had no answer."""
+    """A batch of calls. Within a session, every retry must contain the same operations.
+
+    Attributes:
+        first: The sequence number of the first operation.
+        connection: The connection on which an attempt is in flight, if any.
+        avoid: A connection that the next attempt should not use.
+        outcome_unknown: Whether an earlier attempt may have been applied.
+    """
 
     def __init__(self, calls: list[Call], session: int = 0, first: int = 0, tries: int = 0) -> None:
         self.calls = calls
@@ -218,9 +259,9 @@ class Message:
 
     @property
     def has_rejected_calls(self) -> bool:
-        """Whether a call has ended as rejected. Then the others need new numbers."""
-        is_refused = self.session and self.tries and not self.outcome_unknown
-        return bool(is_refused) and any(call.is_done for call in self.calls)
+        """Whether a call was reported as rejected, so that the others need a new message."""
+        is_rejected = self.session and self.tries and not self.outcome_unknown
+        return bool(is_rejected) and any(call.is_done for call in self.calls)
 
     @property
     def is_write(self) -> bool:
@@ -231,6 +272,11 @@ class Message:
         return bool(self.session) or not self.is_write or has_fault("retries_sessionless")
 
 
+class Attempt(NamedTuple):
+    message: Message
+    deadline: float
+
+
 class Client:
     def __init__(self, endpoints: list[str], credentials: Credentials | None) -> None:
         self.context = zmq.Context()
@@ -238,7 +284,7 @@ class Client:
         self.connections = [Connection(self.context, address, credentials) for address in endpoints]
         self.calls: list[Call] = []
         self.messages: list[Message] = []
-        self.attempts: dict[int, tuple[Message, float]] = {}  # id → when its patience ends
+        self.attempts: dict[int, Attempt] = {}  # Keyed by message id.
         self.authentication_ids: set[int] = set()
         self.ids = itertools.count(1)
         self.leader = ""
@@ -250,7 +296,7 @@ class Client:
         self.used_at = 0.0
         self.open_session_call: Call | None = None
         self.is_locked_out = False
-        self.reload_message_id = 0  # messages with lower ids were sent with earlier credentials
+        self.reload_message_id = 0  # Messages with lower ids used the previous credentials.
 
     def _reload(self) -> None:
         """Switch to the credentials in the files, if they are valid and have changed."""
@@ -285,27 +331,35 @@ class Client:
         new = [call for call in self.calls if call.message is None]
         sequenced = [call for call in new if call.sequenced]
         reads = [call for call in new if call.op[0] in ("get", "list", "status")]
-        alone = [call for call in new if call not in sequenced and call not in reads]
-        self.messages += [Message([call]) for call in alone]
+        unbatched = [call for call in new if call not in sequenced and call not in reads]
+        self.messages += [Message([call]) for call in unbatched]
         is_up = any(connection.is_up for connection in self.connections)
         self.messages += [Message(batch) for batch in split_batches(reads if is_up else [])]
         for batch in split_batches(sequenced) if sequenced and self._ensure_session() else ():
             lowest = min((m.first for m in self.messages if m.session == self.session), default=0)
-            if lowest and self.next_sequence + len(batch) - lowest > SEQUENCE_WINDOW and not has_fault("ignores_sequence_window"):
+            if (
+                lowest
+                and self.next_sequence + len(batch) - lowest > SEQUENCE_WINDOW
+                and not has_fault("ignores_sequence_window")
+            ):
                 break
             self.messages.append(Message(batch, self.session, self.next_sequence))
-            self.next_sequence += 0 if has_fault("reuses_sequences") and self.next_sequence % 2 else len(batch)
+            self.next_sequence += (
+                0 if has_fault("reuses_sequences") and self.next_sequence % 2 else len(batch)
+            )
             self.used_at = time.monotonic()
 
     def _ensure_session(self) -> bool:
-        """Whether there is a session to be used. If not, one is being opened."""
+        """Return whether a session is ready, and start opening one if not."""
         is_idle = time.monotonic() - self.used_at > self.session_ttl_s / 2
         busy = any(message.session for message in self.messages)
         if self.session and is_idle and not busy and not has_fault("trusts_idle_sessions"):
             self.session = 0
         if not self.session and (self.open_session_call is None or self.open_session_call.is_done):
             remaining_s = max(c.deadline for c in self.calls if c.sequenced) - time.monotonic()
-            self.open_session_call = self.submit(Call(("open_session",), max(remaining_s - 0.05, 0.01)))
+            self.open_session_call = self.submit(
+                Call(("open_session",), max(remaining_s - 0.05, 0.01))
+            )
             self.messages.append(Message([self.open_session_call]))
         return bool(self.session)
 
@@ -334,19 +388,28 @@ class Client:
 
     def _choose_connection(self, message: Message) -> Connection | None:
         pinned_connection = message.calls[0].pinned_connection
-        up = [connection for connection in self.connections if connection.is_up or has_fault("lingers")]
+        up = [
+            connection
+            for connection in self.connections
+            if connection.is_up or has_fault("lingers")
+        ]
         if pinned_connection is not None or has_fault("never_fails_over"):
-            return pinned_connection if pinned_connection in up else self.connections[0] if self.connections[0] in up else None
+            if pinned_connection in up:
+                return pinned_connection
+            return self.connections[0] if self.connections[0] in up else None
         others = [connection for connection in up if connection is not message.avoid] or up
         if not others:
             return None
         self.round_robin += 1
         leading = [connection for connection in others if connection.node == self.leader != ""]
-        return leading[0] if leading and message.is_write else others[self.round_robin % len(others)]
+        return (
+            leading[0] if leading and message.is_write else others[self.round_robin % len(others)]
+        )
 
     # -- sending -----------------------------------------------------------------------------------
     def _send_attempt(self, message: Message, connection: Connection, now: float) -> None:
-        message_id = message.id = next(self.ids) % (2 if has_fault("reuses_ids") else 2**63)
+        message_id = next(self.ids) % (2 if has_fault("reuses_ids") else 2**63)
+        message.id = message_id
         aggregate = min if has_fault("uses_shortest_deadline") else max
         remaining_s = aggregate(call.deadline for call in message.pending_calls) - now
         ttl_ms: Any = max(int(remaining_s * 1_000), 1)
@@ -366,7 +429,8 @@ class Client:
         if has_fault("sends_lowest_zero"):
             lowest = 0
         message.tries += 1
-        self.attempts[message_id] = message, now + (0.3 if has_fault("times_out_early") else ATTEMPT_TIMEOUT_S)
+        timeout_s = 0.3 if has_fault("times_out_early") else ATTEMPT_TIMEOUT_S
+        self.attempts[message_id] = Attempt(message, now + timeout_s)
         self._send(connection, [2, message_id, message.session, message.first, lowest, ttl_ms, ops])
 
     def _send(self, connection: Connection, message: list[Any]) -> None:
@@ -389,7 +453,7 @@ class Client:
         event, _value = struct.unpack("=hi", connection.monitor.recv_multipart()[0])
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             connection.is_up = True
-            connection.down_reason = "it does not answer"
+            connection.down_reason = "no reply"
             connection.reconnect_at = 0.0
             if not has_fault("never_authenticates"):
                 self._authenticate(connection)
@@ -398,7 +462,7 @@ class Client:
         if event != zmq.EVENT_CONNECT_RETRIED:
             failed = event != zmq.EVENT_DISCONNECTED or not connection.is_up
             if failed:
-                connection.down_reason = "it does not prove the server key"
+                connection.down_reason = "handshake failed"
                 self._reload()
             if failed and not has_fault("never_recreates_socket") and not connection.reconnect_at:
                 connection.reconnect_at = time.monotonic() + RECONNECT_DELAY_S
@@ -422,14 +486,22 @@ class Client:
         for reply in replies[:1] if has_fault("reads_one_reply") else replies:
             if isinstance(reply, list) and len(reply) >= 5 and isinstance(reply[4], list):
                 if has_fault("rejects_unknown_fields") and len(reply) > 6:
-                    raise SystemExit("a reply has an element that nobody knows")
+                    raise SystemExit("unknown field in a reply")
                 self._handle_reply(connection, *reply[:5])
 
     def _handle_reply(
-        self, connection: Connection, message_id: int, first_index: int, errors: Any, _revision: int, results: list[Any]
+        self,
+        connection: Connection,
+        message_id: int,
+        first_index: int,
+        errors: Any,
+        _revision: int,
+        results: list[Any],
     ) -> None:
         triggers = (
-            ("certificate_",) if has_fault("reloads_only_after_expiry") else ("certificate_", "denied")
+            ("certificate_",)
+            if has_fault("reloads_only_after_expiry")
+            else ("certificate_", "denied")
         )
         for error in errors or ():
             if error["code"].startswith(triggers):
@@ -445,17 +517,21 @@ class Client:
             message_id = max(self.attempts, default=0)
         if message_id not in self.attempts:
             return
-        message, _due = self.attempts[message_id]
+        message = self.attempts[message_id].message
         if message_errors:
             is_late = message_id != message.id or message.connection is None
             if not is_late and not (has_fault("ignores_batch_errors") and len(message.calls) > 1):
                 self._handle_error(connection, message, message.pending_calls, message_errors[0])
             return
         errors_by_index = {error["place"]: error for error in errors or ()}
-        for index, result in enumerate(results, 0 if has_fault("ignores_reply_index") else first_index):
+        for index, result in enumerate(
+            results, 0 if has_fault("ignores_reply_index") else first_index
+        ):
             call = message.calls[index]
             if errors_by_index and has_fault("fails_entire_batch"):
-                self._handle_error(connection, message, [call], next(iter(errors_by_index.values())))
+                self._handle_error(
+                    connection, message, [call], next(iter(errors_by_index.values()))
+                )
             elif call.is_done:
                 continue
             elif index in errors_by_index:
@@ -476,10 +552,10 @@ class Client:
                         Connection(self.context, member["client_address"], connection.credentials)
                     )
         elif name == "open_session":
-            self.session = result[0]
+            self.session, ttl_ms, *_ = result
             self.next_sequence = 1
             self.used_at = time.monotonic()
-            self.session_ttl_s = result[1] / 1_000
+            self.session_ttl_s = ttl_ms / 1_000
         elif not call.call_id:
             fields = result
         elif name == "put":
@@ -492,17 +568,18 @@ class Client:
         elif name == "status":
             fields = {"node": result["node"]["name"]}
         elif name == "list":
-            call.items += result[0]
+            items, _count, token, *_ = result
+            call.items += items
             fields = {"items": call.items}
-            if result[2] and not has_fault("reads_only_first_page"):
-                call.op = (name, *arguments[:3], result[2])
+            if token and not has_fault("reads_only_first_page"):
+                call.op = (name, *arguments[:3], token)
                 call.message = None
                 return
         if has_fault("rounds_ints_to_doubles") and call.call_id:
             fields = {k: int(float(v)) if type(v) is int else v for k, v in fields.items()}
         self._finish(call, {"ok": fields})
 
-    # -- refusals ----------------------------------------------------------------------------------
+    # -- errors and retries ------------------------------------------------------------------------
     def _handle_certificate_error(self, connection: Connection, error: Error) -> None:
         if has_fault("retries_rejected_certificate"):
             return
@@ -512,7 +589,9 @@ class Client:
             if call.message is None or call.message.connection in (connection, None):
                 self._fail(call, error, "no")
 
-    def _handle_error(self, connection: Connection, message: Message, calls: list[Call], error: Error) -> None:
+    def _handle_error(
+        self, connection: Connection, message: Message, calls: list[Call], error: Error
+    ) -> None:
         code = error["code"]
         applied = error["applied"]
         retry = error["retry"]
@@ -533,7 +612,11 @@ class Client:
                 return
         message.outcome_unknown |= applied == "unknown"
         is_definite = bool(message.session) and error.get("place") is not None
-        may_be_applied = message.outcome_unknown and message.is_write and not has_fault("considers_only_last_attempt")
+        may_be_applied = (
+            message.outcome_unknown
+            and message.is_write
+            and not has_fault("considers_only_last_attempt")
+        )
         may_retry = retry != "never" and (message.may_retry or not may_be_applied)
         if has_fault("gives_up_at_once"):
             may_retry = False
@@ -546,7 +629,11 @@ class Client:
             avoid = connection if retry == "other" and not has_fault("retries_same_node") else None
             self._schedule_retry(message, calls, self._backoff_s(message, retry), avoid)
             return
-        if may_be_applied and applied == "no" and (not is_definite or has_fault("reports_definite_error_as_unknown")):
+        if (
+            may_be_applied
+            and applied == "no"
+            and (not is_definite or has_fault("reports_definite_error_as_unknown"))
+        ):
             applied = "unknown"
         for call in calls:
             self._fail(call, error, applied)
@@ -563,15 +650,18 @@ class Client:
         longest = min(0.02 * 2 ** max(message.tries - 1, 0), 0.5)
         if has_fault("constant_backoff"):
             longest = 0.05
-        if has_fault("no_jitter"):  # long enough that a busy machine does not spread the pauses
+        if has_fault("no_jitter"):
+            # The delay is doubled so that scheduling noise does not look like jitter.
             return min(2 * longest, 0.5)
         return random.uniform(longest / 2, longest)
 
     def _schedule_retry(
         self, message: Message, calls: list[Call], pause_s: float, avoid: Connection | None
     ) -> None:
-        """Send a message again later. Outside of a session only what is still open of it; replies
-        to earlier attempts count all the same."""
+        """Schedule another attempt. Replies to earlier attempts are still accepted.
+
+        Without a session only `calls` are resent, and otherwise the entire message.
+        """
         if not message.session and calls:
             outcome_unknown = message.outcome_unknown
             message = Message(calls, tries=message.tries)
@@ -582,7 +672,7 @@ class Client:
         message.retry_at = time.monotonic() + pause_s
 
     def _handle_lost_attempt(self, message: Message, code: str) -> None:
-        """An attempt ended without an answer."""
+        """Handle an attempt that timed out or lost its connection."""
         message.outcome_unknown = True
         if message.session and has_fault("retries_with_new_sequence"):
             for call in message.pending_calls:
@@ -591,7 +681,7 @@ class Client:
             self._schedule_retry(message, message.pending_calls, 0.0, message.connection)
         elif code == "lost":
             for call in message.pending_calls:
-                self._fail(call, {"code": code, "words": "the connection ended"}, "unknown")
+                self._fail(call, {"code": code, "words": "connection lost"}, "unknown")
 
     def _fail(self, call: Call, error: Error, applied: str) -> None:
         kind = "rejected" if applied == "no" else "uncertain"
@@ -615,21 +705,27 @@ class Client:
             if all(call.is_done for call in message.calls):
                 del self.attempts[message_id]
             elif due <= now and message.id == message_id and message.connection is not None:
-                self.attempts[message_id] = message, now + 60
-                self._handle_lost_attempt(message, "silence")
+                self.attempts[message_id] = Attempt(message, now + 60)
+                self._handle_lost_attempt(message, "timeout")
         for call in list(self.calls):
             is_sent = call.message is not None and call.message.connection is not None
-            grace_s = 5.0 if has_fault("forgets_the_deadline") else GRACE_S if is_sent else 0.0
+            grace_s = GRACE_S if is_sent else 0.0
+            if has_fault("forgets_the_deadline"):
+                grace_s = 5.0
             if now >= call.deadline + grace_s:
                 self._time_out(call, is_sent)
 
     def _time_out(self, call: Call, is_sent: bool) -> None:
         outcome_unknown = is_sent or (call.message is not None and call.message.outcome_unknown)
-        if call.op[0] in WRITES and outcome_unknown and not has_fault("considers_only_last_attempt"):
-            self._fail(call, {"code": "timeout", "words": "no answer in time"}, "unknown")
+        if (
+            call.op[0] in WRITES
+            and outcome_unknown
+            and not has_fault("considers_only_last_attempt")
+        ):
+            self._fail(call, {"code": "timeout", "words": "timed out"}, "unknown")
             return
         reason = "; ".join(sorted({connection.down_reason for connection in self.connections}))
-        reason = "same words" if has_fault("generic_error_message") else reason
+        reason = "request failed" if has_fault("generic_error_message") else reason
         applied = "unknown" if has_fault("reports_rejection_as_unknown") else "no"
         self._fail(call, call.last_error or {"code": "lost", "words": reason}, applied)
 
@@ -638,7 +734,9 @@ class Client:
         for connection in self.connections:
             for socket in (connection.socket, connection.monitor):
                 poller.register(socket, zmq.POLLIN)
-        soonest = min((other.retry_at for other in self.messages if other.connection is None), default=0.0)
+        soonest = min(
+            (other.retry_at for other in self.messages if other.connection is None), default=0.0
+        )
         remaining_ms = int((soonest - time.monotonic()) * 1_000) + 1
         ready = dict(poller.poll(remaining_ms if 0 < remaining_ms < 10 else 10))
         for connection in list(self.connections):
@@ -655,7 +753,7 @@ class Client:
 
 
 def split_batches(calls: list[Call]) -> Iterator[list[Call]]:
-    """Divide calls into those of one message each."""
+    """Split calls into batches that each fit into one message."""
     batch: list[Call] = []
     size = 0
     for call in calls:
@@ -706,7 +804,7 @@ def write_outcome(call_id: int, outcome: dict[str, Any]) -> None:
 
 
 class Task:
-    """Runs a recipe. `call_id` is the line that it answers, if any."""
+    """Runs a recipe, and reports its outcome under `call_id` unless that is 0."""
 
     def __init__(self, recipe: Recipe[Any], call_id: int = 0) -> None:
         self.recipe = recipe
@@ -714,7 +812,7 @@ class Task:
         self.call: Call | None = None
 
     def advance(self, client: Client, timeout_ms: int) -> bool:
-        """Take the next step, unless a call is under way. Returns whether more steps follow."""
+        """Resume the recipe unless its call is in flight. Returns False once it has finished."""
         if self.call is not None and not self.call.is_done:
             return True
         outcome = self.call.outcome if self.call else {}

@@ -1,7 +1,7 @@
-"""Tests of the kit that judges clients: a correct client passes, and each mistake breaks its rule.
+"""Tests that the conformance kit passes correct clients and detects every injected fault.
 
-Many cases run at a time, because they mostly wait. One fixture runs them all, so only one worker of
-pytest should get this file (`--dist loadfile`).
+The cases mostly wait, so one fixture runs them all in parallel. This file should therefore be
+assigned to a single pytest worker (`--dist loadfile`).
 """
 
 import sys
@@ -17,23 +17,26 @@ from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, che
 
 PROCESSES = 5
 JOBS_PER_PROCESS = 4
-pytestmark = pytest.mark.timeout(600)  # the first test waits for all cases, beside all mistakes
+# The first test waits for a complete run of the kit, which competes with all the faulty clients.
+pytestmark = pytest.mark.timeout(600)
 
 
 class Fault(NamedTuple):
-    """A switch of the reference client, and rules. The first rule must reveal it in the test cases
-    of the last one."""
+    """A deliberate bug in the reference client.
+
+    Attributes:
+        flag: The command-line argument that enables the bug.
+        rule: The id of the rule that must be reported as violated (see `RULES`).
+        trigger_rule: The rule whose test cases trigger the bug, if different from `rule`.
+    """
 
     flag: str
-    rules: tuple[str, ...]
+    rule: str
+    trigger_rule: str = ""
 
     @property
     def name(self) -> str:
-        return f"{self.flag} {self.rules[0]}"
-
-
-def Fault(flag: str, *rules: str) -> Fault:
-    return Fault(flag, rules)
+        return f"{self.flag} {self.rule}"
 
 
 FAULTS = (
@@ -149,19 +152,19 @@ def run_kit(module: str, *flags: str, rules: tuple[str, ...] = ()) -> list[Verdi
 
 
 def is_jitter_fault(fault: Fault) -> bool:
-    return fault.rules == ("C52",)
+    return fault.rule == "C52"
 
 
 def is_timing_sensitive(fault: Fault) -> bool:
-    """Whether a busy machine may hide it: equal pauses, or a lease that is trusted too long."""
-    return is_jitter_fault(fault) or fault.rules == ("C101",)
+    """Return whether a busy machine can mask the fault: missing jitter, or late lease expiry."""
+    return is_jitter_fault(fault) or fault.rule == "C101"
 
 
 def detect(fault: Fault) -> list[Verdict]:
-    """The kit's verdicts on a mistake. One that may hide is looked for three times."""
+    """Run the kit against a faulty client, up to three times if the fault depends on timing."""
     verdicts: list[Verdict] = []
     for _ in range(3 if is_timing_sensitive(fault) else 1):
-        verdicts = run_kit("reference", fault.flag, rules=fault.rules[-1:])
+        verdicts = run_kit("reference", fault.flag, rules=(fault.trigger_rule or fault.rule,))
         if any(verdict.outcome == BROKEN for verdict in verdicts):
             break
     return verdicts
@@ -169,13 +172,15 @@ def detect(fault: Fault) -> list[Verdict]:
 
 @pytest.fixture(scope="module")
 def runs() -> Iterator[dict[str, Future[list[Verdict]]]]:
-    """The verdicts on all clients, computed by several processes at a time, the longest first.
+    """Start the kit for every client in a process pool, with the longest runs first.
 
-    A client whose pauses are measured runs before the others, alone. Processes are used because
-    threads of one interpreter would read the clock late.
+    The jitter test runs alone beforehand, because it measures delays. Threads are not used, because
+    contention for the GIL would distort the timestamps.
     """
     with ProcessPoolExecutor(PROCESSES, mp_context=get_context("forkserver")) as pool:
-        futures = {fault.name: pool.submit(detect, fault) for fault in FAULTS if is_jitter_fault(fault)}
+        futures = {
+            fault.name: pool.submit(detect, fault) for fault in FAULTS if is_jitter_fault(fault)
+        }
         wait(futures.values())
         futures |= {name: pool.submit(run_kit, name) for name in ("library", "reference")}
         others = (fault for fault in FAULTS if not is_jitter_fault(fault))
@@ -199,15 +204,15 @@ def test_python_client_conforms(runs: dict[str, Any]) -> None:
 def test_fault_is_detected_by_its_rule(fault: Fault, runs: dict[str, Any]) -> None:
     verdicts = runs[fault.name].result()
     violated = {v.rule for v in verdicts if v.outcome in (BROKEN, ADVICE)}
-    assert fault.rules[0] in violated, verdicts
+    assert fault.rule in violated, verdicts
 
 
 def test_every_rule_has_a_fault() -> None:
-    assert {fault.rules[0] for fault in FAULTS} == set(RULES)
+    assert {fault.rule for fault in FAULTS} == set(RULES)
 
 
 def test_driver_that_fakes_success_fails() -> None:
-    """A driver that is not finished may answer every line alike."""
+    """An unfinished driver might report success without contacting a node."""
     (dead, hung) = check_client((sys.executable, "-c", _STUB_DRIVER), ("C40",))
     message = "a put is said to have succeeded: no operation `put` arrived"
     assert {(verdict.outcome, verdict.message) for verdict in (dead, hung)} == {(BROKEN, message)}

@@ -1,11 +1,11 @@
-"""Fuzzing the gateway with mutated golden vectors: only refusals come out, at bounded cost.
+"""Fuzzes the gateway's request parser, which must never raise or use excessive CPU or memory.
 
-The time is that of the thread, and a frame that seems slow is tried again: its own cost recurs,
-that of a neighbour or of the garbage collector does not.
+The inputs are mutations of the golden frames in docs/vectors. Time is measured as thread CPU time,
+and a slow frame is measured again to rule out noise.
 
-The memory is that of Python's allocator. Tracing it makes everything slower, so a frame below 4 KiB
-is traced only now and then: a byte of msgpack becomes at most an object of 64 bytes and a pointer,
-so such a frame cannot cost a megabyte. The long run traces all frames.
+Memory is measured with tracemalloc, which is slow, so only the long run traces every frame below
+4 KiB. Such a frame cannot need a megabyte, because one byte of msgpack becomes at most a 64-byte
+object and a pointer.
 """
 
 import gc
@@ -37,11 +37,11 @@ SEED = int(os.environ.get("DKV_SEED", "1"))
 MAX_CPU_SECONDS = 0.010
 MAX_ALLOCATED_BYTES = 10 * MIB
 _TRIES = 5
-_TIMESTAMP = b"\xd6\xff" + bytes(4)  # an extension type that msgpack reads without asking the hook
+_TIMESTAMP = b"\xd6\xff" + bytes(4)  # msgpack decodes this extension without calling `ext_hook`.
 _BATCH_SIZE = 10_000
 _NOW = Instant(1_000_000, 1_700_000_000_000)
 _LIMITS = ClusterLimits()
-# First bytes of msgpack that announce huge contents or are invalid; and lengths at the limits.
+# msgpack fragments that are invalid, declare huge contents, or have boundary lengths.
 _EDGE_CASES = (
     b"\xc1",
     b"\xc0",
@@ -77,8 +77,10 @@ def _load_valid_frames() -> list[bytes]:
 
 
 def generate_mutations(rng: Random, valid_frames: list[bytes]) -> Iterator[bytes]:
-    """Yield frames with bytes flipped, cut, repeated, or taken from another frame or _EDGES. In
-    some only the body of a transaction is harmed, so that the frame around it is read."""
+    """Yield frames with bytes flipped, truncated, repeated or spliced in.
+
+    Some frames are valid except for a transaction body, in order to reach the transaction parser.
+    """
     while True:
         is_body = rng.random() < 0.2
         frame = TXN_BODY if is_body else rng.choice(valid_frames)
@@ -111,7 +113,7 @@ def _reject_certificate(_text: bytes, _user: str, _wall_s: int) -> None:
 
 
 def _create_admissions() -> list[Admission]:
-    """One without security, which reads everything, and one that treats every client as a guest."""
+    """Return a request parser without authentication, and one that rejects every certificate."""
     insecure = Admission(_LIMITS, None, Counters())
     secure = Admission(_LIMITS, _reject_certificate, Counters())  # type: ignore[arg-type]
     insecure.set_feature_level(CURRENT_RELEASE.level)
@@ -119,7 +121,7 @@ def _create_admissions() -> list[Admission]:
 
 
 def _admit(admission: Admission, frame: bytes) -> float:
-    """Read a message, which must give requests or refusals. Returns the seconds of this thread."""
+    """Parse a frame into accepted or rejected requests, and return the CPU seconds used."""
     message = FromClient(b"client", "unauthenticated", frame)
     start = time.thread_time()
     outcomes = list(admission.admit(message, _NOW))
@@ -196,7 +198,9 @@ def _large_payloads() -> Iterator[tuple[str, bytes]]:
     yield "one text", b"\x91\x92\xa3get\xdb" + (0x160000).to_bytes(4) + b"a" * 0x160000
 
 
-@pytest.mark.parametrize(("name", "ops"), list(_large_payloads()), ids=[name for name, _ in _large_payloads()])
+@pytest.mark.parametrize(
+    ("name", "ops"), list(_large_payloads()), ids=[name for name, _ in _large_payloads()]
+)
 @pytest.mark.usefixtures("_gc_disabled")
 def test_large_frames_have_bounded_cost(name: str, ops: bytes) -> None:
     """The cost of a frame of 4 MiB beyond its own size is bounded."""

@@ -1,4 +1,4 @@
-"""What a real node answers to hand-made frames (docs/protocol.md): ids, types, limits, errors."""
+"""Tests a real node's handling of raw frames: ids, types, limits and errors (docs/protocol.md)."""
 
 from typing import Any
 
@@ -17,14 +17,20 @@ from dkv.limits import (
 )
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import OPERATIONS, operation
-from tests.support.raw_client import RawConnection, RawClient, expect_ok, open_session, expect_rejected
+from tests.support.raw_client import (
+    RawClient,
+    RawConnection,
+    expect_ok,
+    expect_rejected,
+    open_session,
+)
 from tests.support.requests import txn
 from tests.system.conformance.vectors import parse_result_type
 
 _TYPES = {"int": int, "bool": bool, "str": str, "bin": bytes, "map": dict, "array": list}
 _WRONG_TYPE_VALUES = {bytes: 7, int: b"7", str: 7, bool: 1}
 _VALID_VALUES = {bytes: b"k", int: 1, str: "x", bool: True}
-_HEADER = (0, 0, 0, 5_000)
+_HEADER = (0, 0, 0, 5_000)  # The header fields session, first, lowest and ttl_ms.
 
 
 def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> Any:
@@ -56,9 +62,16 @@ def test_malformed_frames_are_ignored(connection: RawConnection) -> None:
 
 def test_argument_of_wrong_type_is_rejected(connection: RawConnection) -> None:
     for name, kind in OPERATIONS.items():
-        valid = [_VALID_VALUES[argument.type] if argument.required else None for argument in kind.arguments]
+        valid = [
+            _VALID_VALUES[argument.type] if argument.required else None
+            for argument in kind.arguments
+        ]
         for index, argument in enumerate(kind.arguments):
-            for wrong in (_WRONG_TYPE_VALUES[argument.type], None) if argument.required else (_WRONG_TYPE_VALUES[argument.type],):
+            for wrong in (
+                (_WRONG_TYPE_VALUES[argument.type], None)
+                if argument.required
+                else (_WRONG_TYPE_VALUES[argument.type],)
+            ):
                 op = (name, *valid[:index], wrong, *valid[index + 1 :])
                 expect_rejected(connection.send(op), "bad_request", "unsupported")
 
@@ -108,7 +121,9 @@ def test_errors_have_all_fields_and_correct_retry_hint(connection: RawConnection
         connection.send(("nope",)),
         connection.request("close_session", session=INT_MAX),
     ):
-        for error in [response.message_error] if response.message_error else response.errors.values():
+        for error in (
+            [response.message_error] if response.message_error else response.errors.values()
+        ):
             code = CODE_BY_NAME[error["code"]]
             assert error.get("retry") == RULES[code].retry, f"{code.name}: {error.get('retry')!r}"
             for name in ("applied", "leader", "words"):
@@ -123,12 +138,14 @@ def test_invalid_message_has_no_effect(connection: RawConnection) -> None:
         expect_rejected(connection.send(put, **fields), "bad_request")
     expect_rejected(connection.send(), "bad_request")
     expect_rejected(connection.send(put, ("get", key), session=session, first=1), "bad_request")
-    expect_rejected(connection.send(put, ("put", key, [b"v"]), session=session, first=1), "bad_request")
+    expect_rejected(
+        connection.send(put, ("put", key, [b"v"]), session=session, first=1), "bad_request"
+    )
     half = _put(key, bytes(MAX_MESSAGE_BYTES // 2))
     expect_rejected(connection.send(half, half), "too_large")
     connection.send_frames(msgpack.packb((PROTOCOL_VERSION, 0, *_HEADER)))
     expect_rejected(connection.receive(0, 1), "bad_request")
-    assert expect_ok(connection.request("get", key=key)) is None, "some of a message that was refused is done"
+    assert expect_ok(connection.request("get", key=key)) is None, "a rejected put was applied"
     expect_ok(connection.send(*[("get", key)] * MAX_OPERATIONS_PER_MESSAGE))
 
 
@@ -191,7 +208,9 @@ def test_transaction_with_reads_is_deduplicated_but_cannot_be_batched(
     assert expect_ok(connection.request("get", key=key))[0] == b"7"
 
 
-def test_rejected_transaction_rolls_back_and_reports_failing_operation(connection: RawConnection) -> None:
+def test_rejected_transaction_rolls_back_and_reports_failing_operation(
+    connection: RawConnection,
+) -> None:
     key = b"nothing"
     put = ("put", key, b"v")
     failing = ("delete", key + b"2", INT_MAX)
@@ -203,19 +222,26 @@ def test_rejected_transaction_rolls_back_and_reports_failing_operation(connectio
 
 
 # -- certificates --------------------------------------------------------------------------------
-def test_the_certificate_of_another_key_is_refused(client: RawClient, connection: RawConnection) -> None:
+def test_certificate_for_another_key_is_rejected(
+    client: RawClient, connection: RawConnection
+) -> None:
     assert client.identity is not None
     with client.connect_unauthenticated() as unauthenticated:
         for text in (client.identity.text, b"no certificate"):
-            expect_rejected(unauthenticated.request("present", certificate=text), "certificate_refused")
+            expect_rejected(
+                unauthenticated.request("present", certificate=text), "certificate_refused"
+            )
         expect_rejected(unauthenticated.request("get", key=b"any"), "certificate_needed")
     repeated = expect_ok(connection.request("present", certificate=client.identity.text))
     name = client.identity.certificate.name
-    assert repeated.get("name") == name, f"{name} presented again is {repeated}"
+    assert repeated.get("name") == name
 
 
 def test_one_denied_write_rejects_entire_session_message(connection: RawConnection) -> None:
-    """Writers may not compact."""
+    """The client has the writer role, which does not permit compaction."""
     compact = operation("compact", keep=INT_MAX)
-    expect_rejected(connection.send(_put(b"denied"), compact, session=open_session(connection), first=1), "denied")
+    expect_rejected(
+        connection.send(_put(b"denied"), compact, session=open_session(connection), first=1),
+        "denied",
+    )
     assert expect_ok(connection.request("get", key=b"denied")) is None

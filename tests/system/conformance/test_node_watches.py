@@ -1,6 +1,9 @@
-"""What a real node answers to hand-made frames (docs/protocol.md): watches, history, leases."""
+"""Tests watches, history and leases on a real node with raw frames (docs/protocol.md).
 
-import time
+A watch is a series of long polls. Each returns the events, a cursor for the next poll, the revision
+up to which all events were delivered, and whether the cursor is at the end of a revision.
+"""
+
 from typing import Any
 
 import msgpack
@@ -11,12 +14,12 @@ from dkv.limits import (
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
-from tests.support.raw_client import RawConnection, RawClient, expect_ok, expect_rejected
+from tests.support.raw_client import RawClient, RawConnection, expect_ok, expect_rejected
 from tests.support.requests import txn
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import wait_until
 
 _WAIT_MS = 200
-_TTL_MS = 120_000  # of a lease that must not expire during its test
+_TTL_MS = 120_000  # Long enough that a lease does not expire during its test.
 
 
 def _poll(prefix: bytes, **arguments: Any) -> Any:
@@ -25,19 +28,21 @@ def _poll(prefix: bytes, **arguments: Any) -> Any:
 
 def _next_events(connection: RawConnection, prefix: bytes, **arguments: Any) -> Any:
     """Poll until a result has events, and return it."""
-    end_s = time.monotonic() + WAIT_TIMEOUT_S
-    while time.monotonic() < end_s:
+
+    def poll_once() -> Any:
         result = expect_ok(connection.send(_poll(prefix, wait_ms=_WAIT_MS, **arguments)))
-        if result[0]:
-            return result
-        arguments |= {"revision": None, "cursor": result[1]}
-    raise TimeoutError(f"no event within {WAIT_TIMEOUT_S:g} s")
+        events, cursor, *_ = result
+        arguments.update(revision=None, cursor=cursor)
+        return result if events else None
+
+    return wait_until(poll_once, "a watch event arrives")
 
 
 def _write_versions(connection: RawConnection, key: bytes) -> list[int]:
     """Put a key twice and delete it. Returns the revisions."""
     return [
-        expect_ok(connection.send(op)) for op in (("put", key, b"1"), ("put", key, b"2"), ("delete", key))
+        expect_ok(connection.send(op))
+        for op in (("put", key, b"1"), ("put", key, b"2"), ("delete", key))
     ]
 
 
@@ -47,12 +52,15 @@ def test_watch_resumes_in_order_within_a_revision(connection: RawConnection) -> 
     revision = expect_ok(connection.send(txn(*[("put", key, b"v") for key in keys])))[2]
     later = expect_ok(connection.send(("delete", keys[0])))
     position: dict[str, Any] = {"revision": revision}
+    # Each expected event consists of the key, value, revision and sub-revision.
     for expected, expect_complete in (
         ([keys[0], b"v", revision, 0], False),
         ([keys[2], b"v", revision, 2], True),
         ([keys[0], None, later, 0], True),
     ):
-        events, cursor, progress_revision, is_revision_complete = _next_events(connection, prefix, limit=1, **position)[:4]
+        events, cursor, progress_revision, is_revision_complete = _next_events(
+            connection, prefix, limit=1, **position
+        )[:4]
         assert [[*event[:3], event[8]] for event in events] == [expected]
         assert [is_revision_complete, progress_revision >= expected[2]] == [expect_complete] * 2
         position = {"cursor": cursor}
@@ -72,7 +80,8 @@ def test_watch_without_revision_sees_only_new_writes(
         watcher.send_frames(
             msgpack.packb((PROTOCOL_VERSION, 0, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
-        expect_ok(watcher.send(("get", key)))  # the poll has arrived, and must not be answered yet
+        # This round trip ensures that the poll has arrived, and fails if it has already returned.
+        expect_ok(watcher.send(("get", key)))
         after = expect_ok(connection.send(("put", key, b"after")))
         events = expect_ok(watcher.receive(0, 1))[0]
     assert [event[:3] for event in events] == [[key, b"after", after]]
@@ -82,7 +91,9 @@ def test_progress_revision_advances_without_events(connection: RawConnection) ->
     quiet = b"quiet"
     cursor = expect_ok(connection.send(_poll(quiet)))[1]
     revision = expect_ok(connection.send(("put", b"elsewhere", b"v")))
-    events, _cursor, progress_revision = expect_ok(connection.send(_poll(quiet, cursor=cursor, wait_ms=10)))[:3]
+    events, _cursor, progress_revision = expect_ok(
+        connection.send(_poll(quiet, cursor=cursor, wait_ms=10))
+    )[:3]
     assert events == []
     assert progress_revision >= revision
     future = revision + 10**9
@@ -106,9 +117,13 @@ def test_compacted_error_reports_first_available_revision(connection: RawConnect
     assert not error or error.get("first", 0) > first, f"a watch from `first`: {error}"
 
 
-def test_history_has_all_versions_and_get_reads_each_by_its_revision(connection: RawConnection) -> None:
+def test_history_has_all_versions_and_get_reads_each_by_its_revision(
+    connection: RawConnection,
+) -> None:
     key = b"history"
-    expected = [[*pair] for pair in zip((b"1", b"2", None), _write_versions(connection, key), strict=True)]
+    expected = [
+        [*pair] for pair in zip((b"1", b"2", None), _write_versions(connection, key), strict=True)
+    ]
     newer, token = expect_ok(connection.request("history", key=key, limit=2))[:2]
     older, end = expect_ok(connection.request("history", key=key, token=token))[:2]
     assert [version[1:3] for version in newer + older] == expected[::-1]
@@ -119,7 +134,9 @@ def test_history_has_all_versions_and_get_reads_each_by_its_revision(connection:
         assert (item and item[0]) == value
 
 
-def test_poll_can_only_be_cancelled_by_its_connection(client: RawClient, connection: RawConnection) -> None:
+def test_poll_can_only_be_cancelled_by_its_connection(
+    client: RawClient, connection: RawConnection
+) -> None:
     key = b"withdrawn"
     message_id = 2**40
     poll = _poll(key, cursor=expect_ok(connection.send(_poll(key)))[1], wait_ms=60_000)
@@ -127,12 +144,12 @@ def test_poll_can_only_be_cancelled_by_its_connection(client: RawClient, connect
         watcher.send_frames(
             msgpack.packb((PROTOCOL_VERSION, message_id, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
-        expect_ok(watcher.send(("get", key)))  # the poll has arrived
+        expect_ok(watcher.send(("get", key)))  # This round trip ensures that the poll has arrived.
         assert expect_ok(connection.send(("withdraw", message_id))) is False
         assert expect_ok(watcher.send(("withdraw", message_id))) is True
         assert expect_ok(watcher.send(("withdraw", message_id))) is False
         expect_ok(connection.send(("put", key, b"v")))
-        expect_ok(watcher.send(("get", key)))  # an answer to the poll would come first
+        expect_ok(watcher.send(("get", key)))  # This fails if a reply to the poll arrives first.
 
 
 def test_a_lease_from_grant_to_revoke(connection: RawConnection) -> None:

@@ -1,6 +1,6 @@
-"""The golden vectors stay readable for ever, by a node and by the library; and they are complete.
+"""Tests that the golden frames in docs/vectors still decode, and cover every operation.
 
-If a vector is read otherwise than before, the protocol is broken: the code is wrong, not the file.
+A failure to decode means that protocol compatibility is broken. Fix the code, not the vector.
 """
 
 from typing import Any
@@ -23,7 +23,7 @@ VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 
 
 def load_vector(name: str) -> tuple[bytes, Any]:
-    """The frame of a vector, and its meaning."""
+    """Return a vector's frame and its expected decoding."""
     return bytes.fromhex(VECTORS[name]["frame"]), from_json(VECTORS[name]["means"])
 
 
@@ -53,4 +53,4 @@ def test_each_vector_has_the_shortest_encoding(name: str) -> None:
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_each_operation_has_its_vectors(name: str) -> None:
     missing = {f"message: {name}", f"reply: {name}"} - VECTORS.keys()
-    assert not missing, "make them, once: python -m tests.system.conformance.vectors NAME"
+    assert not missing, "generate them with: python -m tests.system.conformance.vectors NAME"

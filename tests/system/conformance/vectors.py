@@ -1,7 +1,7 @@
 """Golden vectors: an example of each message and reply of the protocol, as bytes and as JSON.
 
-The files in docs/vectors are made once and never changed. After adding an operation, write another
-file with what no file has yet:
+The files in docs/vectors are never modified, and the vectors' names identify them. After adding an
+operation, write the missing vectors to a new file, NAME.json:
 
     python -m tests.system.conformance.vectors NAME
 """
@@ -69,8 +69,7 @@ _FAILED = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revisi
 
 
 def parse_result_type(returns: str) -> list[tuple[str, str]]:
-    """Return (name, type) of each part of a result, as `OperationKind.returns` describes it. A
-    single value has no name."""
+    """Split `OperationKind.returns` into (name, type) pairs. A scalar has an empty name."""
     if returns[0] not in "[{":
         return [("", returns)]
     return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]
@@ -78,7 +77,10 @@ def parse_result_type(returns: str) -> list[tuple[str, str]]:
 
 def sample_messages() -> Iterator[tuple[str, Any]]:
     for name, op_kind in OPERATIONS.items():
-        arguments = [_ARGUMENT_OVERRIDES.get(element.name, _SAMPLE_ARGUMENTS[element.type]) for element in op_kind.arguments]
+        arguments = [
+            _ARGUMENT_OVERRIDES.get(element.name, _SAMPLE_ARGUMENTS[element.type])
+            for element in op_kind.arguments
+        ]
         if name in ("access_revoke", "access_unrevoke"):
             arguments[-1] = _REVOCATION[3]
         yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, ((name, *arguments),))

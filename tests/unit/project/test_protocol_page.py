@@ -43,7 +43,7 @@ def result(row: OperationKind) -> str:
         return "map"
     if row.returns[0] != "[":
         return row.returns
-    return f"[{', '.join(f'`{name}` {kind}' for name, kind in parts_of(row.returns))}]"
+    return f"[{', '.join(f'`{name}` {kind}' for name, kind in parse_result_type(row.returns))}]"
 
 
 @pytest.mark.parametrize("name", OPERATIONS)

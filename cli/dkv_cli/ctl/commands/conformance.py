@@ -1,7 +1,4 @@
-"""`dkvctl conformance`: test whether a client follows docs/protocol.md.
-
-Owns: how a verdict becomes text and an exit code. The verdict itself comes from `runner`.
-"""
+"""`dkvctl conformance`: test whether a client library follows docs/protocol.md."""
 
 import os
 import shutil
@@ -66,7 +63,7 @@ def client(
     if only_list:
         print_rows(
             global_options.output_format,
-            ({"rule": r, "words": w} for r, w in RULES.items()),
+            ({"rule": rule, "words": text} for rule, text in RULES.items()),
             ("rule", "words"),
         )
         return
@@ -78,15 +75,21 @@ def client(
 
 
 def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
-    """Print each verdict as it comes, then a summary. Raises `Ended` if a rule is broken."""
+    """Print the verdicts and a summary, and raise `CommandError` if a rule was violated."""
     results: list[Verdict] = []
     for verdict in verdicts:
         results.append(verdict)
         if output_format == "table":
             _print_verdict(verdict, verbose)
     if output_format != "table":
-        print_rows(output_format, ({**verdict._asdict(), "says": RULES[verdict.rule]} for verdict in results), _COLUMNS)
-    broken = sorted({verdict.rule for verdict in results if verdict.outcome == BROKEN}, key=lambda r: int(r[1:]))
+        print_rows(
+            output_format,
+            ({**verdict._asdict(), "says": RULES[verdict.rule]} for verdict in results),
+            _COLUMNS,
+        )
+    broken = sorted(
+        {verdict.rule for verdict in results if verdict.outcome == BROKEN}, key=lambda r: int(r[1:])
+    )
     tested = {verdict.rule for verdict in results if verdict.outcome != SKIPPED}
     if not tested:
         raise CommandError("no rule could be tested", Exit.UNHEALTHY)
@@ -95,7 +98,11 @@ def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool
             f"{len(broken)} of {len(tested)} rules broken: {', '.join(broken)}", Exit.UNHEALTHY
         )
     if output_format == "table":
-        click.echo(_format_summary(tested, {verdict.rule for verdict in results if verdict.outcome == ADVICE}))
+        click.echo(
+            _format_summary(
+                tested, {verdict.rule for verdict in results if verdict.outcome == ADVICE}
+            )
+        )
 
 
 def _format_summary(tested: set[str], advisory: set[str]) -> str:

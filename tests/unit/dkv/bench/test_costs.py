@@ -16,7 +16,7 @@ def test_cost_is_counter_delta_per_operation() -> None:
     assert (cost.syncs_per_entry, cost.us_per_sync) == (2, 200)
 
 
-def test_a_restarted_or_silent_node_has_no_costs() -> None:
+def test_restarted_or_unreachable_node_has_no_cost() -> None:
     restarted = deepcopy(AFTER)
     restarted["node"]["pid"] = 6
     assert compute_cost(BEFORE, restarted, 100) is None
@@ -31,10 +31,11 @@ def test_missing_counters_give_none() -> None:
         status["machine"]["counters"] = {"turns": 1}
     cost = compute_cost(older[0], older[1], 100)
     assert cost is not None
-    assert cost.us is cost.commands_per_entry is cost.syncs_per_entry is cost.us_per_sync is None
+    assert {cost.commands_per_entry, cost.syncs_per_entry, cost.us_per_sync} == {None}
+    assert cost.us is None
     idle = compute_cost(BEFORE, BEFORE, 0)
     assert idle is not None
-    assert idle.us is idle.turns_per_entry is idle.us_per_sync is None
+    assert (idle.us, idle.turns_per_entry, idle.us_per_sync) == (None, None, None)
 
 
 def test_the_revision_is_the_highest_of_all_nodes() -> None:

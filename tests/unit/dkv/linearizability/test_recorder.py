@@ -56,7 +56,7 @@ def test_failed_condition_has_known_outcome(op: str) -> None:
 
 
 @pytest.mark.parametrize("op", ATTEMPTS)
-def test_a_definite_refusal_is_not_recorded(op: str) -> None:
+def test_rejected_request_is_not_recorded(op: str) -> None:
     assert record_call(op, request_error(Code.NO_LEADER, "", "no")) == []
 
 

@@ -1,24 +1,32 @@
-"""Test cases about calls that share a message (rules C3, C6, C24, C56, C74): its limits, and calls
-that end before the others.
+"""Conformance cases for calls that are batched into one message (rules C3, C6, C24, C56, C74).
 
-A client that sends each operation alone passes.
+A client that never batches also passes.
 """
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from dkv.conformance.case import NO_REPLY, on_every, client_case, expect_ok, expect, reject, expect_rejected
+from dkv.conformance.case import (
+    NO_REPLY,
+    client_case,
+    expect,
+    expect_ok,
+    expect_rejected,
+    on_every,
+    reject,
+)
 from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
 from dkv.conformance.harness import Harness
 from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
+from dkv.protocol.ops import named_arguments
 
-_DRIVER_READ_S = 0.3  # how long a driver may need to read its lines
+_DRIVER_READ_S = 0.3  # The time allowed for the client to pick up the submitted calls.
 _SHORT_MS = 1_800
 _LONG_MS = 9_000
 _BLOCKED_CALL_TIMEOUT_MS = 60_000
 _OVERSIZED_BATCH_CALLS = MAX_OPERATIONS_PER_MESSAGE + 76
-_OVERSIZED_BATCH_BYTES = 512 * KIB  # all together
-_STALL_S = 2.0  # if no call ends for so long, they all wait
+_OVERSIZED_BATCH_BYTES = 512 * KIB
+_STALL_S = 2.0  # Calls that do not complete within this time are assumed to be blocked.
 
 
 @contextmanager
@@ -26,7 +34,7 @@ def _batched(harness: Harness) -> Iterator[None]:
     """Start the node only after the calls of this block, so that they may share a message."""
     harness.stop_node("n1")
     yield
-    harness.wait_for(lambda: False, _DRIVER_READ_S)
+    harness.run_for(_DRIVER_READ_S)
     harness.start_node("n1")
 
 
@@ -37,15 +45,18 @@ def _expect_all_ok(harness: Harness, call_ids: Iterable[int]) -> None:
 
 @client_case("C3", outstanding=_OVERSIZED_BATCH_CALLS)
 def batch_respects_operation_limit(harness: Harness) -> None:
+    """Submit more calls at once than fit into one message."""
     with _batched(harness):
         call_ids = [
-            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_MS) for n in range(_OVERSIZED_BATCH_CALLS)
+            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_MS)
+            for n in range(_OVERSIZED_BATCH_CALLS)
         ]
     _expect_all_ok(harness, call_ids)
 
 
 @client_case("C3", outstanding=2)
 def batch_respects_size_limit(harness: Harness) -> None:
+    """Submit more bytes at once than fit into one message."""
     count = min(64, harness.outstanding)
     value = bytes(_OVERSIZED_BATCH_BYTES // count)
     with _batched(harness):
@@ -58,7 +69,7 @@ def batch_respects_size_limit(harness: Harness) -> None:
 
 @client_case("C6", outstanding=2)
 def writes_respect_sequence_window(harness: Harness) -> None:
-    """One put gets no answer while others are made. At some point, all must wait for it."""
+    """Withhold one put's reply, so that later puts must block once the session's window is full."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.handler = lambda request: (
         NO_REPLY if request.name == "put" and request.arguments["key"] == b"slow" else None
@@ -66,20 +77,23 @@ def writes_respect_sequence_window(harness: Harness) -> None:
     call_ids = [harness.call("put", key=b"slow", value=b"v", timeout_ms=_BLOCKED_CALL_TIMEOUT_MS)]
     harness.wait_for(lambda: len(harness.received("put")) > 1, 3.0)
     remaining = SEQUENCE_WINDOW + 76
-    while remaining and harness.wait_for(lambda: len(harness.ops) - len(harness.outcomes) == 1, _STALL_S):
+    while remaining and harness.wait_for(
+        lambda: len(harness.ops) - len(harness.outcomes) == 1, _STALL_S
+    ):
         count = min(remaining, harness.outstanding - 1)
         call_ids += [
-            harness.call("put", key=b"k", value=b"v", timeout_ms=_BLOCKED_CALL_TIMEOUT_MS) for _ in range(count)
+            harness.call("put", key=b"k", value=b"v", timeout_ms=_BLOCKED_CALL_TIMEOUT_MS)
+            for _ in range(count)
         ]
         remaining -= count
-    harness.wait_for(lambda: False, _DRIVER_READ_S)
+    harness.run_for(_DRIVER_READ_S)
     harness.handler = lambda _request: None
     _expect_all_ok(harness, call_ids)
 
 
 @client_case("C24", outstanding=2)
 def one_batched_call_is_denied(harness: Harness) -> None:
-    """The client lacks the grant for the second key. A later call is allowed again."""
+    """Check that a permission error affects neither the rest of the batch nor later calls."""
     keys = (b"mine/1", b"theirs", b"mine/2")
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -87,8 +101,13 @@ def one_batched_call_is_denied(harness: Harness) -> None:
             return None
         reply = harness.process(request)
         indexes = range(request.op_index, request.op_index + request.group_size)
-        denied = [index for index in indexes if request.message.ops[index][1] == b"theirs"]
-        return [reply._replace(errors=tuple(build_error("denied", place=p) for p in denied) or None)]
+        # On the wire, "place" is the index of the operation that an error belongs to.
+        errors = tuple(
+            build_error("denied", place=index)
+            for index in indexes
+            if named_arguments(request.message.ops[index])["key"] == b"theirs"
+        )
+        return [reply._replace(errors=errors or None)]
 
     harness.handler = handler
     with _batched(harness):
@@ -104,11 +123,14 @@ def one_batched_call_is_denied(harness: Harness) -> None:
 
 @client_case("C56", outstanding=2)
 def batch_uses_longest_deadline(harness: Harness) -> None:
+    """Check that a call's deadline is not shortened by another call in its batch."""
     with _batched(harness):
         harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
         long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
     expect_ok(harness, long, "a put")
-    (request, *_) = [request for request in harness.received("put") if request.arguments["key"] == b"long"]
+    (request, *_) = [
+        request for request in harness.received("put") if request.arguments["key"] == b"long"
+    ]
     ttl_ms = request.message.ttl_ms
     message = f"a call with {_LONG_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
     expect(ttl_ms > _SHORT_MS, message)
@@ -116,7 +138,7 @@ def batch_uses_longest_deadline(harness: Harness) -> None:
 
 @client_case("C74", outstanding=2)
 def one_batched_call_times_out(harness: Harness) -> None:
-    """The node is busy until the first call's deadline. The other one goes on."""
+    """Check that a call reported as rejected is left out when its batch is retried."""
     harness.handler = on_every("put", lambda _request: reject("busy"))
     with _batched(harness):
         short = harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
@@ -124,6 +146,6 @@ def one_batched_call_times_out(harness: Harness) -> None:
     error = harness.wait_for_outcome(short).get("error", {})
     harness.handler = lambda _request: None
     expect_ok(harness, long, "a put whose message was refused as busy at first")
-    is_executed = any(op[1] == b"short" for op in harness.store.executed)
+    is_executed = any(named_arguments(op)["key"] == b"short" for op in harness.store.executed)
     message = "a put that had ended as rejected was executed later, with another one of its message"
     expect(not (is_executed and error.get("class") == "rejected"), message)

@@ -1,4 +1,4 @@
-"""The two programs at the beginning of docs/protocol.md work, the second one also in the kit."""
+"""Runs the example client from docs/protocol.md, with and without encryption."""
 
 import re
 import subprocess
@@ -24,7 +24,10 @@ def test_example_client_works(secure: bool, tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_serving()
         (address,) = cluster.endpoints()
-        program = PROGRAM.replace(*((CONNECT, SECURE_CONNECT) if secure else (ADDRESS, address)))
+        if secure:
+            program = PROGRAM.replace(CONNECT, SECURE_CONNECT)
+        else:
+            program = PROGRAM.replace(ADDRESS, address)
         files = {"TRUST": "trust", "CERTIFICATE": "admin.cert", "KEY": "admin.key"}
         env = {f"DKV_{name}": str(tmp_path / "certs" / file) for name, file in files.items()}
         env["DKV_ENDPOINTS"] = address

@@ -1,4 +1,4 @@
-"""Test cases about replies (rules C10 to C23): which must be accepted or ignored."""
+"""Conformance cases for decoding replies and matching them to requests (rules C10 to C23)."""
 
 import itertools
 from collections.abc import Callable, Iterable
@@ -8,25 +8,27 @@ import msgpack
 
 from dkv.conformance.case import (
     NO_REPLY,
-    on_every,
     client_case,
-    expect_ok,
     expect,
-    on_first,
-    reject,
+    expect_ok,
     expect_rejected,
     expect_uncertain,
+    on_every,
+    on_first,
+    reject,
 )
 from dkv.conformance.driver import ConformanceError
 from dkv.conformance.fake_node import FakeReply, Handler, ReceivedOp
 from dkv.conformance.harness import Harness
 from dkv.protocol.frames import PROTOCOL_VERSION
 
-_LARGE_INT = 2**53 + 1
+_LARGE_INT = 2**53 + 1  # The smallest positive integer that a double cannot represent.
 _CONCURRENT_CALLS = 48
 _LARGE_VALUE_TIMEOUT_MS = 10_000
-_SHORT_TIMEOUT_MS = 1_100  # a client that ignores the error notices the silence only after this
-_MALFORMED_MESSAGES: tuple[tuple[Any, ...], ...] = (  # frames of one value, and of several
+# This expires before a client that ignores an error would retry for lack of a reply.
+_SHORT_TIMEOUT_MS = 1_100
+# Each message is a tuple with one value per frame.
+_MALFORMED_MESSAGES: tuple[tuple[Any, ...], ...] = (
     ((),),
     (PROTOCOL_VERSION,),
     ({},),
@@ -42,6 +44,7 @@ def _transform_replies(harness: Harness, transform: Callable[[FakeReply], FakeRe
 
 @client_case("C10")
 def bytes_and_integers_round_trip(harness: Harness) -> None:
+    """Check that binary data and 64-bit revisions pass through the client unchanged."""
     harness.store.revision = _LARGE_INT - 1
     all_bytes = bytes(range(256))
     put = expect_ok(harness, harness.call("put", key=b"\x00\xff", value=all_bytes), "a put")
@@ -54,7 +57,9 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
     revision = _LARGE_INT
     swap = harness.call("put", key=b"\x00\xff", value=b"new", expected=revision)
     expect_ok(harness, swap, "a put at the right revision")
-    conflict = expect_rejected(harness, harness.call("put", key=b"\x00\xff", value=b"x", expected=revision))
+    conflict = expect_rejected(
+        harness, harness.call("put", key=b"\x00\xff", value=b"x", expected=revision)
+    )
     expect(conflict.get("code") == "condition_failed", f"its code became {conflict.get('code')}")
     expect(conflict.get("key_revision") == revision + 2, f"{revision + 2} became {conflict}")
     deleted = expect_ok(harness, harness.call("delete", key=b"\x00\xff"), "a delete")
@@ -66,7 +71,7 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
 
 
 def _describe_mismatch(value: bytes, actual_hex: Any) -> str:
-    """Say where a value that came back differs."""
+    """Describe where a returned value first differs from the original."""
     try:
         actual = bytes.fromhex(actual_hex)
     except (TypeError, ValueError):
@@ -74,11 +79,14 @@ def _describe_mismatch(value: bytes, actual_hex: Any) -> str:
     pairs = zip(value, actual, strict=False)
     offset = next((n for n, (a, b) in enumerate(pairs) if a != b), min(len(value), len(actual)))
     parts = f"{value[offset : offset + 8].hex()}… became {actual[offset : offset + 8].hex()}…"
-    return f"a value of {len(value)} bytes came back with {len(actual)}: from byte {offset} on {parts}"
+    return (
+        f"a value of {len(value)} bytes came back with {len(actual)}: from byte {offset} on {parts}"
+    )
 
 
 @client_case("C11")
 def paginated_list(harness: Harness) -> None:
+    """Check that the client follows page tokens, and treats ranges as half-open."""
     names = [b"p/%d\xff" % index for index in range(5)]
     for name in (*names, b"q"):
         expect_ok(harness, harness.call("put", key=name, value=name), "a put")
@@ -88,13 +96,16 @@ def paginated_list(harness: Harness) -> None:
     expect(items == expected, f"the pages together were {items}, and not {expected}")
     pages = harness.received("list")
     expect(len(pages) == 3, f"{len(pages)} pages were asked for, not 3")
-    ranged = expect_ok(harness, harness.call("list", start=names[1], end=names[3], limit=10), "a list")
+    ranged = expect_ok(
+        harness, harness.call("list", start=names[1], end=names[3], limit=10), "a list"
+    )
     items = [item[0] for item in ranged.get("items", [])]
     expect(items == [n.hex() for n in names[1:3]], f"a range has its start, not its end: {items}")
 
 
 @client_case("C12")
 def large_reply(harness: Harness) -> None:
+    """Check that the client accepts a reply of 2 MiB."""
     value = bytes(1_048_576)
     expect_ok(
         harness,
@@ -107,7 +118,9 @@ def large_reply(harness: Harness) -> None:
         "a large put",
     )
     listing = expect_ok(
-        harness, harness.call("list", prefix=b"large/", timeout_ms=_LARGE_VALUE_TIMEOUT_MS), "a list of 2 MiB"
+        harness,
+        harness.call("list", prefix=b"large/", timeout_ms=_LARGE_VALUE_TIMEOUT_MS),
+        "a list of 2 MiB",
     )
     lengths = [len(item[1]) // 2 for item in listing.get("items", [])]
     expect(lengths == [len(value)] * 2, f"its values have {lengths} bytes")
@@ -115,6 +128,7 @@ def large_reply(harness: Harness) -> None:
 
 @client_case("C13")
 def unknown_fields_are_ignored(harness: Harness) -> None:
+    """Add fields to replies, results and errors, as a newer server version might."""
     unknown_fields = ([1, {"deep": b"\x00"}], None)
 
     def extend_result(result: Any) -> Any:
@@ -123,9 +137,13 @@ def unknown_fields_are_ignored(harness: Harness) -> None:
         return {**result, "novel": unknown_fields} if isinstance(result, dict) else result
 
     def extend_reply(reply: FakeReply) -> FakeReply:
-        errors = reply.errors and tuple({**error, "novel": unknown_fields} for error in reply.errors)
+        errors = reply.errors and tuple(
+            {**error, "novel": unknown_fields} for error in reply.errors
+        )
         results = tuple(map(extend_result, reply.results))
-        return reply._replace(results=results, errors=errors, extra=(reply.extra or (None,)) + unknown_fields)
+        return reply._replace(
+            results=results, errors=errors, extra=(reply.extra or (None,)) + unknown_fields
+        )
 
     harness.handler = _transform_replies(harness, extend_reply)
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
@@ -138,15 +156,25 @@ def unknown_fields_are_ignored(harness: Harness) -> None:
 
 @client_case("C14")
 def unknown_error_codes(harness: Harness) -> None:
+    """Check that an unknown error is handled according to its `applied` and `retry` fields."""
+
     def error_reply(code: str, applied: str, retry: str) -> list[FakeReply]:
         return reject(code, applied, retry=retry)
 
     harness.handler = on_first("put", 1, lambda _request: error_reply("novel_busy", "no", "later"))
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put that was to be repeated later")
-    harness.handler = on_first("put", 1, lambda _request: error_reply("novel_denied", "no", "never"))
-    error = expect_rejected(harness, harness.call("put", key=b"k", value=b"2"), "a put refused for good")
+    expect_ok(
+        harness, harness.call("put", key=b"k", value=b"1"), "a put that was to be repeated later"
+    )
+    harness.handler = on_first(
+        "put", 1, lambda _request: error_reply("novel_denied", "no", "never")
+    )
+    error = expect_rejected(
+        harness, harness.call("put", key=b"k", value=b"2"), "a put refused for good"
+    )
     expect(error.get("code") == "novel_denied", f"the code became {error.get('code')}")
-    harness.handler = on_first("put", 1, lambda _request: error_reply("novel_doubt", "unknown", "never"))
+    harness.handler = on_first(
+        "put", 1, lambda _request: error_reply("novel_doubt", "unknown", "never")
+    )
     expect_uncertain(harness, harness.call("put", key=b"k", value=b"3"), "a put of unknown outcome")
 
 
@@ -155,11 +183,15 @@ _WRONG_RESULTS = ((b"wrong", 9, 9, 1, "app", 0),)
 
 @client_case("C15")
 def malformed_replies_are_ignored(harness: Harness) -> None:
-    """Frames of all kinds come before the reply. Some hold a reply that nobody waits for."""
+    """Send garbage, wrong protocol versions and a wrong message id before the real reply."""
 
     def handler(request: ReceivedOp) -> list[FakeReply]:
         wrong_reply = (request.message.id, request.op_index, None, 9, _WRONG_RESULTS)
-        bad_envelopes = ((3, wrong_reply), ("DKV", wrong_reply), (PROTOCOL_VERSION, wrong_reply[:4]))
+        bad_envelopes = (
+            (3, wrong_reply),
+            ("DKV", wrong_reply),
+            (PROTOCOL_VERSION, wrong_reply[:4]),
+        )
         for values in (*_MALFORMED_MESSAGES, *((envelope,) for envelope in bad_envelopes)):
             harness.send_garbage(request, tuple(msgpack.packb(value) for value in values))
         harness.send_garbage(request, (b"\xc1\xff",))
@@ -172,12 +204,16 @@ def malformed_replies_are_ignored(harness: Harness) -> None:
     harness.handler = on_every("get", handler)
     expect_ok(harness, harness.call("put", key=b"k", value=b"right"), "a put")
     for _ in range(2):
-        item = expect_ok(harness, harness.call("get", key=b"k"), "a get after messages that are none")
+        item = expect_ok(
+            harness, harness.call("get", key=b"k"), "a get after messages that are none"
+        )
         expect(item.get("value") == b"right".hex(), f"a stranger's reply was taken: {item}")
 
 
 @client_case("C17")
 def duplicate_replies(harness: Harness) -> None:
+    """Send each reply three times, and check that no copy is matched to a later call."""
+
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name not in ("get", "put"):
             return None
@@ -204,7 +240,9 @@ def late_reply(harness: Harness) -> None:
         return NO_REPLY
 
     harness.handler = on_every("get", withhold_reply)
-    expect_rejected(harness, harness.call("get", key=b"first", timeout_ms=600), "a get without an answer")
+    expect_rejected(
+        harness, harness.call("get", key=b"first", timeout_ms=600), "a get without an answer"
+    )
 
     def handler(request: ReceivedOp) -> list[FakeReply]:
         old = [earlier for earlier in delayed if earlier.client == request.client]
@@ -218,16 +256,19 @@ def late_reply(harness: Harness) -> None:
 
 @client_case("C21", size=2)
 def slow_reply(harness: Harness) -> None:
+    """Check that the client waits 0.9 s for a reply without retrying."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     before = len(harness.received("get"))
-    harness.handler = on_every("get", lambda request: [harness.process(request)._replace(delay_s=0.9)])
+    harness.handler = on_every(
+        "get", lambda request: [harness.process(request)._replace(delay_s=0.9)]
+    )
     item = expect_ok(harness, harness.call("get", key=b"k"), "a get answered after 0.9 s")
     expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
     count = len(harness.received("get")) - before
     expect(count == 1, f"it was sent {count} times while its answer was on its way")
 
 
-# -- many at once --------------------------------------------------------------------------------
+# -- Concurrent calls ----------------------------------------------------------------------------
 def _put_many(harness: Harness, timeout_ms: int | None = None, **extra: int) -> list[int]:
     count = min(_CONCURRENT_CALLS, harness.outstanding)
     return [
@@ -237,7 +278,7 @@ def _put_many(harness: Harness, timeout_ms: int | None = None, **extra: int) -> 
 
 
 def _expect_puts_applied(harness: Harness, call_ids: Iterable[int]) -> None:
-    """Each put was executed once, and was told its own revision."""
+    """Check that each put was applied exactly once, and returned its own revision."""
     call_ids = list(call_ids)
     for index, call_id in enumerate(call_ids):
         revision = expect_ok(harness, call_id, "a put of many").get("key_revision")
@@ -245,43 +286,51 @@ def _expect_puts_applied(harness: Harness, call_ids: Iterable[int]) -> None:
         if stored is None or stored.value != b"%d" % index:
             raise ConformanceError(f"the put of m/{index} was not executed")
         expected = stored.key_revision
-        expect(revision == expected, f"m/{index} is at revision {expected}, its call was told {revision}")
+        expect(
+            revision == expected,
+            f"m/{index} is at revision {expected}, its call was told {revision}",
+        )
     count = len(harness.store.executed)
     expect(count == len(call_ids), f"{len(call_ids)} puts were executed {count} times")
 
 
 def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
-    """Put many keys and read them at the same time. Each get is answered by itself, `delay_s`."""
+    """Write many keys and read them concurrently, delaying each get's reply by `delay_s`."""
     _expect_puts_applied(harness, _put_many(harness))
     for node in harness.nodes.values():
         node.splits_reads = True
     harness.handler = on_every(
         "get", lambda request: [harness.process(request)._replace(delay_s=delay_s(request))]
     )
-    call_ids = [harness.call("get", key=b"m/%d" % n) for n in range(min(_CONCURRENT_CALLS, harness.outstanding))]
+    call_ids = [
+        harness.call("get", key=b"m/%d" % n)
+        for n in range(min(_CONCURRENT_CALLS, harness.outstanding))
+    ]
     for index, call_id in enumerate(call_ids):
         item = expect_ok(harness, call_id, "a get of many")
         expected = (b"%d" % index).hex()
-        expect(item.get("value") == expected, f"m/{index} has the value {expected}, its call: {item}")
+        expect(
+            item.get("value") == expected, f"m/{index} has the value {expected}, its call: {item}"
+        )
 
 
 @client_case("C18", outstanding=2)
 def partial_replies_out_of_order(harness: Harness) -> None:
-    """The later a get, the earlier its answer."""
+    """Reply to the gets in reverse order."""
     count = itertools.count()
     _get_many(harness, lambda _request: 0.1 - 0.002 * (next(count) % _CONCURRENT_CALLS))
 
 
 @client_case("C22", outstanding=2)
 def many_replies_in_one_frame(harness: Harness) -> None:
-    """What arrives within a tenth of a second is answered at the same moment, the last first."""
+    """Collect the replies of each 100 ms interval into one frame, in reverse order."""
     count = itertools.count()
     _get_many(harness, lambda request: 0.15 - request.at_s % 0.1 - 1e-6 * next(count))
 
 
 @client_case("C20", outstanding=2)
 def entire_message_rejected(harness: Harness) -> None:
-    """A client that sends each operation alone passes."""
+    """Reject a batch with one retryable error. A client that never batches passes trivially."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.store.executed.clear()
     harness.nodes["n1"].forget_certificate_min_ops = 2
@@ -290,7 +339,7 @@ def entire_message_rejected(harness: Harness) -> None:
 
 @client_case("C23", outstanding=2)
 def single_operation_rejected(harness: Harness) -> None:
-    """The keys exist already, so their puts fail. Others are done, also in the same message."""
+    """Check that failed conditions do not affect the other puts in the same message."""
     expect_ok(harness, harness.call("put", key=b"m/1", value=b"before"), "a put")
     expect_ok(harness, harness.call("put", key=b"m/7", value=b"before"), "a put")
     call_ids = _put_many(harness, expected=0)
@@ -300,4 +349,6 @@ def single_operation_rejected(harness: Harness) -> None:
             continue
         error = expect_rejected(harness, call_id, f"the put of m/{index}")
         revision = harness.store.keys[b"m/%d" % index].key_revision
-        expect(error.get("key_revision") == revision, f"{revision} became {error.get('key_revision')}")
+        expect(
+            error.get("key_revision") == revision, f"{revision} became {error.get('key_revision')}"
+        )
