@@ -102,7 +102,7 @@ kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and give the cha
 		"$$plain" >kubernetes/dkv.yaml
 
 kubernetes-test: $(INSTALLED)-dev  ## The chart on a real Kubernetes, under load (15 minutes): TESTS=word.
-	@test -n "$(KUBE_CLUSTER)" || sh tests/system/kubernetes/cluster.sh check
+	@test -n "$(KUBE_CLUSTER)" || sh tests/support/kubernetes/cluster.sh check
 	@$(PYTEST) tests/system/kubernetes -vv -s -rsf --tb short --timeout 1200 -k "$(TESTS)"
 
 etcd-test: $(INSTALLED)-dev  ## The etcd port under Kubernetes, Patroni, kills and junk (30 minutes): TESTS=word.

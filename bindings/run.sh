@@ -24,7 +24,7 @@ check_conformance() {
 
 # check_counter_program PROGRAM...: it must detect a lost write, and tolerate a delayed one.
 check_counter_program() {
-  (cd .. && .venv/bin/python -m tests.system.bindings.counting "$@")
+  (cd .. && .venv/bin/python -m tests.system.bindings.counter_check "$@")
 }
 
 # check_counter_failover PROGRAM...: the counters must stay exact while each node is killed once.

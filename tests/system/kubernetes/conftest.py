@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.compose.project import Missing
-from tests.system.kubernetes.cluster import Cluster, chosen_cluster
+from tests.support.kubernetes.cluster import Cluster, chosen_cluster
 from tests.system.kubernetes.images import this_image
 from tests.system.kubernetes.namespace import Namespace
 

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tests.system.compose.project import Missing, base_image, run
-from tests.system.kubernetes.cluster import ROOT, Cluster
+from tests.support.kubernetes.cluster import ROOT, Cluster
 
 _COMMIT_OF_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 

@@ -8,7 +8,7 @@ from subprocess import Popen
 from typing import Any, NamedTuple
 
 from dkv.linearizability import KeyVerdict, Operation, check, read_history
-from tests.system.kubernetes.cluster import HERE
+from tests.support.kubernetes.cluster import HERE
 from tests.system.kubernetes.namespace import Namespace
 
 _NOTABLE_S = 0.1

@@ -10,7 +10,7 @@ from secrets import token_hex
 from subprocess import Popen
 from typing import Any
 
-from tests.system.kubernetes.cluster import HERE, ROOT, Cluster
+from tests.support.kubernetes.cluster import HERE, ROOT, Cluster
 
 INITIAL_MEMBERS = ("dkv-0", "dkv-1", "dkv-2")
 WAIT_TIMEOUT_S = 300

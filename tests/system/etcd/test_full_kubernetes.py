@@ -1,4 +1,4 @@
-"""The Kubernetes of tests/system/kubernetes/cluster.sh, with dkv as its store: TLS and a user."""
+"""The Kubernetes of tests/support/kubernetes/cluster.sh, with dkv as its store: TLS and a user."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.system.compose.project import Missing, run
-from tests.system.kubernetes.cluster import Cluster, check_machine, started
+from tests.support.kubernetes.cluster import Cluster, check_machine, started
 from tests.system.kubernetes.namespace import WAIT_TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.etcd_long

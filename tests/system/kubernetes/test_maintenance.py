@@ -6,7 +6,7 @@ import pytest
 
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.system.compose.project import Missing
-from tests.system.kubernetes.cluster import HERE
+from tests.support.kubernetes.cluster import HERE
 from tests.system.kubernetes.images import image_of_0_4_0
 from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually

@@ -1,6 +1,6 @@
 """Plays a cluster to the counter program of a binding: can it tell a late step from a lost one?
 
-    python -m tests.system.bindings.counting CMD ARG...
+    python -m tests.system.bindings.counter_check CMD ARG...
 
 CMD is a binding's `dkv-counter`. A write with an unknown outcome may be carried out after the read
 that looked for it: that is no step too many. A missing or repeated step must be found.

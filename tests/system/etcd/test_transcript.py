@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd.cluster import EtcdCluster
-from tests.system.etcd.questions import answers_of
+from tests.system.etcd.transcript import answers_of
 from tests.system.etcd.real_etcd import real_etcd
 
 RECORDED = Path(__file__).with_name("answers.txt").read_text()

@@ -2,7 +2,7 @@
 
 The server's store must be empty. `answers.txt` has those of etcd 3.4.23. To record them again:
 
-    python -m tests.system.etcd.questions HOST:PORT > tests/system/etcd/answers.txt
+    python -m tests.system.etcd.transcript HOST:PORT > tests/system/etcd/transcript.txt
 """
 
 import base64
