@@ -1,47 +1,48 @@
 #!/bin/sh
-# base.sh [IMAGE]: print the image that dkv is built on here. That is IMAGE, if it is named; else the
-# one of .env, if the engine has it or a registry gives it; else one made of Debian's packages, once.
+# Usage: base.sh [IMAGE]
+# Print the base image for building dkv. In order of preference: IMAGE; DKV_BASE_IMAGE from .env, if
+# it is present or can be pulled; a fallback image that is built once from Debian packages.
 set -eu
-made=dkv-base:bookworm
-say() { echo "$*" >&2; }
+fallback_image=dkv-base:bookworm
+log() { echo "$*" >&2; }
 
-engine() {
+require_docker() {
     docker info >/dev/null 2>&1 && return
-    say "No Docker engine answers (docker info). Start one, or join the group docker."
+    log "No Docker engine answers (docker info). Start one, or join the group docker."
     exit 1
 }
 
-has() { docker image inspect "$1" >/dev/null 2>&1; }
+has_image() { docker image inspect "$1" >/dev/null 2>&1; }
 
-make_base() {
+build_fallback_image() {
     if ! command -v debootstrap >/dev/null || [ "$(id -u)" -ne 0 ]; then
-        say "No registry gives $1. Name a base that you have (BASE_IMAGE=…), or let root make one of"
-        say "Debian's packages: apt-get install debootstrap, and the same command again."
+        log "No registry gives $1. Name a base that you have (BASE_IMAGE=…), or let root make one of"
+        log "Debian's packages: apt-get install debootstrap, and the same command again."
         exit 1
     fi
-    say "No registry gives $1: making $made of Debian's packages, a minute or two ..."
-    folder=$(mktemp -d)
-    trap 'rm -rf "$folder"' EXIT
+    log "No registry gives $1: making $fallback_image of Debian's packages, a minute or two ..."
+    rootfs=$(mktemp -d)
+    trap 'rm -rf "$rootfs"' EXIT
     debootstrap --variant=minbase --include=python3,python3-venv,ca-certificates bookworm \
-        "$folder" http://deb.debian.org/debian >"$folder.log" 2>&1 ||
-        { tail -5 "$folder.log" >&2; exit 1; }
-    # Packages may come through a proxy with an authority of its own: trust whom this machine does.
-    cp /etc/ssl/certs/ca-certificates.crt "$folder/etc/ssl/certs/"
-    printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' >"$folder/etc/pip.conf"
-    rm -rf "$folder/var/cache/apt" "$folder/var/lib/apt/lists" "$folder/usr/share/doc" \
-        "$folder/usr/share/locale" "$folder/usr/share/man" "$folder.log"
-    tar -C "$folder" -c . | docker import --message "Debian bookworm" - "$made" >/dev/null
+        "$rootfs" http://deb.debian.org/debian >"$rootfs.log" 2>&1 ||
+        { tail -5 "$rootfs.log" >&2; exit 1; }
+    # Packages may come through a TLS proxy with a private CA, so copy this machine's CA bundle.
+    cp /etc/ssl/certs/ca-certificates.crt "$rootfs/etc/ssl/certs/"
+    printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' >"$rootfs/etc/pip.conf"
+    rm -rf "$rootfs/var/cache/apt" "$rootfs/var/lib/apt/lists" "$rootfs/usr/share/doc" \
+        "$rootfs/usr/share/locale" "$rootfs/usr/share/man" "$rootfs.log"
+    tar -C "$rootfs" -c . | docker import --message "Debian bookworm" - "$fallback_image" >/dev/null
 }
 
-engine
+require_docker
 if [ -n "${1:-}" ]; then
     echo "$1"
     exit
 fi
-wanted=$(sed -n 's/^DKV_BASE_IMAGE=//p' "$(dirname "$0")/.env")
-if has "$wanted" || docker pull --quiet "$wanted" >/dev/null 2>&1; then
-    echo "$wanted"
+default_image=$(sed -n 's/^DKV_BASE_IMAGE=//p' "$(dirname "$0")/.env")
+if has_image "$default_image" || docker pull --quiet "$default_image" >/dev/null 2>&1; then
+    echo "$default_image"
 else
-    has "$made" || make_base "$wanted"
-    echo "$made"
+    has_image "$fallback_image" || build_fallback_image "$default_image"
+    echo "$fallback_image"
 fi

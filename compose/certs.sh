@@ -1,16 +1,15 @@
 #!/bin/sh
-# dkv-certs NODE…                   make what is missing of the certificates, renew what ends soon,
-#                                   and give each container its own
-# dkv-certs renew [OPTION] NAME…    the same, after these were renewed (nodes, server or admin);
-#                                   OPTION: as of `dkvctl certs renew`, --new-key for new keys
+# dkv-certs NODE…                   Create missing certificates, renew those that expire soon, and
+#                                   copy each container's files to its volume.
+# dkv-certs renew [OPTION] NAME…    Renew these certificates (nodes, server or admin) first. Takes
+#                                   the options of `dkvctl certs renew`, such as --new-key.
 #
-# /authority holds all there is, the authority's key too, and no other container has it. /certs/NAME
-# is the volume of one node, or of those who administer: a node that is broken into gives away the
-# keys of that node.
+# /authority holds all files, including the CA's private key, and no other container mounts it.
+# /certs/NAME is the volume of one node or client, so a compromised node reveals only its own keys.
 #
-# DKV_CERT_ETCD_HOSTS   if set, also make the X.509 files of the etcd port, valid for these hosts
-# DKV_CERT_ETCD_USERS   more users of that port than admin; each has a volume /certs/NAME
-# DKV_CERT_DASHBOARD_ROLE   if set, the volume /certs/dashboard gets a certificate with this role
+# DKV_CERT_ETCD_HOSTS       If set, also create the etcd port's X.509 files, valid for these hosts.
+# DKV_CERT_ETCD_USERS       Users of the etcd port besides admin. Each has a volume /certs/NAME.
+# DKV_CERT_DASHBOARD_ROLE   If set, /certs/dashboard gets a certificate with this role.
 set -eu
 umask 077
 owner=10001:10001
@@ -26,34 +25,36 @@ hosts=$(for host in ${DKV_CERT_ETCD_HOSTS:-}; do echo "--host=$host"; done)
 dkvctl certs cluster "$@" $etcd $hosts --dir . --days "${DKV_CERT_DAYS:-365}"
 echo "$@" >nodes
 
-give() { # TO FILE…, each in one step, so that nobody reads half a file
-    to=/certs/$1
+# install_files NAME FILE…: copy files to /certs/NAME atomically, so nobody reads a partial file.
+install_files() {
+    volume=/certs/$1
     shift
     for file; do
-        cmp -s "$file" "$to/$file" && continue
-        cp "$file" "$to/.new"
-        chown "$owner" "$to/.new"
-        mv "$to/.new" "$to/$file"
+        cmp -s "$file" "$volume/$file" && continue
+        cp "$file" "$volume/.new"
+        chown "$owner" "$volume/.new"
+        mv "$volume/.new" "$volume/$file"
     done
-    chown "$owner" "$to"
+    chown "$owner" "$volume"
 }
 
-members=$(for node; do echo "$node.cert"; done)
+member_certs=$(for node; do echo "$node.cert"; done)
 for node; do
-    give "$node" trust server.cert server.key $members "$node.key"
+    install_files "$node" trust server.cert server.key $member_certs "$node.key"
 done
-give admin trust admin.cert admin.key
+install_files admin trust admin.cert admin.key
 
 if [ -n "${DKV_CERT_DASHBOARD_ROLE:-}" ]; then
     name=dashboard-$DKV_CERT_DASHBOARD_ROLE
     dkvctl certs client "$name" --role "$DKV_CERT_DASHBOARD_ROLE" --dir . --days "${DKV_CERT_DAYS:-365}"
-    find /certs/dashboard -name 'dashboard-*' ! -name "$name.*" -delete # the key of an earlier role
-    give dashboard trust "$name.cert" "$name.key"
+    # Remove the key of a previously configured role.
+    find /certs/dashboard -name 'dashboard-*' ! -name "$name.*" -delete
+    install_files dashboard trust "$name.cert" "$name.key"
 fi
 
 [ -n "$etcd" ] || exit 0
 users=${DKV_CERT_ETCD_USERS:-}
 [ -z "$users" ] || dkvctl certs etcd $users --dir . --days "${DKV_CERT_DAYS:-365}"
 for name in "$@" admin $users; do
-    give "$name" etcd-ca.crt "$name.etcd.key" "$name.etcd.crt"
+    install_files "$name" etcd-ca.crt "$name.etcd.key" "$name.etcd.crt"
 done

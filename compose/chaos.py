@@ -1,10 +1,10 @@
-"""Harm a cluster in containers while a checked load runs, and say whether every answer was right.
+"""Inject faults into the Docker Compose cluster while checking that it stays linearizable.
 
-Owns: what is done to the nodes through the engine's socket, and when. A minority at a time is
-paused, killed, cut off its network, or stopped; then all is mended, and the cluster must be well
-again before the next. Must never know what makes an answer right: the load and the verdict are
-`dkvctl check linearizable`. Needs Python and `dkvctl`, nothing else. Everything is mended at the
-end, also after Ctrl-C.
+Each round pauses, kills, stops or disconnects a minority of the nodes through the Docker API. It
+then reverts the fault and waits until the cluster is healthy. Faults are also reverted on Ctrl-C.
+
+`dkvctl check linearizable` generates the load and checks the history, so this script needs only
+Python and `dkvctl`.
 """
 
 import http.client
@@ -22,165 +22,188 @@ from random import Random
 from typing import Any
 from urllib.parse import quote
 
-SOCKET = "/var/run/docker.sock"
-HARM_S = (1.0, 6.0)  # how long
-CALM_S = (1.0, 3.0)  # between two harms
-WELL_WITHIN_S = 60.0
-END_S = 20.0  # the load goes on for so long after the last harm has begun
+DOCKER_SOCKET = "/var/run/docker.sock"
+FAULT_DURATION_RANGE_S = (1.0, 6.0)
+PAUSE_RANGE_S = (1.0, 3.0)  # between two faults
+RECOVERY_TIMEOUT_S = 60.0
+EXTRA_LOAD_S = 20.0  # The load must outlast the last fault and the recovery from it.
+START_TIME = time.monotonic()
 
 
-class Engine:
-    """The engine's HTTP interface, as far as it is needed."""
+class DockerEngine:
+    """A minimal client of the Docker Engine API."""
 
-    def ask(self, method: str, path: str, body: Any = None) -> Any:
+    def request(self, method: str, path: str, body: Any = None) -> Any:
+        """Send a request and return the decoded response. Exit if the request fails."""
         connection = http.client.HTTPConnection("docker", timeout=60)
         connection.sock = socket.socket(socket.AF_UNIX)
-        connection.sock.connect(SOCKET)
+        connection.sock.connect(DOCKER_SOCKET)
         try:
             content = None if body is None else json.dumps(body)
             connection.request(method, path, content, {"Content-Type": "application/json"})
-            answer = connection.getresponse()
-            said = answer.read()
+            response = connection.getresponse()
+            payload = response.read()
         finally:
             connection.close()
-        if answer.status >= 400:
-            raise SystemExit(f"the engine says to {method} {path}: {said.decode()}")
-        return json.loads(said) if said else None
+        if response.status >= 400:
+            raise SystemExit(f"the engine says to {method} {path}: {payload.decode()}")
+        return json.loads(payload) if payload else None
 
-    def nodes(self, project: str) -> dict[str, str]:
-        """Name → container, of those that have a disk in this project."""
-        wanted = quote(json.dumps({"label": [f"com.docker.compose.project={project}"]}))
-        found = {}
-        for each in self.ask("GET", f"/containers/json?all=1&filters={wanted}"):
-            once = each["Labels"].get("com.docker.compose.oneoff", "False") == "True"
-            if any(m["Destination"] == "/data" for m in each["Mounts"]) and not once:
-                found[each["Labels"]["com.docker.compose.service"]] = each["Id"]
-        return found
+    def find_nodes(self, project: str) -> dict[str, str]:
+        """Return the container ids of a Compose project's nodes, by service name."""
+        filters = quote(json.dumps({"label": [f"com.docker.compose.project={project}"]}))
+        nodes = {}
+        for container in self.request("GET", f"/containers/json?all=1&filters={filters}"):
+            labels = container["Labels"]
+            is_one_off = labels.get("com.docker.compose.oneoff", "False") == "True"
+            has_data = any(mount["Destination"] == "/data" for mount in container["Mounts"])
+            if has_data and not is_one_off:
+                nodes[labels["com.docker.compose.service"]] = container["Id"]
+        return nodes
 
-    def networks(self, container: str) -> list[str]:
-        found = self.ask("GET", f"/containers/{container}/json")
-        return list(found["NetworkSettings"]["Networks"])
+    def list_networks(self, container: str) -> list[str]:
+        """Return the names of the networks that a container is connected to."""
+        details = self.request("GET", f"/containers/{container}/json")
+        return list(details["NetworkSettings"]["Networks"])
 
 
-class Harm:
-    """What is done to these nodes, and how each is mended."""
+class FaultInjector:
+    """Injects faults into the nodes' containers, and remembers how to revert them."""
 
-    def __init__(self, engine: Engine, nodes: dict[str, str]) -> None:
+    def __init__(self, engine: DockerEngine, nodes: dict[str, str]) -> None:
         self._engine = engine
         self._nodes = nodes
-        self._mend: list[Callable[[], None]] = []
+        self._undo_actions: list[Callable[[], None]] = []
 
     def pause(self, node: str) -> None:
+        """Freeze all processes of a node."""
         self._post(node, "pause")
-        self._mend.append(partial(self._post, node, "unpause"))
+        self._undo_actions.append(partial(self._post, node, "unpause"))
 
     def kill(self, node: str) -> None:
+        """Kill a node with SIGKILL."""
         self._post(node, "kill")
-        self._mend.append(partial(self._post, node, "start"))
+        self._undo_actions.append(partial(self._post, node, "start"))
 
     def stop(self, node: str) -> None:
+        """Stop a node gracefully."""
         self._post(node, "stop")
-        self._mend.append(partial(self._post, node, "start"))
+        self._undo_actions.append(partial(self._post, node, "start"))
 
     def disconnect(self, node: str) -> None:
+        """Disconnect a node from all its networks."""
         container = self._nodes[node]
-        for network in self._engine.networks(container):
-            self._engine.ask("POST", f"/networks/{network}/disconnect", {"Container": container})
-            self._mend.append(partial(self._connect, node, network))
+        for network in self._engine.list_networks(container):
+            self._engine.request(
+                "POST", f"/networks/{network}/disconnect", {"Container": container}
+            )
+            self._undo_actions.append(partial(self._connect, node, network))
 
-    def mend(self) -> None:
-        while self._mend:
-            self._mend.pop()()
+    def revert(self) -> None:
+        """Revert all active faults, newest first."""
+        while self._undo_actions:
+            self._undo_actions.pop()()
 
     def _connect(self, node: str, network: str) -> None:
-        """Under its name, which is all that the others know of it."""
+        """Reconnect a node with its DNS alias, which its peers need to find it."""
         body = {"Container": self._nodes[node], "EndpointConfig": {"Aliases": [node]}}
-        self._engine.ask("POST", f"/networks/{network}/connect", body)
+        self._engine.request("POST", f"/networks/{network}/connect", body)
 
-    def _post(self, node: str, what: str) -> None:
-        self._engine.ask("POST", f"/containers/{self._nodes[node]}/{what}")
+    def _post(self, node: str, action: str) -> None:
+        self._engine.request("POST", f"/containers/{self._nodes[node]}/{action}")
 
 
-KINDS = {
-    "paused": Harm.pause,
-    "killed": Harm.kill,
-    "stopped": Harm.stop,
-    "cut off": Harm.disconnect,
+FAULTS = {
+    "paused": FaultInjector.pause,
+    "killed": FaultInjector.kill,
+    "stopped": FaultInjector.stop,
+    "cut off": FaultInjector.disconnect,
 }
 
 
-def say(message: str) -> None:
-    print(f"{time.monotonic() - BEGAN:6.1f} s  {message}", flush=True)
+def log(message: str) -> None:
+    """Print a message with the time since the script started."""
+    print(f"{time.monotonic() - START_TIME:6.1f} s  {message}", flush=True)
 
 
-def wait_well() -> float:
-    """Until all members are up and close; how many seconds that took."""
-    began = time.monotonic()
+def wait_until_healthy() -> float:
+    """Wait until all members are up and caught up, and return the seconds that this took."""
+    start = time.monotonic()
     while subprocess.run(["dkvctl", "health"], capture_output=True).returncode:
-        if time.monotonic() - began > WELL_WITHIN_S:
-            raise SystemExit(f"FAILED: not well {WELL_WITHIN_S:.0f} s after all was mended")
+        if time.monotonic() - start > RECOVERY_TIMEOUT_S:
+            raise SystemExit(f"FAILED: not well {RECOVERY_TIMEOUT_S:.0f} s after all was mended")
         time.sleep(0.2)
-    return time.monotonic() - began
+    return time.monotonic() - start
 
 
-def leader() -> str:
-    asked = subprocess.run(["dkvctl", "-o", "json", "leader", "show"], capture_output=True)
-    return str(json.loads(asked.stdout)["leader"]) if asked.returncode == 0 else ""
+def find_leader() -> str:
+    """Return the leader's name, or "" if it is unknown."""
+    result = subprocess.run(["dkvctl", "-o", "json", "leader", "show"], capture_output=True)
+    return str(json.loads(result.stdout)["leader"]) if result.returncode == 0 else ""
 
 
-def choose(rng: Random, nodes: list[str]) -> list[str]:
-    """A minority; whoever leads is among them every other time."""
+def choose_victims(rng: Random, nodes: list[str]) -> list[str]:
+    """Choose a random minority that includes the leader at least half of the time."""
     victims = rng.sample(nodes, rng.randint(1, (len(nodes) - 1) // 2))
-    leads = leader()
-    if leads and leads not in victims and rng.random() < 0.5:
-        victims[0] = leads
+    leader = find_leader()
+    if leader and leader not in victims and rng.random() < 0.5:
+        victims[0] = leader
     return victims
 
 
-def harm(rng: Random, nodes: dict[str, str], until: float) -> int:
-    """How many times."""
-    harms = Harm(Engine(), nodes)
+def inject_faults(rng: Random, nodes: dict[str, str], deadline: float) -> int:
+    """Inject and revert faults until the monotonic `deadline`, and return their number."""
+    injector = FaultInjector(DockerEngine(), nodes)
     count = 0
     try:
-        while time.monotonic() < until:
-            kind = rng.choice(list(KINDS))
-            victims = choose(rng, sorted(nodes))
+        while time.monotonic() < deadline:
+            kind = rng.choice(list(FAULTS))
+            victims = choose_victims(rng, sorted(nodes))
             for victim in victims:
-                KINDS[kind](harms, victim)
+                FAULTS[kind](injector, victim)
             count += 1
-            seconds = rng.uniform(*HARM_S)
+            seconds = rng.uniform(*FAULT_DURATION_RANGE_S)
             time.sleep(seconds)
-            harms.mend()
-            well = wait_well()
-            say(f"{' and '.join(victims)} {kind} for {seconds:.1f} s; well after {well:.1f} s")
-            time.sleep(rng.uniform(*CALM_S))
+            injector.revert()
+            recovery_s = wait_until_healthy()
+            log(
+                f"{' and '.join(victims)} {kind} for {seconds:.1f} s; well after {recovery_s:.1f} s"
+            )
+            time.sleep(rng.uniform(*PAUSE_RANGE_S))
     finally:
-        harms.mend()
+        injector.revert()
     return count
 
 
 def main() -> int:
+    """Run the load and the faults, and return the exit code of the linearizability check."""
     seconds = float(os.environ.get("DKV_CHAOS_SECONDS", "60"))
     seed = int(os.environ.get("DKV_CHAOS_SEED") or int.from_bytes(os.urandom(3)))
-    nodes = Engine().nodes(os.environ["COMPOSE_PROJECT_NAME"])
+    nodes = DockerEngine().find_nodes(os.environ["COMPOSE_PROJECT_NAME"])
     if len(nodes) < 3:
         raise SystemExit(f"no cluster: of its nodes there are {', '.join(nodes) or 'none'}")
-    wait_well()
-    say(f"seed {seed}: harming {', '.join(sorted(nodes))} for {seconds:.0f} s")
+    wait_until_healthy()
+    log(f"seed {seed}: harming {', '.join(sorted(nodes))} for {seconds:.0f} s")
     history = Path(f"/tmp/history-{seed}.jsonl")
-    check = ("check", "linearizable", "--seconds", str(seconds + END_S), "--history", str(history))
+    check = (
+        "check",
+        "linearizable",
+        "--seconds",
+        str(seconds + EXTRA_LOAD_S),
+        "--history",
+        str(history),
+    )
     load = subprocess.Popen(("dkvctl", "--timeout", "3", *check, "--force"))
     try:
-        count = harm(Random(seed), nodes, time.monotonic() + seconds)
-        say(f"mended after {count} harms; waiting for the verdict")
+        count = inject_faults(Random(seed), nodes, time.monotonic() + seconds)
+        log(f"mended after {count} harms; waiting for the verdict")
         code = load.wait()
     finally:
         load.kill()
-    say("PASSED" if code == 0 else f"FAILED: the check ended with {code}")
+    log("PASSED" if code == 0 else f"FAILED: the check ended with {code}")
     return code
 
 
-BEGAN = time.monotonic()
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     sys.exit(main())

@@ -1,0 +1,1 @@
+"""Scripts that generate code and documentation. The Makefile runs them."""

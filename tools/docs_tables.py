@@ -1,7 +1,7 @@
-"""`make docs-tables`: writes the tables of the documents that follow from the source.
+"""Regenerate the documentation tables that are derived from the source (`make docs-tables`).
 
-A table stands between `<!-- table NAME -->` and `<!-- end -->`. To change a description, change it
-in the source.
+Each table is between `<!-- table NAME -->` and `<!-- end -->`. To change a description, edit the
+source rather than the table.
 """
 
 import inspect
@@ -16,13 +16,15 @@ from dkv_actors.process import metrics
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 PAGES = (DOCS / "operations" / "reference.md", DOCS / "protocol.md")
-PLACE = re.compile(r"(<!-- table (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+TABLE_BLOCK = re.compile(
+    r"(?P<start><!-- table (?P<name>\w+) -->\n).*?(?P<end><!-- end -->)", re.DOTALL
+)
 
 Row = tuple[str, ...]
 
 
-def reasons() -> Iterator[Row]:
-    """The meaning of a reason is the comment beside it."""
+def log_reason_rows() -> Iterator[Row]:
+    """Yield a header and a row for each log reason, described by its comment in the source."""
     yield "reason", "meaning"
     source = Path(inspect.getfile(LogLine)).read_text()
     meanings = dict(re.findall(r'^    "(\w+)",  # (.*)$', source, re.MULTILINE))
@@ -30,13 +32,15 @@ def reasons() -> Iterator[Row]:
         yield f"`{reason}`", meanings[reason]
 
 
-def metric_names() -> Iterator[Row]:
+def metric_rows() -> Iterator[Row]:
+    """Yield a header and a row for each Prometheus metric."""
     yield "name", "type", "meaning"
     for name, kind, meaning, labels in metrics.METRICS:
         yield f"`{name}{{{','.join(labels)}}}`" if labels else f"`{name}`", kind, meaning
 
 
-def codes() -> Iterator[Row]:
+def error_code_rows() -> Iterator[Row]:
+    """Yield a header and a row for each error code that a node can return."""
     yield "code", "retry", "advice"
     for code in Code:
         if code not in (Code.OK, Code.LOST):  # only clients use LOST
@@ -44,18 +48,22 @@ def codes() -> Iterator[Row]:
             yield f"`{code.name.lower()}`", retry, advice
 
 
-TABLES = {"reasons": reasons, "metrics": metric_names, "codes": codes}
+TABLES = {"reasons": log_reason_rows, "metrics": metric_rows, "codes": error_code_rows}
 
 
-def table(name: str) -> str:
+def render_table(name: str) -> str:
+    """Render one of `TABLES` as Markdown."""
     heading, *rows = (f"| {' | '.join(row)} |\n" for row in TABLES[name]())
     return "".join([heading, "|---" * (heading.count("|") - 1) + "|\n", *rows])
 
 
-def with_current_tables(page: str) -> str:
-    return PLACE.sub(lambda place: f"{place[1]}\n{table(place[2])}\n{place[3]}", page)
+def update_tables(page: str) -> str:
+    """Return the text of a page with all its generated tables up to date."""
+    return TABLE_BLOCK.sub(
+        lambda block: f"{block['start']}\n{render_table(block['name'])}\n{block['end']}", page
+    )
 
 
 if __name__ == "__main__":
     for path in PAGES:
-        path.write_text(with_current_tables(path.read_text()))
+        path.write_text(update_tables(path.read_text()))

@@ -1,18 +1,18 @@
-{{/* The labels of one component: (list $ "node"). Services and the budget select only "node". */}}
+{{/* The labels of a component. Argument: (list $ "node"). The cluster's Services and PodDisruptionBudget select only "node". */}}
 {{- define "dkv.labels" -}}
 app.kubernetes.io/name: dkv
 app.kubernetes.io/instance: {{ (first .).Release.Name }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* The names of the first pods, with commas: (list $ 3). */}}
-{{- define "dkv.names" -}}
+{{/* The comma-separated names of the StatefulSet's first N pods. Argument: (list $ N). */}}
+{{- define "dkv.podNames" -}}
 {{- $release := (first .).Release.Name }}
 {{- range $i := until (int (last .)) }}{{ if $i }},{{ end }}{{ $release }}-{{ $i }}{{ end }}
 {{- end }}
 
-{{/* What every pod has. With "dkv.container", it meets the Pod Security profile `restricted`. */}}
-{{- define "dkv.pod" -}}
+{{/* Settings of every pod. Together with "dkv.containerDefaults", they meet the `restricted` Pod Security profile. */}}
+{{- define "dkv.podDefaults" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false # a Service's variables would begin with DKV_, like options
 securityContext:
@@ -36,8 +36,8 @@ tolerations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* What every container has. */}}
-{{- define "dkv.container" -}}
+{{/* Settings of every container. */}}
+{{- define "dkv.containerDefaults" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -47,15 +47,15 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* A container that is the node, or that prepares its volume. Nothing here depends on `replicas`. */}}
-{{- define "dkv.node" -}}
-{{ include "dkv.container" . }}
+{{/* A container that runs a node or restores its volume. It must not depend on `replicas`, or scaling would restart the pods. */}}
+{{- define "dkv.nodeContainer" -}}
+{{ include "dkv.containerDefaults" . }}
 resources: {{- toYaml .Values.resources | nindent 2 }}
 env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: DKV_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: DKV_HOST, value: "{name}.{{ .Release.Name }}-peers.$(NAMESPACE).svc"}
-  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.names" (list . .Values.founders) }}"}
+  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.podNames" (list . .Values.founders) }}"}
   - {name: DKV_DATA_DIR, value: /data/node}
   - {name: DKV_CERTS, value: /certs}
   - {name: DKV_PEER_KEY_FILE, value: /key/node.key}
@@ -89,18 +89,18 @@ volumeMounts:
 {{- end }}
 
 {{/*
-A container that runs dkvctl. It asks the founders by their own names, because the Service
-has no pods while there is no quorum. The list of mounts comes last, so that a caller can add to it.
+A container that runs dkvctl. It connects directly to the initial members, because the Service has
+no ready pods while there is no quorum. `volumeMounts` comes last, so that a caller can append to it.
 */}}
-{{- define "dkv.tool" -}}
-{{ include "dkv.container" . }}
+{{- define "dkv.dkvctlContainer" -}}
+{{ include "dkv.containerDefaults" . }}
 resources: {{- toYaml .Values.toolResources | nindent 2 }}
 env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: DKVCTL_CERTS, value: /certs}
   - name: DKVCTL_ENDPOINT
     value: >-
-      {{- range include "dkv.names" (list . .Values.founders) | splitList "," }}
+      {{- range include "dkv.podNames" (list . .Values.founders) | splitList "," }}
       {{ . }}.{{ $.Release.Name }}-peers.$(NAMESPACE).svc:3000
       {{- end }}
 volumeMounts:
@@ -108,14 +108,17 @@ volumeMounts:
   - {name: certs, mountPath: /certs, readOnly: true}
 {{- end }}
 
-{{/* The pod around "dkv.tool", with the admin's key. */}}
-{{- define "dkv.toolPod" -}}
+{{/* A pod for "dkv.dkvctlContainer" that has the admin's credentials. */}}
+{{- define "dkv.adminPod" -}}
 {{ include "dkv.clientPod" (list . "admin") }}
 {{- end }}
 
-{{/* The same with the Secret RELEASE-NAME: (list $ "NAME"). The list of volumes comes last, so that a caller can add to it. */}}
+{{/*
+A pod for "dkv.dkvctlContainer" that has the credentials in the Secret RELEASE-NAME. Argument: (list $ "NAME").
+`volumes` comes last, so that a caller can append to it.
+*/}}
 {{- define "dkv.clientPod" -}}
-{{ include "dkv.pod" (first .) }}
+{{ include "dkv.podDefaults" (first .) }}
 terminationGracePeriodSeconds: 1 # process 1 ignores SIGTERM, and a Job that was ended must do no more
 volumes:
   - {name: tmp, emptyDir: {}}

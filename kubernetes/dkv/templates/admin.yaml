@@ -18,11 +18,11 @@ spec:
         - name: admin
           command: [sleep, infinity]
           workingDir: {{ .Values.backup.enabled | ternary "/backups" "/tmp" }}
-          {{- include "dkv.tool" . | nindent 10 }}
+          {{- include "dkv.dkvctlContainer" . | nindent 10 }}
             {{- if .Values.backup.enabled }}
             - {name: backups, mountPath: /backups}
             {{- end }}
-      {{- include "dkv.toolPod" . | nindent 6 }}
+      {{- include "dkv.adminPod" . | nindent 6 }}
         {{- if .Values.backup.enabled }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backups}}
         {{- end }}

@@ -41,8 +41,8 @@ spec:
           containers:
             - name: dkvctl
               command: [dkvctl, snapshot, save, /backups, --keep={{ int .Values.backup.keep }}, --timeout=30s]
-              {{- include "dkv.tool" . | nindent 14 }}
+              {{- include "dkv.dkvctlContainer" . | nindent 14 }}
                 - {name: backups, mountPath: /backups}
-          {{- include "dkv.toolPod" . | nindent 10 }}
+          {{- include "dkv.adminPod" . | nindent 10 }}
             - {name: backups, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backups}}
 {{- end }}

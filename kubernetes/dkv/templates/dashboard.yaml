@@ -26,7 +26,7 @@ spec:
             {{- end }}
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 5}
-          {{- include "dkv.tool" . | nindent 10 }}
+          {{- include "dkv.dkvctlContainer" . | nindent 10 }}
       {{- include "dkv.clientPod" (list . "client-dashboard") | nindent 6 }}
 ---
 apiVersion: v1

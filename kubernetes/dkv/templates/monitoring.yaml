@@ -16,13 +16,13 @@ spec:
         - {action: replace, targetLabel: node, sourceLabels: [__meta_kubernetes_pod_name]}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 ---
-{{- /* One Prometheus may watch several clusters, so each metric of an alert is narrowed to this release. */}}
+{{- /* One Prometheus may watch several clusters, so each metric of an alert is scoped to this release. */}}
 {{- $service := printf "%s-peers" .Release.Name }}
-{{- $narrowed := printf "${1}{namespace=%q,service=%q,${2}}" .Release.Namespace $service }}
+{{- $scopedSelector := printf "${1}{namespace=%q,service=%q,${2}}" .Release.Namespace $service }}
 {{- $alerts := .Files.Get "alerts.yml" | fromYaml }}
 {{- range $alerts.groups }}
 {{- range .rules }}
-{{- $_ := set . "expr" (regexReplaceAll `\b(dkv_\w+|up)\b(?:\{([^}]*)\})?` .expr $narrowed | replace ",}" "}") }}
+{{- $_ := set . "expr" (regexReplaceAll `\b(dkv_\w+|up)\b(?:\{([^}]*)\})?` .expr $scopedSelector | replace ",}" "}") }}
 {{- $_ := merge .labels (dict "namespace" $.Release.Namespace "service" $service) }}
 {{- end }}
 {{- end }}

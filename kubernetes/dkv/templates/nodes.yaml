@@ -20,7 +20,7 @@ spec:
       annotations: {{ toJson . }}
       {{- end }}
     spec:
-      {{- include "dkv.pod" . | nindent 6 }}
+      {{- include "dkv.podDefaults" . | nindent 6 }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.spread "required" }}
@@ -43,11 +43,11 @@ spec:
           args: [restore, "-", --if-empty, "--until={{ .Values.restore.until }}"]
           stdin: true
           stdinOnce: true
-          {{- include "dkv.node" . | nindent 10 }}
+          {{- include "dkv.nodeContainer" . | nindent 10 }}
       {{- end }}
       containers:
         - name: dkv
-          {{- include "dkv.node" . | nindent 10 }}
+          {{- include "dkv.nodeContainer" . | nindent 10 }}
           ports:
             - {name: peer, containerPort: 2380}
             - {name: client, containerPort: 3000}

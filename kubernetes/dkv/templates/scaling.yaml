@@ -1,9 +1,9 @@
-{{- /* Jobs make the members equal to `replicas`. */}}
+{{- /* Jobs that change the cluster's membership to match `replicas`. */}}
 
-{{- /* One Job. Without hooks, it is an ordinary object of the release. */}}
-{{- define "dkv.memberSet" }}
+{{- /* A Job that runs `dkvctl member set`. Without `hooks`, it is an ordinary object of the release. */}}
+{{- define "dkv.membershipJob" }}
 {{- $labels := include "dkv.labels" (list .root "scaling") }}
-{{- $members := include "dkv.names" (list .root .root.Values.replicas) | splitList "," }}
+{{- $members := include "dkv.podNames" (list .root .root.Values.replicas) | splitList "," }}
 {{- $seconds := int .root.Values.scaleWaitSeconds }}
 ---
 apiVersion: batch/v1
@@ -33,33 +33,33 @@ spec:
       containers:
         - name: dkvctl
           command: [dkvctl, member, set, --yes, --wait={{ $seconds }}s, {{ if not .waits }}--no-wait, {{ end }}{{ join ", " $members }}]
-          {{- include "dkv.tool" .root | nindent 10 }}
-      {{- include "dkv.toolPod" .root | nindent 6 }}
+          {{- include "dkv.dkvctlContainer" .root | nindent 10 }}
+      {{- include "dkv.adminPod" .root | nindent 6 }}
 {{- end }}
 
 {{- /*
-An upgrade that keeps `replicas` runs no hook while no pod is ready: it may be the repair of the quorum.
-Otherwise it runs them, because an upgrade that failed may have changed the members but not the pods.
-A rollback runs the hooks that were rendered for the old revision, so these are always there.
+An upgrade skips the hooks if `replicas` is unchanged and no pod is ready, because it may be meant to restore the quorum.
+Any other upgrade runs them, because an earlier failed upgrade may have changed the membership but not the pods.
+A rollback runs the hooks that were rendered for the old revision, so rollback hooks are always rendered.
 */}}
-{{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- $changes := ne (dig "metadata" "annotations" "dkv/members" "" $nodes | int) (int .Values.replicas) }}
-{{- $before := list "pre-rollback" }}
-{{- $after := list "post-rollback" }}
-{{- if or $changes (dig "status" "readyReplicas" 0 $nodes) }}
-{{- $before = append $before "pre-upgrade" }}
-{{- $after = append $after "post-upgrade" }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $replicasChanged := ne (dig "metadata" "annotations" "dkv/members" "" $statefulSet | int) (int .Values.replicas) }}
+{{- $preHooks := list "pre-rollback" }}
+{{- $postHooks := list "post-rollback" }}
+{{- if or $replicasChanged (dig "status" "readyReplicas" 0 $statefulSet) }}
+{{- $preHooks = append $preHooks "pre-upgrade" }}
+{{- $postHooks = append $postHooks "post-upgrade" }}
 {{- end }}
 
-{{- /* Members leave before their pods stop, and are invited before `helm --wait` waits for their pods. */}}
-{{- include "dkv.memberSet" (dict "root" . "name" "scale" "hooks" $before) }}
-{{- include "dkv.memberSet" (dict "root" . "name" "await-members" "hooks" $after "waits" true) }}
+{{- /* Members must be removed before their pods stop, and added before `helm --wait` waits for their pods. */}}
+{{- include "dkv.membershipJob" (dict "root" . "name" "scale" "hooks" $preHooks) }}
+{{- include "dkv.membershipJob" (dict "root" . "name" "await-members" "hooks" $postHooks "waits" true) }}
 
 {{- /*
-No hook fits an install: `helm --wait` would wait for the uninvited pods before it ran one.
-A new cluster has the founders as members. Volumes that were kept may have any members.
+An install cannot use a hook: `helm --wait` would first wait for pods that cannot be ready until they are members.
+A new cluster has only its initial members, and volumes from an earlier install may have any membership.
 */}}
-{{- $kept := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name) }}
-{{- if and .Release.IsInstall (or $kept (gt (int .Values.replicas) (int .Values.founders))) }}
-{{- include "dkv.memberSet" (dict "root" . "name" "invite") }}
+{{- $existingClaim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name) }}
+{{- if and .Release.IsInstall (or $existingClaim (gt (int .Values.replicas) (int .Values.founders))) }}
+{{- include "dkv.membershipJob" (dict "root" . "name" "invite") }}
 {{- end }}

@@ -13,9 +13,9 @@ spec:
   initContainers:
     - name: put
       command: [dkvctl, put, {{ $key }}, passed, --ttl=1m, "--endpoint={{ .Release.Name }}:3000", --timeout=30s]
-      {{- include "dkv.tool" . | nindent 6 }}
+      {{- include "dkv.dkvctlContainer" . | nindent 6 }}
   containers:
     - name: get
       command: [dkvctl, get, {{ $key }}, "--endpoint={{ .Release.Name }}:3000", --timeout=30s]
-      {{- include "dkv.tool" . | nindent 6 }}
-  {{- include "dkv.toolPod" . | nindent 2 }}
+      {{- include "dkv.dkvctlContainer" . | nindent 6 }}
+  {{- include "dkv.adminPod" . | nindent 2 }}

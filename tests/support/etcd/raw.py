@@ -33,6 +33,15 @@ def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> b
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS) + 2 * frame(SETTINGS, ACK)
 
+# Frames for flow control. With a window of zero, the server can send headers but no data.
+_INITIAL_WINDOW_SIZE = b"\0\4"  # the identifier of this setting
+_LARGE_WINDOW = (2**30).to_bytes(4)
+ZERO_STREAM_WINDOW = frame(SETTINGS, payload=_INITIAL_WINDOW_SIZE + bytes(4))
+OPEN_CONNECTION_WINDOW = frame(WINDOW, payload=_LARGE_WINDOW)
+OPEN_WINDOWS = (
+    frame(SETTINGS, payload=_INITIAL_WINDOW_SIZE + _LARGE_WINDOW) + OPEN_CONNECTION_WINDOW
+)
+
 
 def header_block(method: str, **extra_headers: str) -> bytes:
     """Encode a call's headers without HPACK indexing, so they are valid on any connection."""

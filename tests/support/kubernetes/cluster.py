@@ -1,8 +1,10 @@
-"""The Kubernetes that the tests use. KUBE_CLUSTER chooses it:
+"""Access to the Kubernetes cluster that tests use.
 
-not set      one that is started for this run, and ended after it
-a folder     the one that `cluster.sh up FOLDER` has started
-kubeconfig   the one that KUBECONFIG names; KUBE_LOAD is the command that gives it an image
+The variable KUBE_CLUSTER selects the cluster:
+
+    unset        a temporary cluster for this test run
+    a directory  the cluster started by `cluster.sh up DIRECTORY`
+    kubeconfig   the cluster in KUBECONFIG; KUBE_LOAD is the command that loads an image into it
 """
 
 import os
@@ -15,50 +17,54 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.support.external_commands import MissingPrerequisiteError, run
 from tests.support.privileges import privileges
-from tests.system.compose.project import Missing, run
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
-_SCRIPT = ("sh", str(HERE / "cluster.sh"))
-_VOLUMES_OF_A_TEST_MAX = 10
+_SCRIPT = ("sh", str(Path(__file__).resolve().with_name("cluster.sh")))
+_MAX_VOLUMES_PER_TEST = 10
 
 
 class Cluster:
-    """`directory` is that of cluster.sh, or None for the cluster that KUBECONFIG names."""
+    """A running cluster. `directory` is cluster.sh's state directory, or None to use KUBECONFIG."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
-        self._enter = [str(directory / "run")] if directory else []
+        self._command_prefix = [str(directory / "run")] if directory else []
         path = os.pathsep.join(filter(None, (os.environ.get("KUBE_BIN"), os.environ["PATH"])))
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("DKVCTL_")}
         self._environment = {**inherited, "PATH": path}
-        if absent := [name for name in ("kubectl", "helm") if not shutil.which(name, path=path)]:
-            raise Missing(f"install {' and '.join(absent)}, or name their folder in KUBE_BIN")
+        if missing_tools := [
+            name for name in ("kubectl", "helm") if not shutil.which(name, path=path)
+        ]:
+            raise MissingPrerequisiteError(
+                f"install {' and '.join(missing_tools)}, or set KUBE_BIN to their directory"
+            )
 
     def run(self, *command: str, **options: Any) -> str:
-        """Run a program outside the cluster that can reach it. Returns its standard output."""
+        """Run a local command with network access to the cluster, and return its output."""
         with privileges():
-            return run(*self._enter, *command, env=self._environment, **options)
+            return run(*self._command_prefix, *command, env=self._environment, **options)
 
     def start(self, *command: str) -> subprocess.Popen[str]:
-        """Start such a program, with pipes as its standard input and output."""
+        """Like `run`, but return the running process, with pipes for stdin and stdout."""
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with privileges():
-            return subprocess.Popen([*self._enter, *command], env=self._environment, **pipes)
+            return subprocess.Popen(
+                [*self._command_prefix, *command], env=self._environment, **pipes
+            )
 
     def load(self, image: str) -> None:
-        """Give the cluster an image that Docker has."""
+        """Load an image from the local Docker engine into the cluster."""
         if self._directory:
             self.run(*_SCRIPT, "load", str(self._directory), image)
         else:
             self.run(*shlex.split(os.environ["KUBE_LOAD"]), image)
 
     def provide_volumes(self) -> None:
-        """Make sure that a test finds enough volumes. Other clusters make them on demand."""
+        """Create enough free volumes for a test. External clusters provision them on demand."""
         if self._directory:
             phases = self.run("kubectl", "get", "pv", "-o", "jsonpath={..status.phase}")
-            if phases.split().count("Available") < _VOLUMES_OF_A_TEST_MAX:
+            if phases.split().count("Available") < _MAX_VOLUMES_PER_TEST:
                 self.run(*_SCRIPT, "volumes", str(self._directory))
 
     def node_address(self) -> str:
@@ -67,35 +73,39 @@ class Cluster:
 
 
 @contextmanager
-def chosen_cluster() -> Iterator[Cluster]:
-    """Raises `Missing` with what to do if this machine cannot provide the cluster."""
+def select_cluster() -> Iterator[Cluster]:
+    """Yield the cluster that KUBE_CLUSTER selects, or raise `MissingPrerequisiteError`."""
     choice = os.environ.get("KUBE_CLUSTER", "")
     if choice == "kubeconfig":
         if not os.environ.get("KUBE_LOAD"):
-            raise Missing("set KUBE_LOAD to a command such as 'kind load docker-image'")
+            raise MissingPrerequisiteError(
+                "set KUBE_LOAD to a command such as 'kind load docker-image'"
+            )
         yield Cluster(None)
     elif choice:
         if not Path(choice, "run").exists():
-            raise Missing(f"no cluster runs in {choice}: sh {_SCRIPT[1]} up {choice}")
+            raise MissingPrerequisiteError(
+                f"no cluster runs in {choice}: sh {_SCRIPT[1]} up {choice}"
+            )
         yield Cluster(Path(choice).resolve())
     else:
-        with started() as directory:
+        with temporary_cluster() as directory:
             yield Cluster(directory)
 
 
 def check_machine(**variables: str) -> None:
-    """Raise `Missing` if this machine lacks something that cluster.sh needs."""
+    """Raise `MissingPrerequisiteError` if this machine cannot run cluster.sh."""
     environment = {**os.environ, **variables}
-    checked = subprocess.run([*_SCRIPT, "check"], capture_output=True, text=True, env=environment)
-    if checked.returncode:
-        raise Missing(checked.stderr.strip())
+    result = subprocess.run([*_SCRIPT, "check"], capture_output=True, text=True, env=environment)
+    if result.returncode:
+        raise MissingPrerequisiteError(result.stderr.strip())
 
 
 @contextmanager
-def started(**variables: str) -> Iterator[Path]:
-    """Run cluster.sh with these variables, and yield its folder.
+def temporary_cluster(**variables: str) -> Iterator[Path]:
+    """Start a cluster with these environment variables, and yield its state directory.
 
-    The script ends the cluster when its input ends, so also if this process is killed.
+    cluster.sh stops the cluster when its stdin closes, so it cleans up even if pytest is killed.
     """
     check_machine(**variables)
     directory = Path(tempfile.mkdtemp(prefix="dkv-kubernetes-"))
@@ -110,6 +120,6 @@ def started(**variables: str) -> Iterator[Path]:
     with script:
         assert script.stdout.readline() == "up\n", f"Kubernetes did not start: see {directory}/log"
         yield directory
-    assert script.returncode == 0, f"Kubernetes did not end: sh {_SCRIPT[1]} down {directory}"
+    assert script.returncode == 0, f"Kubernetes did not stop: sh {_SCRIPT[1]} down {directory}"
     with privileges():
         shutil.rmtree(directory)

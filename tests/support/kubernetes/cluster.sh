@@ -1,21 +1,21 @@
 #!/bin/sh
-# A real Kubernetes of one node, for tests. It needs root and cgroups v1, and no registry.
+# A real single-node Kubernetes for tests. It needs root and cgroups v1, but no image registry.
 #
-#   cluster.sh check            say what this machine lacks for it, and how to get that
-#   cluster.sh up DIR           start it; DIR is a new or empty folder, and gets all of its files
-#   cluster.sh hold DIR         start it, and end it when standard input ends
-#   cluster.sh load DIR IMAGE   give it an image that Docker has
-#   cluster.sh volumes DIR      give it 40 more volumes; none is used twice
-#   cluster.sh down DIR         end it and delete its data; DIR/log stays
+#   cluster.sh check            list missing prerequisites and how to install them
+#   cluster.sh up DIR           start a cluster with its state in DIR, a new or empty directory
+#   cluster.sh hold DIR         start a cluster, and stop it when standard input closes
+#   cluster.sh load DIR IMAGE   load an image from the local Docker engine
+#   cluster.sh volumes DIR      add 40 persistent volumes; volumes are never reused
+#   cluster.sh down DIR         stop the cluster and delete its state, except DIR/log
 #
-#   KUBE_BIN        the folder of kube-apiserver, kubelet, kubectl, coredns …  (default: the PATH)
-#   KUBE_CNI        the folder of the plugins bridge, host-local and loopback  (default: /usr/lib/cni)
-#   KUBE_DNS_CACHE  for how many seconds CoreDNS repeats an answer, up to 30   (default: 0)
-#   KUBE_STORE      the API server's options --etcd-… for a store that runs    (default: start etcd)
-#   KUBE_NETNS      the file of that store's network namespace, to run in      (default: a new one)
+#   KUBE_BIN        directory of kube-apiserver, kubelet, kubectl, coredns …   (default: the PATH)
+#   KUBE_CNI        directory of the bridge, host-local and loopback plugins   (default: /usr/lib/cni)
+#   KUBE_DNS_CACHE  CoreDNS's cache TTL in seconds, up to 30                   (default: 0)
+#   KUBE_STORE      the API server's --etcd-… options for an external store    (default: start etcd)
+#   KUBE_NETNS      path of that store's network namespace, which is joined    (default: a new one)
 #
-# The cluster has its own network without a route out, and its own mounts, processes and cgroups.
-# It pulls no image, and enforces neither a NetworkPolicy nor the size of a volume.
+# The cluster has its own mounts, processes, cgroups and network, with no route to the outside.
+# It pulls no images, and enforces neither NetworkPolicies nor volume sizes.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -25,30 +25,31 @@ PATH=${KUBE_BIN:+$KUBE_BIN:}$PATH:/usr/sbin:/sbin
 
 fail() { echo "cluster.sh: $*" >&2; exit 1; }
 
-# The pid of the cluster's first process, if it runs. A pid alone could be another process by now.
-first() {
+# Print the pid of the cluster's init process, if it is running. The command line is checked because
+# the pid may have been reused.
+init_pid() {
     pid=$(cat "$dir/pid" 2>/dev/null) &&
         tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | grep -qF "inside $dir " && echo "$pid"
 }
 
-await() { # WHAT COMMAND…, for two minutes at most
-    what=$1 end=$(($(date +%s) + 120))
+await() { # DESCRIPTION COMMAND…: retry the command for up to two minutes.
+    description=$1 deadline=$(($(date +%s) + 120))
     shift
     until "$@" >/dev/null 2>&1; do
-        [ ! -s "$dir/ended" ] || fail "$(head -1 "$dir/ended") has ended: see $dir/log"
-        [ "$(date +%s)" -lt "$end" ] || fail "waited in vain for $what: see $dir/log"
+        [ ! -s "$dir/exited" ] || fail "$(head -1 "$dir/exited") has exited: see $dir/log"
+        [ "$(date +%s)" -lt "$deadline" ] || fail "timed out waiting for $description: see $dir/log"
         sleep 0.5
     done
 }
 
-ctr_() { nsenter -t "$(first)" -m -p ctr --address /run/containerd/containerd.sock -n k8s.io "$@"; }
+cluster_ctr() { nsenter -t "$(init_pid)" -m -p ctr --address /run/containerd/containerd.sock -n k8s.io "$@"; }
 
 # ---- files
 
 make_keys() { # One certificate serves every part of Kubernetes, as server and as administrator.
-    new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30"
-    $new -subj /CN=authority -keyout ca.key -out ca.crt
-    $new -subj /O=system:masters/CN=admin -keyout all.key -out all.crt -CA ca.crt -CAkey ca.key \
+    new_cert="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30"
+    $new_cert -subj /CN=authority -keyout ca.key -out ca.crt
+    $new_cert -subj /O=system:masters/CN=admin -keyout all.key -out all.crt -CA ca.crt -CAkey ca.key \
         -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth \
         -addext "subjectAltName=IP:$node,IP:10.96.0.1,DNS:kubernetes.default.svc"
     openssl genrsa -out accounts.key 2048
@@ -66,7 +67,7 @@ make_pause_image() (
     tar -cf ../pause.tar manifest.json config.json layer.tar
 )
 
-make_settings() {
+write_configs() {
     cat >kubeconfig <<END
 apiVersion: v1
 kind: Config
@@ -135,7 +136,7 @@ conntrack: {maxPerCore: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s} #
 END
 }
 
-describe_volumes() { # Of type local, for the kubelet applies fsGroup to these, and not to hostPath.
+describe_volumes() { # The volumes are `local` because the kubelet ignores fsGroup for `hostPath`.
     cat <<END
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -143,9 +144,9 @@ metadata: {name: standard, annotations: {storageclass.kubernetes.io/is-default-c
 provisioner: kubernetes.io/no-provisioner
 volumeBindingMode: WaitForFirstConsumer
 END
-    had=$(ls "$dir/volumes" | wc -l)
-    for n in $(seq $((had + 1)) $((had + 40))); do
-        mkdir -p "$dir/volumes/v$n/lost+found" # as a new ext4 has it
+    count=$(ls "$dir/volumes" | wc -l)
+    for n in $(seq $((count + 1)) $((count + 40))); do
+        mkdir -p "$dir/volumes/v$n/lost+found" # like a new ext4 file system
         cat <<END
 ---
 apiVersion: v1
@@ -161,7 +162,7 @@ END
     done
 }
 
-make_commands() {
+write_wrappers() {
     cat >"$dir/run" <<END
 #!/bin/sh
 export KUBECONFIG="$dir/etc/kubeconfig" KUBECACHEDIR="$dir/cache"
@@ -192,17 +193,17 @@ enter() {
     unshare="unshare --net"
     [ -z "$KUBE_NETNS" ] || unshare="nsenter --net=$KUBE_NETNS unshare"
     $unshare --mount --pid --uts --ipc --cgroup --fork sh "$here/cluster.sh" inside "$dir" || true
-    echo "the node" >>"$dir/ended"
+    echo "the node" >>"$dir/exited"
 }
 
 isolate() {
-    read -r pid _ </proc/self/stat # /proc is still the machine's, so this is the pid outside
+    read -r pid _ </proc/self/stat # /proc is still the host's, so this is the pid on the host
     mount -t proc proc /proc
     # The kernel's settings are read-only, except those of this network.
     mount --bind /proc/sys /proc/sys
     mount --bind /proc/sys/net /proc/sys/net
     mount -o remount,bind,ro /proc/sys
-    # The kubelet insists on these values. It finds them in plain files.
+    # The kubelet requires these values. Fake them with plain files, to leave the host unchanged.
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
         kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
         file=$dir/etc/sysctl-$(basename "${setting%=*}")
@@ -214,11 +215,11 @@ isolate() {
     mount -t sysfs -o ro sysfs /sys
     mount -t tmpfs tmpfs /sys/fs/cgroup
     while read -r controllers _; do
-        at=/sys/fs/cgroup/${controllers#name=}
-        mkdir "$at"
-        mount -t cgroup -o "$(echo "$controllers" | sed 's/^name=/none,name=/')" cgroup "$at"
+        mount_point=/sys/fs/cgroup/${controllers#name=}
+        mkdir "$mount_point"
+        mount -t cgroup -o "$(echo "$controllers" | sed 's/^name=/none,name=/')" cgroup "$mount_point"
     done <"$dir/cgroups"
-    # The usual places of containerd and the kubelet are private, so Docker's are out of reach.
+    # Give containerd and the kubelet private state directories, so they cannot affect Docker.
     mount -t tmpfs tmpfs /run
     mount --bind "$dir/lib" /var/lib
     mount --bind "$dir/log" /var/log
@@ -238,10 +239,10 @@ isolate() {
 start() { # NAME COMMAND…
     name=$1
     shift
-    { "$@" >"$dir/log/$name.log" 2>&1 || true; echo "$name" >>"$dir/ended"; } &
+    { "$@" >"$dir/log/$name.log" 2>&1 || true; echo "$name" >>"$dir/exited"; } &
 }
 
-# The first process of the new namespaces. When it ends, the kernel ends all others.
+# The init process of the new namespaces. When it exits, the kernel kills all other processes.
 inside() {
     isolate
     cd "$dir/etc"
@@ -256,10 +257,10 @@ inside() {
         --service-account-key-file accounts.key --service-account-signing-key-file accounts.key
     await containerd ctr -n k8s.io images import pause.tar
     await "the API server" kubectl get --raw /readyz
-    alone="--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
-    start kube-controller-manager kube-controller-manager $alone --root-ca-file ca.crt \
+    controller_options="--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
+    start kube-controller-manager kube-controller-manager $controller_options --root-ca-file ca.crt \
         --service-account-private-key-file accounts.key --flex-volume-plugin-dir /var/lib/volume-plugins
-    start kube-scheduler kube-scheduler $alone
+    start kube-scheduler kube-scheduler $controller_options
     start kubelet kubelet --config kubelet.yaml --kubeconfig kubeconfig --node-ip $node
     start coredns coredns -conf Corefile
     await "the node" kubectl get node node
@@ -272,11 +273,11 @@ inside() {
 missing() { for program; do command -v "$program" >/dev/null || printf ' %s' "$program"; done; }
 
 check() {
-    kind="Use a cluster of kind instead:
+    kind_hint="Use a cluster of kind instead:
   kind create cluster
   make kubernetes-test KUBE_CLUSTER=kubeconfig KUBE_LOAD='kind load docker-image'"
-    [ -d /sys/fs/cgroup/memory ] || fail "this needs cgroups v1, which this machine lacks. $kind"
-    [ "$(id -u)" -eq 0 ] || fail "this needs root. $kind"
+    [ -d /sys/fs/cgroup/memory ] || fail "this needs cgroups v1, which this machine lacks. $kind_hint"
+    [ "$(id -u)" -eq 0 ] || fail "this needs root. $kind_hint"
     debian=$(missing containerd ctr runc "$KUBE_CNI/bridge" iptables ip conntrack openssl cc)
     [ -n "$KUBE_STORE" ] || debian=$debian$(missing etcd)
     conda=$(missing kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy kubectl \
@@ -290,9 +291,9 @@ check() {
   export KUBE_BIN=~/kube/bin}"
 }
 
-launch() { # The cluster ends with this script, unless the caller takes the trap back.
+launch() { # The cluster stops when this script exits, unless the caller clears the EXIT trap.
     check
-    case $dir in /run/* | /var/lib/* | /var/log/* | *[!A-Za-z0-9/._-]*) fail "choose another folder than $dir" ;; esac
+    case $dir in /run/* | /var/lib/* | /var/log/* | *[!A-Za-z0-9/._-]*) fail "choose a directory other than $dir" ;; esac
     mkdir -p "$dir"
     [ -z "$(ls -A "$dir" | grep -vx log)" ] || fail "$dir is not empty; if it has a cluster: cluster.sh down $dir"
     rm -rf "$dir/log/pods" "$dir/log/containers"
@@ -304,8 +305,8 @@ launch() { # The cluster ends with this script, unless the caller takes the trap
     cd "$dir/etc"
     make_keys 2>"$dir/log/openssl.log"
     make_pause_image
-    make_settings
-    make_commands
+    write_configs
+    write_wrappers
     make_cgroups
     setsid sh "$here/cluster.sh" enter "$dir" </dev/null >"$dir/log/node.log" 2>&1 &
     await "the API server" "$dir/kubectl" get --raw /readyz
@@ -324,7 +325,7 @@ up() {
     echo "  $dir/run COMMAND      any program in the node's network, with KUBECONFIG; the node is $node"
 }
 
-# A pipe ends with the process that holds it, even if that is killed.
+# Standard input closes when the parent process exits, even if the parent is killed.
 hold() {
     launch
     echo up
@@ -332,12 +333,12 @@ hold() {
 }
 
 load() {
-    first >/dev/null || fail "no cluster runs in $dir"
-    docker save "$1" | ctr_ images import -
+    init_pid >/dev/null || fail "no cluster runs in $dir"
+    docker save "$1" | cluster_ctr images import -
 }
 
 volumes() {
-    first >/dev/null || fail "no cluster runs in $dir"
+    init_pid >/dev/null || fail "no cluster runs in $dir"
     describe_volumes | "$dir/kubectl" apply -f - >/dev/null
 }
 
@@ -346,12 +347,12 @@ down() {
     while read -r _ path; do
         tries=0
         while [ -d "$path" ] && ! find "$path" -depth -type d -delete 2>/dev/null; do
-            xargs -r kill -KILL <"$path/cgroup.procs" 2>/dev/null || true # with the first process, all pods end
+            xargs -r kill -KILL <"$path/cgroup.procs" 2>/dev/null || true # killing init kills all pods
             [ $((tries += 1)) -lt 150 ] || fail "the cgroup $path still has processes"
             sleep 0.2
         done
     done <"$dir/cgroups"
-    (cd "$dir" && rm -rf cache cgroups ended etc kubectl lib pid run volumes)
+    (cd "$dir" && rm -rf cache cgroups exited etc kubectl lib pid run volumes)
 }
 
 case ${1:-}:$# in

@@ -1,1 +1,1 @@
-"""The clients in other languages, tested from outside: `make bindings` and `make test-long`."""
+"""Black-box tests of the non-Python clients, run by `make bindings` and `make test-long`."""

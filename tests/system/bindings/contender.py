@@ -1,15 +1,16 @@
-"""A program that contends for a lock and watches a prefix. Each binding has one like it.
+"""A program that contends for a lock and watches a prefix. Each binding has an equivalent.
 
-    contender NAME LOCK PREFIX AFTER_REVISION TTL_S        the cluster is that of $DKV_BUNDLE
+    contender NAME LOCK PREFIX AFTER_REVISION TTL_S
 
-In each turn it takes the lock, and puts `enter:NAME:TOKEN` and then `leave:NAME:TOKEN` into
-PREFIX + `turn`, both guarded by the lock. An outage only ends the turn. The program ends after the
-watch has told it of the key PREFIX + `end`. It prints these lines:
+It reads its endpoints and credentials from the file $DKV_BUNDLE. In each turn it acquires the lock
+and writes `enter:NAME:TOKEN` and then `leave:NAME:TOKEN` to the key PREFIX + `turn`. TOKEN is the
+fencing token, and both writes are conditional on holding the lock. An outage aborts only the
+current turn. The program exits when its watch reports the key PREFIX + `end`. It prints:
 
-    event REVISION KEY VALUE    the watch has told this put
-    wrote REVISION VALUE        this guarded put has succeeded
-    held TOKEN FROM TO          it held the lock between these times (CLOCK_MONOTONIC in ns)
-    lost TOKEN                  it had lost the lock at the end of the turn
+    event REVISION KEY VALUE    The watch reported this put.
+    wrote REVISION VALUE        This conditional put succeeded.
+    held TOKEN FROM TO          It held the lock between these times (CLOCK_MONOTONIC in ns).
+    lost TOKEN                  It had lost the lock by the end of the turn.
 """
 
 import asyncio
@@ -20,12 +21,12 @@ from contextlib import suppress
 
 from dkv.client import AsyncClient, AsyncLock, Do, LeaseLost, Unavailable, Uncertain
 
-_WAIT_S = 1.0
+_ACQUIRE_TIMEOUT_S = 1.0
 _WORK_S = 0.02
 
 
-async def follow(kv: AsyncClient, prefix: str, after: int) -> None:
-    async with kv.watch(prefix=prefix, revision=after + 1, only="puts") as events:
+async def print_events(kv: AsyncClient, prefix: str, after_revision: int) -> None:
+    async with kv.watch(prefix=prefix, revision=after_revision + 1, only="puts") as events:
         async for event in events:
             key = event.key.decode()
             value = (event.value or b"").decode()
@@ -39,18 +40,20 @@ async def take_turn(kv: AsyncClient, lock: AsyncLock, name: str, key: str) -> No
         if outcome := await kv.txn([lock.held], [Do.put(key, value)]):
             print("wrote", outcome.revision, value, flush=True)
 
-    if token := await lock.acquire(_WAIT_S):
-        since = time.monotonic_ns()
+    if token := await lock.acquire(_ACQUIRE_TIMEOUT_S):
+        start_ns = time.monotonic_ns()
         await write(f"enter:{name}:{token}")
         await asyncio.sleep(_WORK_S)
         await write(f"leave:{name}:{token}")
-        until = time.monotonic_ns()
-        print(f"held {token} {since} {until}" if lock.remaining else f"lost {token}", flush=True)
+        end_ns = time.monotonic_ns()
+        print(
+            f"held {token} {start_ns} {end_ns}" if lock.remaining else f"lost {token}", flush=True
+        )
 
 
-async def main(name: str, lock_name: str, prefix: str, after: str, ttl_s: str) -> None:
+async def main(name: str, lock_name: str, prefix: str, after_revision: str, ttl_s: str) -> None:
     async with AsyncClient(bundle=os.environ["DKV_BUNDLE"]) as kv:
-        watch = asyncio.create_task(follow(kv, prefix, int(after)))
+        watch = asyncio.create_task(print_events(kv, prefix, int(after_revision)))
         lock = kv.lock(lock_name, ttl=float(ttl_s))
         while not watch.done():
             with suppress(LeaseLost, Unavailable, Uncertain):

@@ -2,8 +2,8 @@
 
     python -m tests.system.bindings.contention [cpp] [ruby] [rust]
 
-Python always takes part. `make bindings` builds the others, and runs this last. Each step waits for
-the contenders' progress, not for a time, so a busy machine only makes it slower.
+Python always takes part. `make bindings` builds the other contenders (see contender.py) and then
+runs this script. Each step waits for progress rather than a fixed time, so load cannot fail it.
 """
 
 import os
@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from dkv.security.issuing.writing import create_file
 from tests.support.processes.cluster import Cluster
-from tests.system.bindings.contention_check import Log, Put, faults
+from tests.support.waiting import wait_until
+from tests.system.bindings.contention_check import ContenderLog, Put, find_violations
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = {
@@ -30,40 +31,41 @@ PROGRAMS = {
 _LOCK = "locks/one"
 _PREFIX = "contest/"
 _TTL_S = 3
-# each contender has so many turns before, between and after the kills
 _KILLS = 5
-_TURNS = 3
-_PATIENCE_S = 90.0
+_TURNS = 3  # Each contender must hold the lock this often before, between and after the kills.
+_TIMEOUT_S = 90.0
 
 
-class Contest(NamedTuple):
-    """The arguments of `faults`."""
+class RunRecord(NamedTuple):
+    """The record of a run, in the form of the arguments of `find_violations`."""
 
-    printed: dict[str, str]
+    outputs: dict[str, str]
     history: list[Put]
-    kills: list[int]
+    kill_times_ns: list[int]
 
 
 class Contender:
-    """A running program, which ends with `stack`. Its stderr is this process's."""
+    """A contender process that is killed when `stack` closes. It inherits stderr."""
 
     def __init__(self, name: str, command: Sequence[str], bundle: Path, stack: ExitStack) -> None:
         self.name = name
-        self.file = bundle.with_name(f"{name}.printed")
+        self.output_path = bundle.with_name(f"{name}.out")
         env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
-        with self.file.open("wb") as lines:
+        with self.output_path.open("wb") as output:
             process = subprocess.Popen(
-                command, stdout=lines, cwd=ROOT, env={**env, "DKV_BUNDLE": str(bundle)}
+                command, stdout=output, cwd=ROOT, env={**env, "DKV_BUNDLE": str(bundle)}
             )
         self.process = stack.enter_context(process)
         stack.callback(process.kill)
 
     def wait_for_turns(self, since_ns: int) -> None:
-        give_up = time.monotonic() + _PATIENCE_S
-        while sum(t.since > since_ns for t in Log(self.name, self.file.read_text()).turns) < _TURNS:
-            assert self.process.poll() is None, f"{self.name} ended with {self.process.returncode}"
-            assert time.monotonic() < give_up, f"{self.name} does not get the lock"
-            time.sleep(0.05)
+        def has_enough_turns() -> bool:
+            code = self.process.poll()
+            assert code is None, f"{self.name} exited with code {code}"
+            turns = ContenderLog(self.name, self.output_path.read_text()).turns
+            return sum(turn.start_ns > since_ns for turn in turns) >= _TURNS
+
+        wait_until(has_enough_turns, f"{self.name} gets the lock", timeout_s=_TIMEOUT_S)
 
 
 def _write_bundle(cluster: Cluster) -> Path:
@@ -75,7 +77,7 @@ def _write_bundle(cluster: Cluster) -> Path:
 
 
 def _kill_leader(cluster: Cluster) -> str:
-    """Kill the node that has just said itself that it leads, and return its name."""
+    """Kill a node that has just confirmed that it is the leader, and return its name."""
     while True:
         name = cluster.leader()
         with cluster.client(name) as kv:
@@ -84,49 +86,56 @@ def _kill_leader(cluster: Cluster) -> str:
                 return name
 
 
-def contend(directory: Path, programs: Mapping[str, Sequence[str]], kills: int) -> Contest:
-    """Run these programs on a new cluster while so many leaders are killed."""
+def contend(directory: Path, programs: Mapping[str, Sequence[str]], kills: int) -> RunRecord:
+    """Run the programs on a new cluster, and kill its leader `kills` times."""
     with Cluster(directory) as cluster, ExitStack() as stack:
-        cluster.wait_timeout_s = _PATIENCE_S
+        cluster.wait_timeout_s = _TIMEOUT_S
         cluster.start()
         kv = stack.enter_context(cluster.client())
         bundle = _write_bundle(cluster)
-        arguments = _LOCK, _PREFIX, str(kv.put(_PREFIX + "before", "unseen").revision), str(_TTL_S)
+        after_revision = kv.put(_PREFIX + "before", "unseen").revision
+        arguments = _LOCK, _PREFIX, str(after_revision), str(_TTL_S)
         contenders = [
             Contender(name, (*command, name, *arguments), bundle, stack)
             for name, command in programs.items()
         ]
         for contender in contenders:
             contender.wait_for_turns(0)
-        times = []
+        kill_times_ns = []
         for _ in range(kills):
             name = _kill_leader(cluster)
-            times.append(time.monotonic_ns())
+            kill_times_ns.append(time.monotonic_ns())
             for contender in contenders:
-                contender.wait_for_turns(times[-1])
+                contender.wait_for_turns(kill_times_ns[-1])
             cluster.start(name)
             cluster.wait_serving(name)
         kv.put(_PREFIX + "end", "now")
         for contender in contenders:
-            code = contender.process.wait(_PATIENCE_S)
-            assert code == 0, f"{contender.name} ended with {code}"
+            code = contender.process.wait(_TIMEOUT_S)
+            assert code == 0, f"{contender.name} exited with code {code}"
         history = sorted(
             Put(event.revision, key, (event.value or b"").decode())
             for key in (_PREFIX + "turn", _PREFIX + "end")
             for event in kv.history(key)
         )
-        return Contest({each.name: each.file.read_text() for each in contenders}, history, times)
+        return RunRecord(
+            {contender.name: contender.output_path.read_text() for contender in contenders},
+            history,
+            kill_times_ns,
+        )
 
 
 def main(names: list[str]) -> int:
     programs = {name: PROGRAMS[name] for name in ("python", *names)}
     with tempfile.TemporaryDirectory(prefix="dkv-contention-") as directory:
-        contest = contend(Path(directory), programs, _KILLS)
-    if found := faults(*contest):
-        print(*found, sep="\n")
+        record = contend(Path(directory), programs, _KILLS)
+    if violations := find_violations(*record):
+        print(*violations, sep="\n")
         return 1
-    turns = ", ".join(f"{n} {len(Log(n, text).turns)}" for n, text in contest.printed.items())
-    print(f"{len(contest.kills)} leaders killed; turns with the lock: {turns}")
+    turns = ", ".join(
+        f"{n} {len(ContenderLog(n, text).turns)}" for n, text in record.outputs.items()
+    )
+    print(f"{len(record.kill_times_ns)} leaders killed; turns with the lock: {turns}")
     print("never two holders; each program saw every event once and in order")
     return 0
 

@@ -1,9 +1,10 @@
-"""Plays a cluster to the counter program of a binding: can it tell a late step from a lost one?
+"""Checks that a binding's counter program distinguishes delayed increments from real errors.
 
     python -m tests.system.bindings.counter_check CMD ARG...
 
-CMD is a binding's `dkv-counter`. A write with an unknown outcome may be carried out after the read
-that looked for it: that is no step too many. A missing or repeated step must be found.
+CMD is a binding's `dkv-counter`, which increments a counter and verifies the total. Here it runs
+against a fake cluster. A write with an unknown outcome may be applied after the read that checks
+for it, and the program must accept that. It must fail on a lost or extra increment.
 """
 
 import os
@@ -20,79 +21,80 @@ from dkv.conformance.credentials import TestCredentials
 from dkv.conformance.fake_node import FakeReply, ReceivedOp
 from dkv.conformance.harness import Harness
 
-_STEP = b"3"
-_ENDS_S = 60
-_CALL_S = 5  # a call's deadline, if the program sets none
+_THIRD_VALUE = b"3"
+_EXIT_TIMEOUT_S = 60
+_CALL_TIMEOUT_S = 5  # the default timeout of the clients
 
-Act = Callable[[Harness, ReceivedOp], list[FakeReply] | None]
+# Returns the fake node's replies to a request, or None to let the node handle it normally.
+Interceptor = Callable[[Harness, ReceivedOp], list[FakeReply] | None]
 
 
 class Case(NamedTuple):
     name: str
     seconds: int
-    is_exact: bool
-    act: Callable[[], Act]
+    should_succeed: bool
+    create_interceptor: Callable[[], Interceptor]
 
 
-def _late() -> Act:
-    """The third step gets no answer. It is carried out after the read that looks for it."""
-    held: list[ReceivedOp] = []
-    carried_out = False
+def _delay_increment() -> Interceptor:
+    """Do not respond to the third increment, and apply it after the read that checks for it."""
+    delayed_requests: list[ReceivedOp] = []
+    is_applied = False
 
-    def act(harness: Harness, seen: ReceivedOp) -> list[FakeReply] | None:
-        nonlocal carried_out
-        if seen.name == "put" and seen.arguments["value"] == _STEP and not carried_out:
-            held.append(seen)
+    def intercept(harness: Harness, request: ReceivedOp) -> list[FakeReply] | None:
+        nonlocal is_applied
+        if request.name == "put" and request.arguments["value"] == _THIRD_VALUE and not is_applied:
+            delayed_requests.append(request)
             return NO_REPLY
-        if seen.name == "get" and held and not carried_out:
-            reply = harness.process(seen)
-            harness.process(held[0])
-            carried_out = True
+        if request.name == "get" and delayed_requests and not is_applied:
+            reply = harness.process(request)
+            harness.process(delayed_requests[0])
+            is_applied = True
             return [reply]
         return None
 
-    return act
+    return intercept
 
 
-def _lost() -> Act:
-    """The third step is acknowledged, and then lost."""
+def _lose_increment() -> Interceptor:
+    """Acknowledge the third increment, and then lose it."""
 
-    def act(harness: Harness, seen: ReceivedOp) -> list[FakeReply] | None:
-        if seen.name != "put" or seen.arguments["value"] != _STEP:
+    def intercept(harness: Harness, request: ReceivedOp) -> list[FakeReply] | None:
+        if request.name != "put" or request.arguments["value"] != _THIRD_VALUE:
             return None
-        before = harness.store.keys[seen.arguments["key"]]
-        reply = harness.process(seen)
-        harness.store.keys[seen.arguments["key"]] = before
+        old_item = harness.store.keys[request.arguments["key"]]
+        reply = harness.process(request)
+        harness.store.keys[request.arguments["key"]] = old_item
         return [reply]
 
-    return act
+    return intercept
 
 
-def _twice() -> Act:
-    """Like `_late`, and one more step is carried out that no client asked for."""
-    late = _late()
+def _add_extra_increment() -> Interceptor:
+    """Delay the third increment, and also apply an increment that no client requested."""
+    delay = _delay_increment()
 
-    def act(harness: Harness, seen: ReceivedOp) -> list[FakeReply] | None:
-        told = late(harness, seen)
-        key = seen.arguments.get("key")
-        if seen.name == "get" and key is not None and told is not None:
-            after = harness.store.keys[key]
-            harness.store.keys[key] = after._replace(value=b"4", key_revision=99)
-        return told
+    def intercept(harness: Harness, request: ReceivedOp) -> list[FakeReply] | None:
+        replies = delay(harness, request)
+        key = request.arguments.get("key")
+        if request.name == "get" and key is not None and replies is not None:
+            item = harness.store.keys[key]
+            harness.store.keys[key] = item._replace(value=b"4", key_revision=99)
+        return replies
 
-    return act
+    return intercept
 
 
 CASES = (
-    Case("a late step", 2 * _CALL_S, True, _late),
-    Case("a late step that is the last", _CALL_S - 1, True, _late),
-    Case("a lost step", 2, False, _lost),
-    Case("a step too many", 2 * _CALL_S, False, _twice),
+    Case("a delayed increment", 2 * _CALL_TIMEOUT_S, True, _delay_increment),
+    Case("a delayed last increment", _CALL_TIMEOUT_S - 1, True, _delay_increment),
+    Case("a lost increment", 2, False, _lose_increment),
+    Case("an extra increment", 2 * _CALL_TIMEOUT_S, False, _add_extra_increment),
 )
 
 
-def run(command: list[str], seconds: int, harness: Harness) -> tuple[int | None, str]:
-    """Run the counter. Returns its exit code, or None if it did not end, and its output."""
+def run_counter(command: list[str], seconds: int, harness: Harness) -> tuple[int | None, str]:
+    """Run the counter, and return its exit code (None after a timeout) and its output."""
     names = "DKV_TRUST", "DKV_CERTIFICATE", "DKV_KEY"
     files = dict(zip(names, map(str, harness.credentials.default_files), strict=True))
     counter = subprocess.Popen(
@@ -102,31 +104,31 @@ def run(command: list[str], seconds: int, harness: Harness) -> tuple[int | None,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    ended = harness.wait_for(lambda: counter.poll() is not None, _ENDS_S)
+    has_exited = harness.wait_for(lambda: counter.poll() is not None, _EXIT_TIMEOUT_S)
     counter.kill()
-    return counter.wait() if ended else None, counter.communicate()[0].strip()
+    return counter.wait() if has_exited else None, counter.communicate()[0].strip()
 
 
-def fault(case: Case, command: list[str], credentials: TestCredentials) -> str:
-    """A sentence about what went wrong; empty if nothing did."""
+def run_case(case: Case, command: list[str], credentials: TestCredentials) -> str:
+    """Return a description of the failure, or "" if the case passes."""
     with Harness((), credentials) as harness:
-        act = case.act()
-        harness.handler = lambda seen: act(harness, seen)
-        code, said = run(command, case.seconds, harness)
+        intercept = case.create_interceptor()
+        harness.handler = lambda request: intercept(harness, request)
+        code, output = run_counter(command, case.seconds, harness)
     if code is None:
-        return f"it did not end within {_ENDS_S} s: {said}"
-    return "" if (code == 0) == case.is_exact else f"ended with {code}: {said}"
+        return f"did not exit within {_EXIT_TIMEOUT_S} s: {output}"
+    return "" if (code == 0) == case.should_succeed else f"exited with code {code}: {output}"
 
 
 def main(command: list[str]) -> int:
-    is_sound = True
+    all_passed = True
     with tempfile.TemporaryDirectory() as directory:
         credentials = TestCredentials(Path(directory), time.time_ns() // 1_000_000)
         for case in CASES:
-            words = fault(case, command, credentials)
-            print(f"{case.name}: {words or 'passed'}", flush=True)
-            is_sound = is_sound and not words
-    return 0 if is_sound else 1
+            failure = run_case(case, command, credentials)
+            print(f"{case.name}: {failure or 'passed'}", flush=True)
+            all_passed = all_passed and not failure
+    return 0 if all_passed else 1
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Tests each client in another language with the kit, and with a cluster whose nodes are killed.
+"""Runs each binding against the conformance suite, and against a cluster whose nodes are killed.
 
-bindings/run.sh builds and tests each client. A client without its toolchain is skipped by name. The
-builds take long, so only `make test-long` runs this.
+bindings/run.sh does the work. A binding is skipped if its toolchain is missing. The builds are
+slow, so only `make test-long` runs these tests.
 """
 
 import subprocess
@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-SECONDS_MAX = 900
+TIMEOUT_S = 900
 
 
-@pytest.mark.timeout(SECONDS_MAX)
+@pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize("name", ["cpp", "ruby", "rust"])
 @pytest.mark.long
-def test_a_binding_keeps_the_rules_and_loses_nothing(name: str) -> None:
+def test_binding_conforms_and_loses_no_write(name: str) -> None:
     command = ["sh", str(ROOT / "bindings" / "run.sh"), name]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
-    if "skipped, its toolchain" in run.stdout:
-        pytest.skip(run.stdout.strip())
-    assert run.returncode == 0, run.stdout + run.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    if "skipped, its toolchain" in result.stdout:
+        pytest.skip(result.stdout.strip())
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,12 +1,15 @@
-"""The checker of the contest accepts a correct run, and finds each fault in a forged one."""
+"""The contention checker accepts a correct run, and detects each violation in a corrupted run.
+
+The run has two contenders, a and b. contender.py describes the format of their output.
+"""
 
 import pytest
 
-from tests.system.bindings.contention_check import Put, faults
+from tests.system.bindings.contention_check import Put, find_violations
 
 pytestmark = pytest.mark.smoke
 
-KILLS = [450]
+KILL_TIMES_NS = [450]
 EVENTS = """\
 event 11 p/turn enter:a:10
 event 12 p/turn leave:a:10
@@ -18,49 +21,56 @@ event 32 p/turn leave:a:30
 event 41 p/turn enter:b:40
 event 42 p/end now
 """
-LATE = "event 43 p/turn leave:b:40\n"
-A = "wrote 12 leave:a:10\nheld 10 100 200\nwrote 32 leave:a:30\nheld 30 500 600\n"
-B = "wrote 22 leave:b:20\nheld 20 300 400\nlost 25\nwrote 43 leave:b:40\nheld 40 700 800\n"
+LATE_EVENT = "event 43 p/turn leave:b:40\n"
+TURNS_A = "wrote 12 leave:a:10\nheld 10 100 200\nwrote 32 leave:a:30\nheld 30 500 600\n"
+TURNS_B = "wrote 22 leave:b:20\nheld 20 300 400\nlost 25\nwrote 43 leave:b:40\nheld 40 700 800\n"
 
 
-def judge(b: str = EVENTS + B, a: str = EVENTS + A, stored: str = EVENTS + LATE) -> list[str]:
-    history = [Put(int(r), key, value) for _, r, key, value in map(str.split, stored.splitlines())]
-    return faults({"a": a, "b": b}, history, KILLS)
+def check_run(
+    output_b: str = EVENTS + TURNS_B,
+    output_a: str = EVENTS + TURNS_A,
+    store_events: str = EVENTS + LATE_EVENT,
+) -> list[str]:
+    history = [
+        Put(int(revision), key, value)
+        for _, revision, key, value in map(str.split, store_events.splitlines())
+    ]
+    return find_violations({"a": output_a, "b": output_b}, history, KILL_TIMES_NS)
 
 
-def test_a_correct_run_may_have_a_broken_turn_and_writes_after_the_end() -> None:
-    assert judge() == []
-    assert judge(b=EVENTS + LATE + B) == []
+def test_aborted_turn_and_late_writes_are_accepted() -> None:
+    assert check_run() == []
+    assert check_run(output_b=EVENTS + LATE_EVENT + TURNS_B) == []
 
 
-FIRST, SECOND = EVENTS.splitlines(keepends=True)[:2]
+FIRST_EVENT, SECOND_EVENT = EVENTS.splitlines(keepends=True)[:2]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "words"),
+    ("old", "new", "message"),
     [
         ("held 20 300", "held 20 199", "two holders at once"),
         ("held 20 300 400", "held 20 120 130", "two holders at once"),
-        ("held 20 300 400", "held 20 50 60", "the token did not rise"),
-        (SECOND, "", "b was told"),
-        (SECOND, SECOND + SECOND, "b was told"),
-        (FIRST + SECOND, SECOND + FIRST, "b was told"),
-        ("event 12", "event 13", "b was told"),
-        ("event 42 p/end now\n", "", "b was told None"),
-        ("end now\n", "end now\nevent 42 p/end now\n", "b was told"),
+        ("held 20 300 400", "held 20 50 60", "the token did not increase"),
+        (SECOND_EVENT, "", "b received"),
+        (SECOND_EVENT, SECOND_EVENT + SECOND_EVENT, "b received"),
+        (FIRST_EVENT + SECOND_EVENT, SECOND_EVENT + FIRST_EVENT, "b received"),
+        ("event 12", "event 13", "b received"),
+        ("event 42 p/end now\n", "", "b received None"),
+        ("end now\n", "end now\nevent 42 p/end now\n", "b received"),
         ("wrote 22", "wrote 23", "which the store does not have"),
-        ("held 20 300 400", "lost 20", "b had no whole turn while 0 leaders"),
-        ("held 40 700 800", "lost 40", "b had no whole turn while 1 leaders"),
-        ("wrote 43 leave:b:40\n", "", "b had no whole turn while 1 leaders"),
+        ("held 20 300 400", "lost 20", "b had no complete turn after 0 leader kills"),
+        ("held 40 700 800", "lost 40", "b had no complete turn after 1 leader kills"),
+        ("wrote 43 leave:b:40\n", "", "b had no complete turn after 1 leader kills"),
     ],
 )
-def test_a_forged_log_is_found(old: str, new: str, words: str) -> None:
-    (fault,) = judge(b=(EVENTS + B).replace(old, new))
-    assert words in fault
+def test_corrupted_output_is_detected(old: str, new: str, message: str) -> None:
+    (violation,) = check_run(output_b=(EVENTS + TURNS_B).replace(old, new))
+    assert message in violation
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "words"),
+    ("old", "new", "message"),
     [
         ("26 p/turn enter:b:25", "26 p/turn enter:b:19", "no higher token"),
         ("26 p/turn enter:b:25", "26 p/turn enter:a:20", "no higher token"),
@@ -69,12 +79,14 @@ def test_a_forged_log_is_found(old: str, new: str, words: str) -> None:
         ("31 p/turn enter:a:30", "31 p/turn enter:b:30", "does not follow"),
     ],
 )
-def test_a_forged_history_is_found_although_all_saw_it(old: str, new: str, words: str) -> None:
+def test_invalid_history_is_detected_even_if_all_watches_agree(
+    old: str, new: str, message: str
+) -> None:
     events = EVENTS.replace(old, new)
-    (fault,) = judge(events + B, events + A, events + LATE)
-    assert words in fault
+    (violation,) = check_run(events + TURNS_B, events + TURNS_A, events + LATE_EVENT)
+    assert message in violation
 
 
-def test_a_line_that_no_contender_prints_is_refused() -> None:
-    with pytest.raises(ValueError, match="b printed a line"):
-        judge(b=EVENTS + B + "held 50\n")
+def test_invalid_output_line_is_rejected() -> None:
+    with pytest.raises(ValueError, match="b printed an invalid line"):
+        check_run(output_b=EVENTS + TURNS_B + "held 50\n")

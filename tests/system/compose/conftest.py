@@ -1,61 +1,47 @@
-"""One cluster in containers and one load for all tests, which run in order.
+"""Fixtures for one Docker Compose cluster and one background load, shared by all tests.
 
-Without a container engine every test is skipped with that reason.
+The tests are skipped if Docker is unavailable.
 """
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator
 
 import pytest
 
+from tests.support.docker import find_base_image
+from tests.support.external_commands import MissingPrerequisiteError
 from tests.system.compose.load import Load
-from tests.system.compose.project import Missing, Project, base_image
-
-Step = Callable[[str], AbstractContextManager[None]]
+from tests.system.compose.project import Project
 
 
 @pytest.fixture(scope="session")
 def project() -> Iterator[Project]:
     """Three nodes in containers that serve clients."""
     try:
-        made = Project("dkv-compose-test", base_image())
-    except Missing as missing:
-        pytest.skip(str(missing))
+        project = Project("dkv-compose-test", find_base_image())
+    except MissingPrerequisiteError as error:
+        pytest.skip(str(error))
     try:
-        began = time.monotonic()
-        made.compose("build", "certs")
-        built = time.monotonic()
-        made.compose("up", "--detach")
-        made.fetch_certificates()
-        made.wait_ready()
-        print(f"\n  image built: {built - began:.1f} s; up: {time.monotonic() - built:.1f} s")
-        yield made
+        build_start = time.monotonic()
+        project.compose("build", "certs")
+        build_end = time.monotonic()
+        project.compose("up", "--detach")
+        project.fetch_certificates()
+        project.wait_ready()
+        print(
+            f"\n  image built: {build_end - build_start:.1f} s; up: {time.monotonic() - build_end:.1f} s"
+        )
+        yield project
     finally:
-        made.close()
+        project.close()
 
 
 @pytest.fixture(scope="session")
 def load(project: Project) -> Iterator[Load]:
-    started = Load(project)
-    started.start()
+    load = Load(project)
+    load.start()
     try:
-        started.flows()
-        yield started
+        load.wait_for_write()
+        yield load
     finally:
-        started.stop()
-
-
-@pytest.fixture
-def step(load: Load) -> Step:
-    """Print how long a step took, and the longest time without an acknowledged write."""
-
-    @contextmanager
-    def played(words: str) -> Iterator[None]:
-        began = time.monotonic()
-        yield
-        took = time.monotonic() - began
-        silence = load.silence(began)
-        print(f"  {words}: {took:.1f} s; longest without an acknowledged write {silence:.2f} s")
-
-    return played
+        load.stop()

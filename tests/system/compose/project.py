@@ -1,16 +1,13 @@
-"""The cluster of `compose/`, with names, ports and volumes of its own for the tests.
-
-Closing it removes everything that it made, except the base image.
-"""
+"""The Docker Compose project in `compose/`, with separate names, ports and volumes for tests."""
 
 import json
 import os
 import subprocess
 import tarfile
 import tempfile
-import time
 from contextlib import closing, suppress
 from datetime import UTC, datetime
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -20,103 +17,68 @@ from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
 from tests.support import next_release
+from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
+from tests.support.external_commands import run
 from tests.support.raw_client import RawClient, RawResponse
+from tests.support.waiting import wait_until
 
-DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
 WAIT_TIMEOUT_S = 60.0
-_LOOK_S = 0.02
 _FIRST_PORT = 24_001
-_METRICS_PORT = 9464  # of each node, in their network
+_METRICS_PORT = 9464  # inside the Docker network
 DASHBOARD_PORT = 24_080
 INITIAL_MEMBERS = ("n1", "n2", "n3")
-ALL = (*INITIAL_MEMBERS, "n4", "n5")
-# The next release is plain: its additions are appended to the source.
-_NEXT = """\
+ALL_NODES = (*INITIAL_MEMBERS, "n4", "n5")
+# Builds a simulated next release by appending the patches of `next_release` to installed modules.
+_NEXT_RELEASE_DOCKERFILE = """\
 FROM {image}
 USER root
 COPY source /source
 RUN installed=$(python3 -c "import dkv; print(dkv.__path__[0])") && cd /source/dkv \\
     && for file in $(find . -name '*.py'); do cat "$file" >>"$installed/$file"; done \\
-    && find "$installed"/.. -regex '.*/\\.\\./\\(dkv\\|actors\\).*\\.so' -delete \\
     && python3 -m compileall -q "$installed"
 USER dkv
 """
 
 
-class Missing(Exception):
-    """These tests lack something that they need; the text names it."""
-
-
-def run(*command: str, **options: Any) -> str:
-    """Run a command.
-
-    Returns its standard output; a failure is an `AssertionError` with all its output.
-    """
-    options = {"capture_output": True, "check": False, "timeout": 900, **options}
-    done = subprocess.run(command, **options)
-    said = (done.stdout or b"").decode(errors="replace")
-    assert done.returncode == 0, (
-        f"{' '.join(command)} ended with {done.returncode}:\n{said[-2000:]}"
-        f"{(done.stderr or b'').decode(errors='replace')[-2000:]}"
-    )
-    return said.strip()
-
-
-def _says_ok(url: str) -> bool:
-    with suppress(OSError), urlopen(url, timeout=3.0) as answer:
-        return bool(answer.status == 200)
+def _responds_ok(url: str) -> bool:
+    with suppress(OSError), urlopen(url, timeout=3.0) as response:
+        return bool(response.status == 200)
     return False
 
 
-def compose_command() -> list[str]:
-    """`docker compose` if the engine's command line has it, else `docker-compose`."""
-    for command in (["docker", "compose"], ["docker-compose"]):
-        with suppress(OSError):
-            if not subprocess.run([*command, "version"], capture_output=True).returncode:
-                return command
-    raise Missing("neither `docker compose` nor `docker-compose` is here")
-
-
-def base_image() -> str:
-    """The image that `make compose-up` chooses; BASE_IMAGE names another one."""
-    with suppress(OSError):
-        command = ["sh", str(DIRECTORY / "base.sh"), os.environ.get("BASE_IMAGE", "")]
-        done = subprocess.run(command, capture_output=True)
-        if done.returncode:
-            raise Missing(done.stderr.decode().strip())
-        return done.stdout.decode().strip()
-    raise Missing("no `sh` here")
-
-
 class Project:
+    """Controls the containers. `close` removes everything that was created, except the base image."""
+
     def __init__(self, name: str, base: str) -> None:
         self.name = name
         self.base = base
         self.image = name
-        self.next_image = f"{name}-next"  # of the next release
+        self.next_image = f"{name}-next"
         self.files = ["compose.yaml"]
-        self._compose = compose_command()
-        self._ports = {node: _FIRST_PORT + n for n, node in enumerate(ALL)}
+        self._compose = find_compose_command()
+        self._ports = {node: _FIRST_PORT + n for n, node in enumerate(ALL_NODES)}
         ports = {f"DKV_PORT_{n.upper()}": str(port) for n, port in self._ports.items()}
         names = {"COMPOSE_PROJECT_NAME": name, "DKV_IMAGE": name, "DKV_BASE_IMAGE": base}
         others = {"DKV_DASHBOARD_PORT": str(DASHBOARD_PORT), "DKV_CHAOS_SECONDS": "20"}
         self._environment = {**os.environ, **names, **ports, **others}
         self._certs = tempfile.TemporaryDirectory(prefix="dkv-compose-")
 
-    # -- the engine ------------------------------------------------------------------------------
-    def compose(self, *words: str, **options: Any) -> str:
-        files = [word for file in self.files for word in ("-f", file)]
-        return run(*self._compose, *files, *words, cwd=DIRECTORY, env=self._environment, **options)
+    # -- Docker ----------------------------------------------------------------------------------
+    def compose(self, *args: str, **options: Any) -> str:
+        files = [arg for file in self.files for arg in ("-f", file)]
+        return run(
+            *self._compose, *files, *args, cwd=COMPOSE_DIRECTORY, env=self._environment, **options
+        )
 
-    def ctl(self, *words: str) -> str:
-        return self.compose("run", "--rm", "-T", "ctl", *words)
+    def ctl(self, *args: str) -> str:
+        return self.compose("run", "--rm", "-T", "ctl", *args)
 
     def container(self, node: str) -> str:
         return self.compose("ps", "-a", "-q", node)
 
     def inspect(self, node: str) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(run("docker", "inspect", self.container(node)))[0]
-        return found
+        details: dict[str, Any] = json.loads(run("docker", "inspect", self.container(node)))[0]
+        return details
 
     def address(self, node: str) -> str:
         return str(self.inspect(node)["NetworkSettings"]["Networks"][self.network]["IPAddress"])
@@ -126,39 +88,38 @@ class Project:
         return f"{self.name}_default"
 
     def start(self, node: str) -> float:
-        """Start a node with the engine.
-
-        Returns the seconds until its `/readyz` said that it is ready.
-        """
+        """Start a node's container, and return the seconds until its `/readyz` succeeded."""
         container = self.container(node)
         run("docker", "start", container)
         url = f"http://{self.address(node)}:{_METRICS_PORT}/readyz"
-        while not _says_ok(url):
-            time.sleep(_LOOK_S)
-        ready = datetime.now(UTC)
-        began = datetime.fromisoformat(self.inspect(node)["State"]["StartedAt"])
-        return (ready - began).total_seconds()
+        wait_until(lambda: _responds_ok(url), f"{node} is ready", timeout_s=WAIT_TIMEOUT_S)
+        ready_time = datetime.now(UTC)
+        start_time = datetime.fromisoformat(self.inspect(node)["State"]["StartedAt"])
+        return (ready_time - start_time).total_seconds()
 
-    def build_next(self) -> None:
-        """Build the image of the next release: this one's, with additions to its modules."""
+    def build_next_image(self) -> None:
+        """Build the image of a simulated next release, for testing upgrades."""
         with tempfile.TemporaryDirectory(prefix="dkv-compose-") as directory:
             next_release.write(Path(directory, "source"))
-            Path(directory, "Dockerfile").write_text(_NEXT.format(image=self.image))
+            Path(directory, "Dockerfile").write_text(
+                _NEXT_RELEASE_DOCKERFILE.format(image=self.image)
+            )
             run("docker", "build", "--tag", self.next_image, directory)
 
     def install(self, node: str, image: str) -> None:
-        """Replace a node's container by one of another image. Containers that are made later have
-        this image, too."""
+        """Recreate a node's container from `image`, which later containers will also use."""
         self._environment["DKV_IMAGE"] = image
         self.compose("up", "--detach", "--no-deps", node)
 
     def fetch_certificates(self) -> None:
-        """Fetch the files that a client on this machine needs, as the documentation says."""
+        """Copy the admin's credentials to this machine, in the documented way."""
         tar = ("run", "--rm", "-T", "--entrypoint", "tar", "ctl", "-c", "-C", "/certs", ".")
         command = [*self._compose, *tar]
-        done = subprocess.run(command, cwd=DIRECTORY, env=self._environment, capture_output=True)
-        with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
-            # Not `extractall`: if root may not change a file's owner, that leaves its mode too.
+        result = subprocess.run(
+            command, cwd=COMPOSE_DIRECTORY, env=self._environment, capture_output=True
+        )
+        with tarfile.open(fileobj=BytesIO(result.stdout)) as archive:
+            # Avoid `extractall`: when root may not chown a file, it also skips setting the mode.
             for member in archive:
                 if content := archive.extractfile(member):
                     file = Path(self._certs.name, Path(member.name).name)
@@ -171,18 +132,22 @@ class Project:
         run("docker", "image", "rm", "--force", self.image, self.next_image)
         self._certs.cleanup()
 
-    # -- the cluster from outside ----------------------------------------------------------------
+    # -- clients ---------------------------------------------------------------------------------
     def endpoints(self, *nodes: str) -> list[str]:
         return [f"127.0.0.1:{self._ports[node]}" for node in nodes or INITIAL_MEMBERS]
 
     def client(self, *nodes: str, timeout: float = 10.0) -> Client:
-        """A client pinned to these nodes (default: the three).
+        """Return a client that uses only these nodes (default: the initial members).
 
-        Other addresses are unknown outside their network.
+        The addresses that the nodes advertise do not resolve outside the Docker network.
         """
         certs = Path(self._certs.name)
-        pair = {"cert": certs / "admin.cert", "key": certs / "admin.key", "cacert": certs / "trust"}
-        return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **pair)
+        credentials = {
+            "cert": certs / "admin.cert",
+            "key": certs / "admin.key",
+            "cacert": certs / "trust",
+        }
+        return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **credentials)
 
     def send(self, node: str, *op: Any) -> RawResponse:
         """Send an operation that this release's client may not know."""
@@ -194,37 +159,38 @@ class Project:
             with client.connect() as caller:
                 return caller.send(op)
 
-    def wait_ready(self, *nodes: str) -> float:
-        """Wait until each node answers a linearizable read. Returns the seconds."""
-        began = time.monotonic()
-        for node in nodes or INITIAL_MEMBERS:
-            while True:
-                with suppress(DkvError), self.client(node, timeout=1.0) as kv:
-                    kv.get("never")
-                    break
-                assert time.monotonic() - began < WAIT_TIMEOUT_S, f"{node} is not ready"
-                time.sleep(_LOOK_S)
-        return time.monotonic() - began
+    def wait_ready(self, *nodes: str) -> None:
+        """Wait until each node (default: the initial members) serves a linearizable read."""
 
-    def leader(self, *asked: str) -> tuple[str, int]:
-        """The leader's name and term, confirmed by a majority."""
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        while time.monotonic() < give_up:
-            with suppress(DkvError), self.client(*asked, timeout=2.0) as kv:
-                kv.get("never")
-                known = kv.members()
-                if known["leader"]:
-                    return str(known["leader"]), int(known["term"])
-            time.sleep(_LOOK_S)
-        raise AssertionError(f"no leader within {WAIT_TIMEOUT_S:.0f} s")
+        def is_ready(node: str) -> bool:
+            with suppress(DkvError), self.client(node, timeout=1.0) as kv:
+                kv.get("probe")
+                return True
+            return False
+
+        for node in nodes or INITIAL_MEMBERS:
+            wait_until(partial(is_ready, node), f"{node} is ready", timeout_s=WAIT_TIMEOUT_S)
+
+    def leader(self, *nodes: str) -> tuple[str, int]:
+        """Query these nodes, and return the name and term of a leader that has a quorum."""
+
+        def find_leader() -> tuple[str, int] | None:
+            with suppress(DkvError), self.client(*nodes, timeout=2.0) as kv:
+                kv.get("probe")  # A linearizable read needs a quorum.
+                info = kv.members()
+                if info["leader"]:
+                    return info["leader"], info["term"]
+            return None
+
+        return wait_until(find_leader, "a leader is elected", timeout_s=WAIT_TIMEOUT_S)
 
     def wait_voters(self, *nodes: str) -> None:
-        """Wait until exactly these nodes vote."""
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        voters: tuple[str, ...] = ()
-        while voters != nodes:
-            assert time.monotonic() < give_up, f"voters are {', '.join(voters) or 'not known'}"
+        """Wait until exactly these nodes are voters."""
+
+        def list_voters() -> tuple[str, ...]:
             with suppress(DkvError), self.client() as kv:
-                found = kv.execute("member_list")["members"]
-                voters = tuple(m["name"] for m in found if m["role"] in ("leader", "voter"))
-            time.sleep(_LOOK_S)
+                members = kv.execute("member_list")["members"]
+                return tuple(m["name"] for m in members if m["role"] in ("leader", "voter"))
+            return ()
+
+        wait_until(lambda: list_voters() == nodes, f"voters are {nodes}", timeout_s=WAIT_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""A real API server and controller manager of Kubernetes, without a node, and a client of them."""
+"""Runs a real kube-apiserver and kube-controller-manager, without a kubelet."""
 
 import json
 import ssl
@@ -10,25 +10,25 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
+from tests.support.external_commands import eventually, run
 from tests.support.processes.ports import free_ports
-from tests.system.compose.project import run
-from tests.system.etcd.programs import program
-from tests.system.kubernetes.namespace import eventually
+from tests.system.etcd.programs import find_program
 
 NAMESPACE = "/api/v1/namespaces/t"
-_ADVICE = "install conda-forge's kubernetes-server and kubernetes-client"
+_INSTALL_HINT = "install conda-forge's kubernetes-server and kubernetes-client"
 _PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kubectl")
 _TIMEOUT_S = 60
 
 
 class ApiServer:
-    """Its store is at `urls`. It compacts every 15 s, and its Events last 20 s.
+    """An API server that stores its data at the etcd `urls`, and a client for that server.
 
-    ConfigMaps have no watch cache, so their lists and watches reach the store. All others have one.
+    The server compacts every 15 s, and Events expire after 20 s. The watch cache is disabled for
+    ConfigMaps only, so that their lists and watches reach the store.
     """
 
     def __init__(self, directory: Path, urls: list[str]) -> None:
-        self._paths = {name: program(name, "KUBE_BIN", _ADVICE) for name in _PROGRAMS}
+        self._paths = {name: find_program(name, "KUBE_BIN", _INSTALL_HINT) for name in _PROGRAMS}
         self._directory = directory
         self._urls = urls
         token = token_hex(16)
@@ -39,13 +39,13 @@ class ApiServer:
         self._tls.verify_mode = ssl.CERT_NONE
         self.processes: list[subprocess.Popen[bytes]] = []
         server = {"server": f"https://127.0.0.1:{self._port}", "insecure-skip-tls-verify": True}
-        settings = {
+        kubeconfig = {
             "current-context": "c",
             "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u", "namespace": "t"}}],
             "clusters": [{"name": "c", "cluster": server}],
             "users": [{"name": "u", "user": {"token": token}}],
         }
-        (directory / "kubeconfig").write_text(json.dumps(settings))
+        (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
         (directory / "tokens").write_text(f"{token},admin,1,system:masters\n")
         run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=directory)
 
@@ -73,54 +73,58 @@ class ApiServer:
         )
 
     def close(self) -> None:
-        """Kill both programs."""
+        """Kill the API server and the controller manager."""
         while self.processes:
             with self.processes.pop() as process:
                 process.kill()
 
-    def lines(self) -> list[str]:
-        """Return what both programs have logged."""
+    def read_logs(self) -> list[str]:
+        """Return the log lines of the API server and the controller manager."""
         return [
             line for log in self._directory.glob("*.log") for line in log.read_text().split("\n")
         ]
 
-    def _start(self, name: str, options: str, awaited: str) -> None:
+    def _start(self, name: str, options: str, ready_path: str) -> None:
         path = self._directory / f"{name}.log"
         with path.open("ab") as log:
             command = [self._paths[name], *options.split()]
             process = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
         self.processes.append(process)
 
-        def is_there() -> bool:
+        def is_ready() -> bool:
             with suppress(OSError):
-                return self.ask(awaited)[0] == 200
+                return self.request(ready_path)[0] == 200
             return False
 
-        eventually(lambda: process.poll() is not None or is_there(), f"{awaited} is there: {path}")
+        eventually(
+            lambda: process.poll() is not None or is_ready(), f"{ready_path} responds; see {path}"
+        )
         assert process.poll() is None, path.read_text()[-2_000:]
 
     # -- requests --------------------------------------------------------------------------------
-    def kubectl(self, *words: str, sent: Any = None) -> str:
+    def kubectl(self, *args: str, document: Any = None) -> str:
         options = ("--kubeconfig=kubeconfig", "--cache-dir=cache")
-        command = (self._paths["kubectl"], *options, *words)
-        return run(*command, cwd=self._directory, input=json.dumps(sent).encode())
+        command = (self._paths["kubectl"], *options, *args)
+        return run(*command, cwd=self._directory, input=json.dumps(document).encode())
 
-    def ask(self, path: str, method: str = "GET", sent: Any = None) -> tuple[int, bytes]:
+    def request(self, path: str, method: str = "GET", document: Any = None) -> tuple[int, bytes]:
         """Return the status and the body of the response."""
-        with self._request(path, method, sent) as response:
+        with self._open(path, method, document) as response:
             return response.status, response.read()
 
-    def __call__(self, path: str, method: str = "GET", sent: Any = None) -> Any:
-        """Return the document with which a request succeeds."""
-        status, body = self.ask(path, method, sent)
+    def __call__(self, path: str, method: str = "GET", document: Any = None) -> Any:
+        """Send a request that must succeed, and return the decoded response."""
+        status, body = self.request(path, method, document)
         assert status < 300, body[:500]
         return json.loads(body)
 
     def create_all(self, kind: str, objects: Iterable[Any]) -> None:
         """Create the objects one by one, on one connection."""
         with closing(self._connection()) as connection:
-            for each in objects:
-                connection.request("POST", f"{NAMESPACE}/{kind}", json.dumps(each), self._headers)
+            for resource in objects:
+                connection.request(
+                    "POST", f"{NAMESPACE}/{kind}", json.dumps(resource), self._headers
+                )
                 response = connection.getresponse()
                 body = response.read()
                 assert response.status == 201, body[:500]
@@ -133,15 +137,15 @@ class ApiServer:
 
     @contextmanager
     def watch(self, kind: str, version: str = "") -> Iterator[Iterator[Any]]:
-        """Yield the events after this version (default: the present one)."""
+        """Yield an iterator of the events after this resourceVersion (default: the current)."""
         version = version or self(f"{NAMESPACE}/{kind}?limit=1")["metadata"]["resourceVersion"]
-        with self._request(f"{NAMESPACE}/{kind}?watch=1&resourceVersion={version}") as response:
+        with self._open(f"{NAMESPACE}/{kind}?watch=1&resourceVersion={version}") as response:
             yield map(json.loads, response)
 
     @contextmanager
-    def _request(self, path: str, method: str = "GET", sent: Any = None) -> Iterator[Any]:
+    def _open(self, path: str, method: str = "GET", document: Any = None) -> Iterator[Any]:
         with closing(self._connection()) as connection:
-            connection.request(method, path, sent and json.dumps(sent), self._headers)
+            connection.request(method, path, document and json.dumps(document), self._headers)
             with connection.getresponse() as response:
                 yield response
 

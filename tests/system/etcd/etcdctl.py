@@ -1,4 +1,4 @@
-"""Runs etcdctl and other programs beside a test."""
+"""Runs etcdctl and other command-line clients, in the foreground or the background."""
 
 import shutil
 import subprocess
@@ -15,31 +15,31 @@ needs_etcdctl = pytest.mark.skipif(
 )
 
 
-class Running:
-    """A program whose input and output are pipes."""
+class BackgroundProcess:
+    """A running process with line-based access to its stdin and stdout."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self.process = process
 
-    def type(self, line: str) -> None:
+    def write_line(self, line: str) -> None:
         assert self.process.stdin is not None
         print(line, file=self.process.stdin, flush=True)
 
-    def lines(self, count: int = 1) -> list[str]:
-        """Wait for so many lines. They are empty once the program has ended."""
+    def read_lines(self, count: int = 1) -> list[str]:
+        """Wait for `count` lines of output. After the process has exited, they are empty."""
         assert self.process.stdout is not None
         return [self.process.stdout.readline().rstrip("\n") for _ in range(count)]
 
 
 @contextmanager
-def running(command: Sequence[str]) -> Iterator[Running]:
-    """Run a program during the block. It is killed if the test hangs, and ends at SIGTERM."""
+def run_in_background(command: Sequence[str]) -> Iterator[BackgroundProcess]:
+    """Run a process during the block, then send SIGTERM. It is killed if the test hangs."""
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
         watchdog = Timer(3 * WAIT_TIMEOUT_S, process.kill)
         watchdog.start()
         try:
-            yield Running(process)
+            yield BackgroundProcess(process)
         finally:
             process.terminate()
             process.wait()
@@ -47,20 +47,24 @@ def running(command: Sequence[str]) -> Iterator[Running]:
 
 
 class Etcdctl:
-    """`etcdctl("get k")` returns the words of the output. `options` are given to each command."""
+    """Runs etcdctl commands against one address, with `options` added to each command."""
 
     def __init__(self, address: str, *options: str) -> None:
         self.address = address
         self.options = options
 
     def command(self, line: str) -> list[str]:
-        patience = [f"--{what}-timeout={WAIT_TIMEOUT_S}s" for what in ("dial", "command")]
-        return ["etcdctl", f"--endpoints={self.address}", *patience, *self.options, *line.split()]
+        timeouts = [f"--{phase}-timeout={WAIT_TIMEOUT_S}s" for phase in ("dial", "command")]
+        return ["etcdctl", f"--endpoints={self.address}", *timeouts, *self.options, *line.split()]
 
-    def __call__(self, line: str, typed: str = "", *, fails: bool = False) -> list[str]:
-        """With `fails`, the command must fail, and its error is returned too."""
-        done = subprocess.run(
-            self.command(line), input=typed, capture_output=True, text=True, timeout=300
+    def __call__(self, line: str, stdin: str = "", *, fails: bool = False) -> list[str]:
+        """Run a command such as "get k", and return its output split at whitespace.
+
+        With `fails`, the command must fail, and the result includes its stderr.
+        """
+        result = subprocess.run(
+            self.command(line), input=stdin, capture_output=True, text=True, timeout=300
         )
-        assert bool(done.returncode) == fails, done.stdout + done.stderr
-        return (done.stdout + done.stderr * fails).split()
+        assert bool(result.returncode) == fails, result.stdout + result.stderr
+        output = result.stdout + result.stderr if fails else result.stdout
+        return output.split()

@@ -1,5 +1,6 @@
-/* Preloaded into a node: calls hang while the symbolic link $HANG_LINK names them. Its target is
- * "statvfs", "stderr", or a part of the path of the files whose syncs shall hang. */
+/* An LD_PRELOAD library that makes a node's system calls hang while the symlink $HANG_LINK exists.
+ * The link's target selects the calls: "statvfs", "stderr" (writes to it), or a substring of a
+ * file's path (fsync of that file). */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -10,11 +11,11 @@
 #include <unistd.h>
 
 static void hang(const char *name) {
-    int saved = errno;
+    int saved_errno = errno;
     char target[64] = "";
     while (readlink(getenv("HANG_LINK"), target, sizeof target - 1) > 0 && strstr(name, target))
         usleep(10000);
-    errno = saved;
+    errno = saved_errno;
 }
 
 int fsync(int file) {

@@ -1,48 +1,51 @@
-"""Three PostgreSQL servers under Patroni, and the three members of etcd to compare dkv with."""
+"""Runs three PostgreSQL servers under Patroni, and a real etcd cluster as a baseline for dkv."""
 
 import json
 import subprocess
 from base64 import b64encode
+from collections.abc import Sequence
 from contextlib import suppress
 from glob import glob
 from pathlib import Path
 from typing import Any
 
 from tests.support.etcd.clients import JsonClient
+from tests.support.external_commands import eventually, run
 from tests.support.privileges import privileges
 from tests.support.processes.ports import free_ports
-from tests.system.compose.project import run
-from tests.system.etcd.programs import program
-from tests.system.kubernetes.namespace import eventually
+from tests.system.etcd.programs import find_program
 
 NAMES = ("pg1", "pg2", "pg3")
-# PostgreSQL refuses to run as root. When this command is killed, all processes under it die at
-# once, as on a host that loses its power.
-_HOST = "unshare --map-user=65534 --map-group=65534 --ipc --pid --mount-proc --kill-child"
-_PIP = "pip install 'patroni[etcd3,psycopg3]' in a virtual environment"
+# Simulates a separate host. It maps the user because PostgreSQL refuses to run as root. Killing
+# this command kills all its descendants at once, like a power failure.
+_UNSHARE = "unshare --map-user=65534 --map-group=65534 --ipc --pid --mount-proc --kill-child"
+_INSTALL_HINT = "pip install 'patroni[etcd3,psycopg3]' in a virtual environment"
+
+
+def _allocate_addresses(names: Sequence[str]) -> dict[str, str]:
+    ports = free_ports(len(names))
+    return {name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=True)}
 
 
 class Etcd:
-    """Three members of etcd, with the methods of `EtcdCluster` that a failover needs."""
+    """A three-member etcd, with those methods of `EtcdCluster` that the failover test needs."""
 
     def __init__(self, directory: Path) -> None:
-        self._program = program("etcd", "ETCD_BIN", "apt-get install etcd-server")
+        self._program = find_program("etcd", "ETCD_BIN", "apt-get install etcd-server")
         self._directory = directory
         self.names = ["n1", "n2", "n3"]
-        self._clients, self._peers = (
-            {name: f"127.0.0.1:{port}" for name, port in zip(self.names, ports, strict=True)}
-            for ports in (free_ports(3), free_ports(3))
-        )
+        self._client_addresses = _allocate_addresses(self.names)
+        self._peer_addresses = _allocate_addresses(self.names)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def address(self, name: str) -> str:
-        return self._clients[name]
+        return self._client_addresses[name]
 
     def serve(self, *names: str) -> None:
-        members = ",".join(f"{name}=http://{peer}" for name, peer in self._peers.items())
+        members = ",".join(f"{name}=http://{peer}" for name, peer in self._peer_addresses.items())
         for name in names or self.names:
-            client = f"http://{self._clients[name]}"
-            peer = f"http://{self._peers[name]}"
+            client = f"http://{self._client_addresses[name]}"
+            peer = f"http://{self._peer_addresses[name]}"
             options = (
                 f"--name={name} --initial-cluster={members} "
                 f"--listen-client-urls={client} --advertise-client-urls={client} "
@@ -67,30 +70,30 @@ class Etcd:
             self.kill(name)
 
     def _status(self, name: str) -> Any:
-        with suppress(OSError), JsonClient(self.address(name)) as ask:
-            return ask("/v3/maintenance/status", {})[1]
+        with suppress(OSError), JsonClient(self.address(name)) as client:
+            return client("/v3/maintenance/status", {})[1]
         return {}
 
 
 class Patroni:
-    """The servers keep their state at these `addresses`. The primary's lease lasts 20 s."""
+    """A Patroni cluster that uses the etcd API at `addresses`. The primary's lease TTL is 20 s."""
 
     def __init__(self, directory: Path, addresses: list[str]) -> None:
-        debian = max(glob("/usr/lib/postgresql/*/bin"), default="")
-        initdb = program("initdb", "POSTGRES_BIN", "apt-get install postgresql", debian)
+        debian_bin = max(glob("/usr/lib/postgresql/*/bin"), default="")
+        initdb = find_program("initdb", "POSTGRES_BIN", "apt-get install postgresql", debian_bin)
         self._bin = Path(initdb).resolve().parent
-        self._patroni = program("patroni", "PATRONI_BIN", _PIP)
+        self._patroni = find_program("patroni", "PATRONI_BIN", _INSTALL_HINT)
         self._directory = directory
         self._addresses = addresses
         self._ports = dict(zip(NAMES, free_ports(3), strict=True))
-        self._apis = {n: f"127.0.0.1:{p}" for n, p in zip(NAMES, free_ports(3), strict=True)}
+        self._rest_addresses = _allocate_addresses(NAMES)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
         settings = self._directory / f"{name}.yml"
         settings.write_text(json.dumps(self._settings(name)))
         with (self._directory / f"{name}.log").open("ab") as log, privileges():
-            command = [*_HOST.split(), self._patroni, settings]
+            command = [*_UNSHARE.split(), self._patroni, settings]
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def kill(self, name: str) -> None:
@@ -106,33 +109,36 @@ class Patroni:
         return run(str(self._bin / "psql"), "-XAt", server, "-c", statement)
 
     def primaries(self) -> list[str]:
-        """Return the running servers whose Patroni says that they are the primary."""
+        """Return the running servers that report themselves as the primary."""
         return [name for name in self._processes if self._is_primary(name)]
 
-    def lease_left_s(self) -> int:
-        """Return the whole seconds for which the primary's lease still lasts."""
-        with JsonClient(self._addresses[0]) as ask:
+    def remaining_lease_s(self) -> int:
+        """Return the remaining TTL of the primary's lease, in whole seconds."""
+        with JsonClient(self._addresses[0]) as client:
             key = b64encode(b"/service/demo/leader").decode()
-            [leader] = ask("/v3/kv/range", {"key": key})[1]["kvs"]
-            return int(ask("/v3/lease/timetolive", {"ID": leader["lease"]})[1]["TTL"])
+            [leader] = client("/v3/kv/range", {"key": key})[1]["kvs"]
+            return int(client("/v3/lease/timetolive", {"ID": leader["lease"]})[1]["TTL"])
 
     def _is_primary(self, name: str) -> bool:
-        with suppress(OSError), JsonClient(self._apis[name]) as ask:
-            return ask("/primary", method="GET")[0] == 200
+        with suppress(OSError), JsonClient(self._rest_addresses[name]) as client:
+            return client("/primary", method="GET")[0] == 200
         return False
 
     def _settings(self, name: str) -> dict[str, Any]:
         address = f"127.0.0.1:{self._ports[name]}"
-        # Memory that is shared in another way would outlive a killed server.
+        # Other types of shared memory would leak when a server is killed.
         parameters = {"shared_buffers": "16MB", "dynamic_shared_memory_type": "mmap"}
-        shared = {"use_pg_rewind": True, "parameters": parameters}
+        postgresql = {"use_pg_rewind": True, "parameters": parameters}
         return {
             "scope": "demo",
             "name": name,
-            "restapi": {"listen": self._apis[name], "connect_address": self._apis[name]},
+            "restapi": {
+                "listen": self._rest_addresses[name],
+                "connect_address": self._rest_addresses[name],
+            },
             "etcd3": {"hosts": self._addresses},
             "bootstrap": {
-                "dcs": {"ttl": 20, "loop_wait": 3, "retry_timeout": 5, "postgresql": shared},
+                "dcs": {"ttl": 20, "loop_wait": 3, "retry_timeout": 5, "postgresql": postgresql},
                 "initdb": ["data-checksums", "no-sync"],
             },
             "postgresql": {

@@ -1,4 +1,4 @@
-"""Finds the programs that the long tests run on the etcd port."""
+"""Locates the third-party programs that the long tests run against the etcd port."""
 
 import os
 import shutil
@@ -6,9 +6,17 @@ import shutil
 import pytest
 
 
-def program(name: str, variable: str, advice: str, directory: str = "") -> str:
-    """Return the path of a program: in the folder that `variable` names, in `directory`, or on the
-    PATH. If it is missing, skip the test with the advice."""
+def find_program(name: str, variable: str, install_hint: str, directory: str = "") -> str:
+    """Return the path of a program, or skip the test if it is not installed.
+
+    Args:
+        name: The program's file name.
+        variable: An environment variable with the directory to search first.
+        install_hint: How to install the program, for the skip message.
+        directory: Another directory to search before the PATH.
+    """
     directories = filter(None, (os.environ.get(variable), directory, os.environ["PATH"]))
-    found = shutil.which(name, path=os.pathsep.join(directories))
-    return found or pytest.skip(f"{name} is missing: {advice}, or name its folder in {variable}")
+    path = shutil.which(name, path=os.pathsep.join(directories))
+    if path is None:
+        pytest.skip(f"{name} is missing: {install_hint}, or set {variable} to its directory")
+    return path

@@ -1,4 +1,4 @@
-"""A real etcd of one member, to compare the port with."""
+"""Runs a real single-member etcd, as the reference for dkv's etcd port."""
 
 import shutil
 import subprocess

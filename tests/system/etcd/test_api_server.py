@@ -1,5 +1,7 @@
-"""Kubernetes' API server on three secured nodes with the default limits, through one opened port
-and through three. The 23 tests run in order, and build on each other."""
+"""A real Kubernetes API server that stores its data in three secured nodes with default limits.
+
+The tests run in order and build on each other, first with one etcd endpoint and then with three.
+"""
 
 import re
 import time
@@ -12,36 +14,40 @@ from typing import Any
 import pytest
 
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.external_commands import eventually
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
-from tests.system.kubernetes.namespace import eventually
 
 pytestmark = pytest.mark.etcd_long
 
 OBJECTS = 3_000
 PODS = 200
-MAPS = f"{NAMESPACE}/configmaps"
+CONFIG_MAPS = f"{NAMESPACE}/configmaps"
 THINGS = "/apis/example.com/v1/namespaces/t/things"
 THING = {"apiVersion": "example.com/v1", "kind": "Thing"}
 
 
 @pytest.fixture(scope="module", params=[1, 3], ids=["one_port", "three_ports"])
-def ports(request: pytest.FixtureRequest) -> list[str]:
-    """The nodes whose ports the API server uses."""
+def endpoint_nodes(request: pytest.FixtureRequest) -> list[str]:
+    """The names of the nodes whose etcd ports the API server uses."""
     return ["n1", "n2", "n3"][: request.param]
 
 
 @pytest.fixture(scope="module")
-def store(ports: list[str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    with EtcdCluster(tmp_path_factory.mktemp("dkv"), secure=True, options=["--etcd-open"]) as made:
-        made.wait_timeout_s = 60
-        yield made.serve()
+def store(
+    endpoint_nodes: list[str], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[EtcdCluster]:
+    with EtcdCluster(
+        tmp_path_factory.mktemp("dkv"), secure=True, options=["--etcd-open"]
+    ) as cluster:
+        cluster.wait_timeout_s = 60
+        yield cluster.serve()
 
 
 @pytest.fixture(scope="module")
 def api(
-    store: EtcdCluster, ports: list[str], tmp_path_factory: pytest.TempPathFactory
+    store: EtcdCluster, endpoint_nodes: list[str], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ApiServer]:
-    urls = [f"http://{store.address(name)}" for name in ports]
+    urls = [f"http://{store.address(name)}" for name in endpoint_nodes]
     with closing(ApiServer(tmp_path_factory.mktemp("kubernetes"), urls)) as server:
         server.start()
         yield server
@@ -49,68 +55,70 @@ def api(
 
 @pytest.fixture(scope="module")
 def first_page(api: ApiServer) -> Any:
-    """The beginning of a list. Later tests continue it."""
-    return api(f"{MAPS}?limit=10")
+    """The first page of a ConfigMap list, whose continue token later tests use."""
+    return api(f"{CONFIG_MAPS}?limit=10")
 
 
-def _continued(page: Any) -> str:
-    return f"{MAPS}?limit=100000&continue={page['metadata']['continue']}"
+def _next_page_path(page: Any) -> str:
+    return f"{CONFIG_MAPS}?limit=100000&continue={page['metadata']['continue']}"
 
 
-def _write_twice(api: ApiServer, path: str, size: int, fields: dict[str, str]) -> None:
-    """The event of the update has two values of this size."""
-    made = api(
+def _create_and_update(api: ApiServer, path: str, size: int, fields: dict[str, str]) -> None:
+    """Create and update an object, so that the update's event has two values of `size` bytes."""
+    resource = api(
         path, "POST", {**fields, "metadata": {"name": f"b{size}"}, "data": {"v": "a" * size}}
     )
-    api(f"{path}/b{size}", "PUT", {**made, "data": {"v": "b" * size}})
+    api(f"{path}/b{size}", "PUT", {**resource, "data": {"v": "b" * size}})
     assert api(f"{path}/b{size}")["data"]["v"].count("b") == size
 
 
-def test_the_api_server_becomes_ready(api: ApiServer) -> None:
-    assert api.ask("/readyz/etcd") == (200, b"ok")
+def test_api_server_becomes_ready(api: ApiServer) -> None:
+    assert api.request("/readyz/etcd") == (200, b"ok")
 
 
-def test_kubectl_writes_and_a_stale_update_conflicts(api: ApiServer) -> None:
+def test_kubectl_writes_and_stale_update_conflicts(api: ApiServer) -> None:
     api.kubectl("create", "namespace", "t")
     api.kubectl("create", "configmap", "a", "--from-literal=x=1")
-    assert api.ask(MAPS, "POST", {"metadata": {"name": "a"}})[0] == 409
-    stale = api(f"{MAPS}/a")
-    api.kubectl("apply", "-f-", sent={**stale, "metadata": {"name": "a"}, "data": {"x": "3"}})
-    assert api(f"{MAPS}/a")["data"] == {"x": "3"}
-    assert api.ask(f"{MAPS}/a", "PUT", stale)[0] == 409
+    assert api.request(CONFIG_MAPS, "POST", {"metadata": {"name": "a"}})[0] == 409
+    stale = api(f"{CONFIG_MAPS}/a")
+    api.kubectl("apply", "-f-", document={**stale, "metadata": {"name": "a"}, "data": {"x": "3"}})
+    assert api(f"{CONFIG_MAPS}/a")["data"] == {"x": "3"}
+    assert api.request(f"{CONFIG_MAPS}/a", "PUT", stale)[0] == 409
     api.kubectl("delete", "configmap", "a")
-    assert api.ask(f"{MAPS}/a")[0] == 404
+    assert api.request(f"{CONFIG_MAPS}/a")[0] == 404
 
 
 @pytest.mark.parametrize("kind", ["configmaps", "secrets"], ids=["store", "cache"])
-def test_a_watch_tells_creation_change_and_deletion(api: ApiServer, kind: str) -> None:
+def test_watch_reports_create_update_and_delete(api: ApiServer, kind: str) -> None:
     labels = {"a": "b"}
     with api.watch(kind) as events:
         api.create(kind, "w")
         api(f"{NAMESPACE}/{kind}/w", "PUT", {"metadata": {"name": "w", "labels": labels}})
         api(f"{NAMESPACE}/{kind}/w", "DELETE")
-        told = [(e["type"], e["object"]["metadata"].get("labels")) for e in islice(events, 3)]
-    assert told == [("ADDED", None), ("MODIFIED", labels), ("DELETED", labels)]
+        watch_events = [
+            (e["type"], e["object"]["metadata"].get("labels")) for e in islice(events, 3)
+        ]
+    assert watch_events == [("ADDED", None), ("MODIFIED", labels), ("DELETED", labels)]
 
 
-def test_a_list_from_the_cache_sees_the_write_before_it(api: ApiServer) -> None:
-    """A write of another kind moves the revision, so the cache must ask the store for progress."""
+def test_cached_list_sees_preceding_write(api: ApiServer) -> None:
+    """The ConfigMap writes advance the revision, so the Secret cache needs progress requests."""
     for number in range(1, 21):
         api.create("secrets", f"s{number}")
         api.create("configmaps", f"x{number}")
         assert len(api.names("secrets")) == number
-    reads = re.findall(r"^\w+consistent_read_total.*", api.ask("/metrics")[1].decode(), re.M)
+    reads = re.findall(r"^\w+consistent_read_total.*", api.request("/metrics")[1].decode(), re.M)
     assert any('resource="secrets"' in line for line in reads)
     assert [line for line in reads if 'fallback="true"' in line] == []
 
 
-def test_an_event_is_stored_with_a_lease(api: ApiServer, store: EtcdCluster) -> None:
+def test_event_is_stored_with_lease(api: ApiServer, store: EtcdCluster) -> None:
     api.create("events", "e", involvedObject={"namespace": "t"})
     with store.client() as kv:
         assert kv.get("/registry/events/t/e").lease
 
 
-def test_a_custom_resource_is_defined_and_used(api: ApiServer) -> None:
+def test_custom_resource_can_be_defined_and_used(api: ApiServer) -> None:
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     spec = {
         "group": "example.com",
@@ -122,20 +130,20 @@ def test_a_custom_resource_is_defined_and_used(api: ApiServer) -> None:
     api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "POST", definition)
     eventually(lambda: api(THINGS), "the definition is served")
     thing = {**THING, "metadata": {"name": "one"}, "size": 7}
-    api.kubectl("apply", "--server-side", "-f-", sent=thing)
+    api.kubectl("apply", "--server-side", "-f-", document=thing)
     assert api.kubectl("get", "things", "-ojsonpath={.items[0].size}") == "7"
 
 
 @pytest.mark.parametrize("size", [1_000_000, 2**20 - 1])
-def test_a_large_config_map_is_created_and_updated(api: ApiServer, size: int) -> None:
-    _write_twice(api, MAPS, size, {})
+def test_large_config_map_is_created_and_updated(api: ApiServer, size: int) -> None:
+    _create_and_update(api, CONFIG_MAPS, size, {})
 
 
-def test_so_is_a_custom_resource_of_1_500_000_bytes(api: ApiServer) -> None:
-    _write_twice(api, THINGS, 1_500_000, THING)
+def test_large_custom_resource_is_created_and_updated(api: ApiServer) -> None:
+    _create_and_update(api, THINGS, 1_500_000, THING)
 
 
-def test_many_objects_are_created_16_at_a_time(api: ApiServer) -> None:
+def test_objects_are_created_concurrently(api: ApiServer) -> None:
     objects = [
         {"metadata": {"name": f"m{number:05}", "labels": {"many": "1"}}, "data": {"v": "x" * 1_000}}
         for number in range(OBJECTS)
@@ -144,32 +152,32 @@ def test_many_objects_are_created_16_at_a_time(api: ApiServer) -> None:
         list(pool.map(lambda first: api.create_all("configmaps", objects[first::16]), range(16)))
 
 
-def test_kubectl_lists_them_in_pages(api: ApiServer) -> None:
-    listed = api.kubectl("get", "configmaps", "-lmany", "--chunk-size=500", "-oname")
-    assert listed.split() == [f"configmap/m{number:05}" for number in range(OBJECTS)]
+def test_kubectl_lists_objects_in_pages(api: ApiServer) -> None:
+    output = api.kubectl("get", "configmaps", "-lmany", "--chunk-size=500", "-oname")
+    assert output.split() == [f"configmap/m{number:05}" for number in range(OBJECTS)]
 
 
 def test_all_pages_show_one_revision(api: ApiServer, first_page: Any) -> None:
     api.create("configmaps", "zz")
-    api(f"{MAPS}/m00020", "DELETE")
-    rest = [item["metadata"]["name"] for item in api(_continued(first_page))["items"]]
+    api(f"{CONFIG_MAPS}/m00020", "DELETE")
+    rest = [item["metadata"]["name"] for item in api(_next_page_path(first_page))["items"]]
     assert ("m00020" in rest, "zz" in rest) == (True, False)
     assert len(rest) == first_page["metadata"]["remainingItemCount"]
 
 
-def test_the_controller_manager_starts(api: ApiServer) -> None:
+def test_controller_manager_starts(api: ApiServer) -> None:
     api.start_controllers()
 
 
-def test_a_deployment_gets_its_pods(api: ApiServer) -> None:
+def test_deployment_creates_pods(api: ApiServer) -> None:
     api.kubectl("create", "deployment", "d", "--image=none", f"--replicas={PODS}")
     eventually(lambda: len(api.names("pods")) == PODS, "all pods exist")
 
 
-def test_a_killed_leader_loses_no_write_and_a_watch_tells_each_once(
-    api: ApiServer, store: EtcdCluster, ports: list[str]
+def test_failover_loses_no_write_and_duplicates_no_event(
+    api: ApiServer, store: EtcdCluster, endpoint_nodes: list[str]
 ) -> None:
-    if ports == [store.leader()]:  # the only port must survive
+    if endpoint_nodes == [store.leader()]:  # Do not kill the API server's only endpoint.
         with store.client() as kv:
             kv.execute("leader_transfer", name="n2")
         eventually(lambda: store.leader() != "n1", "another node leads")
@@ -181,40 +189,44 @@ def test_a_killed_leader_loses_no_write_and_a_watch_tells_each_once(
             if number == 40:
                 pool.submit(store.kill, leader)
             name = f"f{number:04}"
-            began = time.monotonic()
-            sent = {"metadata": {"name": name}}
-            statuses[name], _ = api.ask(f"{NAMESPACE}/secrets", "POST", sent)
-            slowest_s = max(slowest_s, time.monotonic() - began)
-        stored = [name for name in api.names("secrets") if name in statuses]
-        told = [event["object"]["metadata"]["name"] for event in islice(events, len(stored))]
-    written = {name for name, status in statuses.items() if status == 201}
-    print(f"\n  {len(statuses) - len(written)} writes failed; the slowest took {slowest_s:.2f} s")
+            start = time.monotonic()
+            document = {"metadata": {"name": name}}
+            statuses[name], _ = api.request(f"{NAMESPACE}/secrets", "POST", document)
+            slowest_s = max(slowest_s, time.monotonic() - start)
+        stored_names = [name for name in api.names("secrets") if name in statuses]
+        watch_events = [
+            event["object"]["metadata"]["name"] for event in islice(events, len(stored_names))
+        ]
+    acked_names = {name for name, status in statuses.items() if status == 201}
+    print(
+        f"\n  {len(statuses) - len(acked_names)} writes failed; the slowest took {slowest_s:.2f} s"
+    )
     assert leader not in store.processes
-    assert max(statuses) in written
-    assert written <= set(stored)
-    assert sorted(told) == stored
+    assert max(statuses) in acked_names
+    assert acked_names <= set(stored_names)
+    assert sorted(watch_events) == stored_names
 
 
-def test_the_garbage_collector_deletes_the_pods(api: ApiServer) -> None:
+def test_garbage_collector_deletes_pods(api: ApiServer) -> None:
     api.kubectl("delete", "deployment", "d")
     eventually(lambda: not api.names("pods"), "no pod exists")
 
 
-def test_after_a_compaction_the_next_page_is_refused(api: ApiServer, first_page: Any) -> None:
-    eventually(lambda: api.ask(_continued(first_page))[0] == 410, "the page has expired")
+def test_continue_token_expires_after_compaction(api: ApiServer, first_page: Any) -> None:
+    eventually(lambda: api.request(_next_page_path(first_page))[0] == 410, "the page has expired")
 
 
-def test_so_is_a_watch_from_an_old_revision(api: ApiServer) -> None:
+def test_watch_from_compacted_revision_is_rejected(api: ApiServer) -> None:
     with api.watch("configmaps", "2") as events:
         assert next(events)["object"]["code"] == 410
 
 
-def test_the_event_has_expired(api: ApiServer) -> None:
-    eventually(lambda: api.ask(f"{NAMESPACE}/events/e")[0] == 404, "the Event is gone")
+def test_event_expires(api: ApiServer) -> None:
+    eventually(lambda: api.request(f"{NAMESPACE}/events/e")[0] == 404, "the Event is gone")
 
 
-def test_both_programs_outlast_an_idle_time(api: ApiServer) -> None:
-    """The controller manager ends if it cannot renew its leadership. It renews every 2 s."""
+def test_control_plane_survives_idle_period(api: ApiServer) -> None:
+    """The controller manager renews its leader lease every 2 s, and exits if it cannot."""
     path = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
     renewals: set[str] = set()
 
@@ -226,13 +238,13 @@ def test_both_programs_outlast_an_idle_time(api: ApiServer) -> None:
     assert [process.poll() for process in api.processes] == [None, None]
 
 
-def test_their_logs_report_no_broken_watch_or_cache(api: ApiServer) -> None:
-    assert api.ask("/readyz") == (200, b"ok")
-    complaint = re.compile("PrevKv=nil|Cache consistency check failed|leaderelection lost")
-    assert [line for line in api.lines() if complaint.search(line)] == []
+def test_logs_report_no_broken_watch_or_cache(api: ApiServer) -> None:
+    assert api.request("/readyz") == (200, b"ok")
+    error_pattern = re.compile("PrevKv=nil|Cache consistency check failed|leaderelection lost")
+    assert [line for line in api.read_logs() if error_pattern.search(line)] == []
 
 
-def test_a_new_api_server_finds_the_objects(api: ApiServer) -> None:
+def test_restarted_api_server_finds_objects(api: ApiServer) -> None:
     api.close()
     api.start()
-    assert len(api(f"{MAPS}?labelSelector=many")["items"]) == OBJECTS - 1
+    assert len(api(f"{CONFIG_MAPS}?labelSelector=many")["items"]) == OBJECTS - 1

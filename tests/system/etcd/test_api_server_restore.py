@@ -1,4 +1,4 @@
-"""A Kubernetes API server that keeps running through a restore drops the lost objects."""
+"""A Kubernetes API server that keeps running during a restore rebuilds its watch cache."""
 
 import json
 import shutil
@@ -9,16 +9,16 @@ import pytest
 
 from tests.storage.golden.life import ctl
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.external_commands import eventually
 from tests.support.processes.restore import restore
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
-from tests.system.kubernetes.namespace import eventually
 
 pytestmark = pytest.mark.etcd_long
 
 
 def cached_secrets(api: ApiServer) -> list[str]:
     """List from the API server's watch cache. The list is empty while the cache is rebuilt."""
-    status, body = api.ask(f"{NAMESPACE}/secrets?resourceVersion=0")
+    status, body = api.request(f"{NAMESPACE}/secrets?resourceVersion=0")
     items = json.loads(body)["items"] if status == 200 else []
     return [item["metadata"]["name"] for item in items]
 
@@ -38,7 +38,7 @@ def test_the_watch_cache_shows_the_restored_objects(tmp_path: Path) -> None:
 
         store.stop()
         shutil.rmtree(store.data_dir("n1"))
-        restored = restore(store, backup, "n1", "--insecure")
-        assert restored.returncode == 0, restored.stderr
+        result = restore(store, backup, "n1", "--insecure")
+        assert result.returncode == 0, result.stderr
         store.serve()
         eventually(lambda: cached_secrets(api) == ["saved"], "the cache has the restored state")

@@ -1,4 +1,4 @@
-"""The Kubernetes of tests/support/kubernetes/cluster.sh, with dkv as its store: TLS and a user."""
+"""A complete Kubernetes, with a kubelet, that uses dkv as its etcd with TLS and authentication."""
 
 import subprocess
 import sys
@@ -10,10 +10,14 @@ import pytest
 
 from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.external_commands import (
+    RETRY_TIMEOUT_S,
+    MissingPrerequisiteError,
+    eventually,
+    run,
+)
+from tests.support.kubernetes.cluster import Cluster, check_machine, temporary_cluster
 from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
-from tests.system.compose.project import Missing, run
-from tests.support.kubernetes.cluster import Cluster, check_machine, started
-from tests.system.kubernetes.namespace import WAIT_TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.etcd_long
 
@@ -21,21 +25,21 @@ _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
 
 
 class Store(EtcdCluster):
-    """Three secured nodes in the network namespace that the file `network` stands for."""
+    """Three secured nodes that run in the network namespace at the path `network`."""
 
     def __init__(self, directory: Path, network: str) -> None:
         self.certs = directory / "certs"
         super().__init__(directory, secure=True, options=[f"--certs={self.certs}"])
         provision_cluster(self.certs, self.names, etcd=True)
-        self._enter = ["nsenter", f"--net={network}", *WITHOUT_CAPABILITIES]
+        self._command_prefix = ["nsenter", f"--net={network}", *WITHOUT_CAPABILITIES]
 
     def launcher(self, name: str) -> list[str]:
-        return [*self._enter, *super().launcher(name)]
+        return [*self._command_prefix, *super().launcher(name)]
 
-    def ctl(self, *words: str) -> str:
+    def ctl(self, *args: str) -> str:
         endpoints = [f"--endpoint={self.hosts[n]}:{self.client_ports[n]}" for n in self.processes]
         with privileges():
-            return run(*self._enter, _DKVCTL, f"--certs={self.certs}", *endpoints, *words)
+            return run(*self._command_prefix, _DKVCTL, f"--certs={self.certs}", *endpoints, *args)
 
     def leader(self) -> str:
         return self.ctl("leader", "show")
@@ -43,11 +47,11 @@ class Store(EtcdCluster):
 
 @pytest.fixture
 def network() -> Iterator[str]:
-    """A new network namespace. It ends with the input of the process that holds it."""
+    """The path of a new network namespace, which lives until its holder's stdin closes."""
     try:
         check_machine(KUBE_STORE="dkv")
-    except Missing as missing:
-        pytest.skip(str(missing))
+    except MissingPrerequisiteError as error:
+        pytest.skip(str(error))
     command = ["unshare", "--net", "sh", "-ec", "ip link set lo up; echo up; cat"]
     with privileges():
         holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -57,12 +61,14 @@ def network() -> Iterator[str]:
 
 
 def _start_pod(kubernetes: Cluster, name: str) -> None:
-    """A Deployment's pod needs the controllers, the scheduler and the kubelet."""
+    """Start a Deployment, which exercises the controllers, the scheduler and the kubelet."""
     kubernetes.run("kubectl", "create", "deployment", name, "--image=localhost/pause:1")
-    kubernetes.run("kubectl", "rollout", "status", f"deploy/{name}", f"--timeout={WAIT_TIMEOUT_S}s")
+    kubernetes.run(
+        "kubectl", "rollout", "status", f"deploy/{name}", f"--timeout={RETRY_TIMEOUT_S}s"
+    )
 
 
-def test_a_pod_starts_after_dkvs_leader_was_killed(network: str, tmp_path: Path) -> None:
+def test_pod_starts_after_dkv_failover(network: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
         store = Store(tmp_path, network)
         stack.enter_context(store)
@@ -76,11 +82,16 @@ def test_a_pod_starts_after_dkvs_leader_was_killed(network: str, tmp_path: Path)
             f"--etcd-certfile={store.certs}/kubernetes.etcd.crt "
             f"--etcd-keyfile={store.certs}/kubernetes.etcd.key"
         )
-        kubernetes = Cluster(stack.enter_context(started(KUBE_STORE=options, KUBE_NETNS=network)))
+        kubernetes = Cluster(
+            stack.enter_context(temporary_cluster(KUBE_STORE=options, KUBE_NETNS=network))
+        )
         _start_pod(kubernetes, "before")
 
         store.kill(store.leader())
-        eventually(lambda: kubernetes.run("kubectl", "get", "--raw=/readyz"), "it is ready again")
+        eventually(
+            lambda: kubernetes.run("kubectl", "get", "--raw=/readyz"),
+            "the API server is ready again",
+        )
         _start_pod(kubernetes, "after")
 
         assert store.ctl("list", "/registry/pods/default/after-", "-o", "jsonl")

@@ -1,5 +1,7 @@
-"""Mutated requests and 2,000 idle connections: the port serves on in bounded memory, and a client
-of the node notices nothing."""
+"""Fuzzes the etcd port with mutated requests while 2,000 idle connections are open.
+
+The port must keep serving with bounded memory, and a native client of the node must be unaffected.
+"""
 
 import asyncio
 import json
@@ -26,7 +28,7 @@ _TXN = {
     "failure": [{"request_delete_range": {"key": b"k/2"}}],
 }
 _LEADER = {"name": b"e", "key": b"e/1", "rev": 3, "lease": 2**50}
-_ANSWERED = [
+_UNARY_REQUESTS = [
     ("KV.Put", _PUT),
     ("KV.Range", _RANGE),
     ("KV.Range", {"key": b"k/1", "revision": 2, "serializable": True, "min_mod_revision": 1}),
@@ -42,19 +44,20 @@ _ANSWERED = [
     ("Maintenance.Alarm", {"action": 2, "memberID": 1, "alarm": 1}),
     ("Auth.Authenticate", {"name": "name", "password": "password"}),
 ]
-_LASTING = [
+_LONG_LIVED_REQUESTS = [
     ("Watch.Watch", {"create_request": {"key": b"w", "start_revision": 2**40, "filters": [1]}}),
     ("Watch.Watch", {"cancel_request": {"watch_id": 1}}),
     ("Lease.LeaseKeepAlive", {"ID": 7}),
     ("Lock.Lock", {"name": b"l", "lease": 2**50}),
     ("Election.Observe", {"name": b"e"}),
 ]
-_ODD_JSON = [b"null", b"-1", b"1e999", b"[]", b"{}", b'""', b"true", b'"\\ud800"', b"9" * 19]
-_CALLS = 8  # of a connection, before the one whose framing is mutated too
+_JSON_EDGE_CASES = [b"null", b"-1", b"1e999", b"[]", b"{}", b'""', b"true", b'"\\ud800"', b"9" * 19]
+# Each connection sends this many calls with mutated bodies, then one with mutated framing too.
+_CALLS = 8
 
 
 class Seed:
-    """A valid request in both protocols."""
+    """A valid request, from which mutated gRPC and JSON calls are derived."""
 
     def __init__(self, name: str, request: dict) -> None:
         self.block = raw.header_block(name)
@@ -62,15 +65,19 @@ class Seed:
         self.path = METHODS[name].json_paths[0].encode()
         self.json = json.dumps(to_json(METHODS[name].request(**request))).encode()
 
-    def http2(self, stream: int, random: Random) -> bytes:
-        body = mutated(self.protobuf, random)
+    def mutated_http2_call(self, stream: int, random: Random) -> bytes:
+        body = mutate(self.protobuf, random)
         return raw.call(stream, self.block, len(body).to_bytes(5) + body)
 
-    def http1(self, random: Random) -> bytes:
-        body = mutated(self.json, random)
+    def mutated_http1_call(self, random: Random) -> bytes:
+        body = mutate(self.json, random)
         if random.random() < 0.5:  # a changed byte seldom leaves valid JSON
             colon = self.json.find(b":", random.randrange(self.json.rindex(b":"))) + 1
-            body = b'%s%s,"x":%s' % (self.json[:colon], random.choice(_ODD_JSON), self.json[colon:])
+            body = b'%s%s,"x":%s' % (
+                self.json[:colon],
+                random.choice(_JSON_EDGE_CASES),
+                self.json[colon:],
+            )
         head = b"POST %s HTTP/1.1\r\nHost: h\r\nGrpc-Timeout: 20S\r\n" % self.path
         if random.random() < 0.2:
             chunks = b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
@@ -78,78 +85,87 @@ class Seed:
         return head + b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
 
 
-ANSWERED = [Seed(*seed) for seed in _ANSWERED]
-ALL = ANSWERED + [Seed(*seed) for seed in _LASTING]
+UNARY_SEEDS = [Seed(*seed) for seed in _UNARY_REQUESTS]
+ALL_SEEDS = UNARY_SEEDS + [Seed(*seed) for seed in _LONG_LIVED_REQUESTS]
 
 
-def mutated(valid: bytes, random: Random) -> bytes:
-    changed = bytearray(valid)
+def mutate(valid: bytes, random: Random) -> bytes:
+    data = bytearray(valid)
     for _ in range(random.choice((1, 1, 1, 2, 5))):
-        at = random.randrange(len(changed))
+        offset = random.randrange(len(data))
         length = random.randint(1, 9)
         match random.randrange(6):
             case 0 | 1:
-                changed[at] ^= 1 << random.randrange(8)
+                data[offset] ^= 1 << random.randrange(8)
             case 2:
-                changed[at : at + 1] = b"\xff" * length + b"\1"
+                data[offset : offset + 1] = b"\xff" * length + b"\1"
             case 3:
-                changed[at:at] = random.randbytes(length)
+                data[offset:offset] = random.randbytes(length)
             case 4:
-                changed[at:at] = changed[at : at + length] * random.choice((1, 2, 50))
+                data[offset:offset] = data[offset : offset + length] * random.choice((1, 2, 50))
             case _:
-                changed[at : at + length] = b"\0"
-    return bytes(changed)
+                data[offset : offset + length] = b"\0"
+    return bytes(data)
 
 
-async def http2(reader: asyncio.StreamReader, send, random: Random, seen: Counter) -> None:
-    calls = [random.choice(ANSWERED).http2(2 * i + 1, random) for i in range(_CALLS)]
-    send(raw.PREFACE + raw.frame(raw.WINDOW, payload=(2**30).to_bytes(4)) + b"".join(calls))
-    waiting = _CALLS
-    while waiting:
+async def fuzz_http2(reader: asyncio.StreamReader, send, random: Random, counts: Counter) -> None:
+    calls = [
+        random.choice(UNARY_SEEDS).mutated_http2_call(2 * i + 1, random) for i in range(_CALLS)
+    ]
+    send(raw.PREFACE + raw.OPEN_CONNECTION_WINDOW + b"".join(calls))
+    pending_calls = _CALLS
+    while pending_calls:
         head = await reader.readexactly(9)
         await reader.readexactly(int.from_bytes(head[:3]))
-        waiting -= head[3] == raw.HEADERS and head[4] & raw.END_STREAM
-        seen["gRPC replies"] += head[3] == raw.DATA
+        frame_type, flags = head[3:5]
+        if frame_type == raw.HEADERS and flags & raw.END_STREAM:
+            pending_calls -= 1
+        elif frame_type == raw.DATA:
+            counts["gRPC replies"] += 1
     stream = 2 * _CALLS + 1
-    last = random.choice(ALL).http2(stream, random)
+    last = random.choice(ALL_SEEDS).mutated_http2_call(stream, random)
     if random.random() < 0.5:
         payload = random.randbytes(random.choice((0, 4, 5, 6, 8, 20)))
         kind = random.randrange(20)
         flags = random.randrange(64)
         send(last + raw.frame(kind, flags, random.choice((0, 1, stream, stream + 2)), payload))
     else:
-        send(mutated(last, random))
-    seen["HTTP/2"] += _CALLS + 1
+        send(mutate(last, random))
+    counts["HTTP/2"] += _CALLS + 1
 
 
-async def http1(reader: asyncio.StreamReader, send, random: Random, seen: Counter) -> None:
-    send(b"".join(random.choice(ANSWERED).http1(random) for _ in range(_CALLS)))
+async def fuzz_http1(reader: asyncio.StreamReader, send, random: Random, counts: Counter) -> None:
+    send(b"".join(random.choice(UNARY_SEEDS).mutated_http1_call(random) for _ in range(_CALLS)))
     for _ in range(_CALLS):
         head = await reader.readuntil(b"\r\n\r\n")
         body = await reader.readexactly(int(head.partition(b"Content-Length: ")[2].split()[0]))
         assert b"internal error" not in body, body
         assert body.startswith(b"{"), body
-        seen["JSON replies"] += head.startswith(b"HTTP/1.1 200")
-    last = random.choice(ALL).http1(random)
-    send(last if random.random() < 0.2 else mutated(last, random))
-    seen["HTTP/1"] += _CALLS + 1
+        counts["JSON replies"] += head.startswith(b"HTTP/1.1 200")
+    last = random.choice(ALL_SEEDS).mutated_http1_call(random)
+    send(last if random.random() < 0.2 else mutate(last, random))
+    counts["HTTP/1"] += _CALLS + 1
 
 
-async def neither(_reader: asyncio.StreamReader, send, random: Random, seen: Counter) -> None:
-    first = random.choice(
-        (b"", b"\x16\3\1\2\0\1", b"PRI", b"SSH-2.0-", mutated(raw.PREFACE, random))
+async def send_garbage(
+    _reader: asyncio.StreamReader, send, random: Random, counts: Counter
+) -> None:
+    opening = random.choice(
+        (b"", b"\x16\3\1\2\0\1", b"PRI", b"SSH-2.0-", mutate(raw.PREFACE, random))
     )
-    send(first + random.randbytes(random.choice((1, 20, 2_000))))
-    seen["neither"] += 1
+    send(opening + random.randbytes(random.choice((1, 20, 2_000))))
+    counts["garbage"] += 1
 
 
-async def attack(cluster: EtcdCluster, seed: int, count: int, seen: Counter) -> None:
+async def attack(cluster: EtcdCluster, seed: int, count: int, counts: Counter) -> None:
     random = Random(seed)
-    while seen["HTTP/1"] + seen["HTTP/2"] + seen["neither"] < count:
+    while counts["HTTP/1"] + counts["HTTP/2"] + counts["garbage"] < count:
         reader, writer = await asyncio.open_connection("127.0.0.1", cluster.etcd_ports["n1"])
         try:
             async with asyncio.timeout(3 * cluster.wait_timeout_s):
-                await random.choice((http1, http2, neither))(reader, writer.write, random, seen)
+                await random.choice((fuzz_http1, fuzz_http2, send_garbage))(
+                    reader, writer.write, random, counts
+                )
                 with suppress(OSError):  # the port has closed the connection first
                     writer.write_eof()
                     await reader.read()
@@ -157,42 +173,47 @@ async def attack(cluster: EtcdCluster, seed: int, count: int, seen: Counter) -> 
             writer.transport.abort()
 
 
-async def work(kv: AsyncClient, waits_s: list[float]) -> None:
+async def run_native_client(kv: AsyncClient, latencies_s: list[float]) -> None:
     while True:
-        began_s = time.monotonic()
+        start = time.monotonic()
         await kv.put(b"own", b"value")
         await kv.get(b"own")
-        waits_s.append(time.monotonic() - began_s)
+        latencies_s.append(time.monotonic() - start)
         await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("count", [5_000, pytest.param(1_000_000, marks=pytest.mark.etcd_long)])
-def test_junk_and_idle_connections(own: EtcdCluster, count: int) -> None:
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 < most < 4_096:
+def test_port_survives_fuzzing_and_idle_connections(fresh_node: EtcdCluster, count: int) -> None:
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 < hard_limit < 4_096:
         pytest.skip("allow 4,096 open files (ulimit -n)")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    child = own.etcd_pid()
-    seen = Counter()
-    waits_s = []
-    memory = raw.MemoryMonitor(child)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    etcd_pid = fresh_node.etcd_pid()
+    counts = Counter()
+    latencies_s = []
+    memory = raw.MemoryMonitor(etcd_pid)
 
     async def run() -> None:
-        async with own.async_client() as kv, asyncio.TaskGroup() as group:
-            working = group.create_task(work(kv, waits_s))
-            await asyncio.gather(*(attack(own, seed, count, seen) for seed in range(16)))
-            working.cancel()
+        async with fresh_node.async_client() as kv, asyncio.TaskGroup() as group:
+            client_task = group.create_task(run_native_client(kv, latencies_s))
+            await asyncio.gather(*(attack(fresh_node, seed, count, counts) for seed in range(16)))
+            client_task.cancel()
 
     with ExitStack() as stack:
-        firsts = 500 * [b"", b"POST /v3/kv/put HTTP/1.1\r\nHost", raw.PREFACE[:9], raw.PREFACE]
-        idle = [stack.enter_context(raw.connect(own.address(), first)) for first in firsts]
+        openings = 500 * [b"", b"POST /v3/kv/put HTTP/1.1\r\nHost", raw.PREFACE[:9], raw.PREFACE]
+        idle = [
+            stack.enter_context(raw.connect(fresh_node.address(), opening)) for opening in openings
+        ]
         asyncio.run(run())
         assert not any(map(raw.is_closed, idle))
-        with own.grpc() as etcd:
+        with fresh_node.grpc() as etcd:
             etcd("KV.Put", key=b"after", value=b"all")
-    print(f"\n{dict(seen)}; the port grew by {memory.growth_mib} MiB")
-    print(f"{len(waits_s):,} puts and gets of dkv's client, the slowest in {max(waits_s):.2f} s")
-    assert min(seen["gRPC replies"], seen["JSON replies"]) > count // 50  # handlers were reached
-    assert own.etcd_pid() == child
+    print(f"\n{dict(counts)}; the port grew by {memory.growth_mib} MiB")
+    print(
+        f"{len(latencies_s):,} puts and gets of dkv's client, the slowest in {max(latencies_s):.2f} s"
+    )
+    # Enough mutated requests must have been valid to reach the handlers.
+    assert min(counts["gRPC replies"], counts["JSON replies"]) > count // 50
+    assert fresh_node.etcd_pid() == etcd_pid
     assert memory.growth_mib < 100
-    assert not re.findall(".*(?:Traceback|unexpected|a bug).*", own.read_log("n1"))
+    assert not re.findall(".*(?:Traceback|unexpected|a bug).*", fresh_node.read_log("n1"))

@@ -1,4 +1,4 @@
-"""Every probe of a real node reports a part that hangs, and recovers with it."""
+"""Every health probe of a real node fails while a component hangs, and recovers afterwards."""
 
 import os
 import signal
@@ -16,11 +16,11 @@ from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is installed")
-PAGES = ("/health", "/readyz", "/livez")
+PROBE_PATHS = ("/health", "/readyz", "/livez")
 
 
-class Probed(SecuredEtcdCluster):
-    """One secured node with metrics, in which calls on chosen files can hang."""
+class StallableNode(SecuredEtcdCluster):
+    """A secured node with metrics, whose system calls can be made to hang (see hung_calls.c)."""
 
     def __init__(self, directory: Path) -> None:
         (self._metrics_port,) = free_ports(1)
@@ -36,22 +36,25 @@ class Probed(SecuredEtcdCluster):
         return ["env", *variables, *super().launcher(name)]
 
     @contextmanager
-    def hung(self, what: str) -> Iterator[None]:
-        (self.directory / "hang").symlink_to(what)
+    def hang(self, target: str) -> Iterator[None]:
+        (self.directory / "hang").symlink_to(target)
         try:
             yield
         finally:
             (self.directory / "hang").unlink()
 
-    def node_page(self, path: str) -> tuple[int, str]:
+    def get_node_page(self, path: str) -> tuple[int, str]:
         return get(HTTPConnection("127.0.0.1", self._metrics_port), path)
 
     def port_statuses(self) -> set[int]:
-        return {get(HTTPSConnection(self.address(), context=self.tls()), p)[0] for p in PAGES}
+        return {
+            get(HTTPSConnection(self.address(), context=self.tls()), path)[0]
+            for path in PROBE_PATHS
+        }
 
     def wait_stalled(self, part: str) -> None:
         metric = f'dkv_stalled{{part="{part}"}} 1.0'
-        wait_until(lambda: metric in self.node_page("/metrics")[1], f"{part} is stalled")
+        wait_until(lambda: metric in self.get_node_page("/metrics")[1], f"{part} is stalled")
 
 
 def get(connection: HTTPConnection, path: str) -> tuple[int, str]:
@@ -71,22 +74,22 @@ def paused(pid: int) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Probed]:
-    cluster = Probed(tmp_path_factory.mktemp("health"))
+def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StallableNode]:
+    cluster = StallableNode(tmp_path_factory.mktemp("health"))
     with cluster:
         cluster.serve()
         yield cluster
 
 
 @pytest.fixture
-def node(started: Probed) -> Iterator[Probed]:
-    yield started
-    wait_until(lambda: started.node_page("/readyz")[0] == 200, "the node has recovered")
-    wait_until(lambda: started.port_statuses() == {200}, "the port has recovered")
+def node(module_node: StallableNode) -> Iterator[StallableNode]:
+    yield module_node
+    wait_until(lambda: module_node.get_node_page("/readyz")[0] == 200, "the node has recovered")
+    wait_until(lambda: module_node.port_statuses() == {200}, "the port has recovered")
 
 
 @pytest.mark.parametrize(
-    ("what", "part", "words"),
+    ("target", "part", "message"),
     [
         ("/state.db", "state", "state.db"),
         ("/watermark", "log", "watermark"),
@@ -94,23 +97,25 @@ def node(started: Probed) -> Iterator[Probed]:
         pytest.param("stderr", "output", "log output", marks=pytest.mark.long),
     ],
 )
-def test_every_probe_reports_a_stalled_part(node: Probed, what: str, part: str, words: str) -> None:
-    with node.hung(what):
-        # The log gets no such help: probes must find its hung disk while the node is idle.
+def test_every_probe_reports_stalled_component(
+    node: StallableNode, target: str, part: str, message: str
+) -> None:
+    with node.hang(target):
+        # Trigger the call that hangs. A hung Raft log must be detected even on an idle node.
         if part == "state":
             node.ctl("put k v")
         elif part == "output":
             node.processes["n1"].send_signal(signal.SIGHUP)
         node.wait_stalled(part)
         for path in ("/livez", "/readyz"):
-            status, body = node.node_page(path)
+            status, body = node.get_node_page(path)
             assert status == 503
-            assert words in body
-        wait_until(lambda: node.port_statuses() == {503}, "the port notices")
+            assert message in body
+        wait_until(lambda: node.port_statuses() == {503}, "the etcd port is unhealthy")
         for option in ("--live", "--ready"):
-            assert words in node.ctl(f"health {option}", code=8)
+            assert message in node.ctl(f"health {option}", code=8)
         if part == "state":
-            # Probes read the watchdog directly, while consensus is told only periodically.
+            # Probes query the stall watchdog directly, but Raft learns of stalls only periodically.
             with node.client() as kv:
                 wait_until(
                     lambda: kv.execute("member_list")["members"][0]["stalled"] == part,
@@ -118,25 +123,26 @@ def test_every_probe_reports_a_stalled_part(node: Probed, what: str, part: str, 
                 )
             assert "0 of 1 voters" in node.ctl("health", code=8)
             wait_until(
-                lambda: "stalled: this node has waited" in node.read_log("n1"), "it is logged"
+                lambda: "stalled: this node has waited" in node.read_log("n1"),
+                "the stall is logged",
             )
 
 
-def test_the_port_reports_a_node_that_does_not_respond(node: Probed) -> None:
+def test_etcd_port_is_unhealthy_while_node_is_unresponsive(node: StallableNode) -> None:
     with paused(node.processes["n1"].pid):
-        wait_until(lambda: node.port_statuses() == {503}, "the port notices")
+        wait_until(lambda: node.port_statuses() == {503}, "the etcd port is unhealthy")
 
 
-def test_a_node_whose_port_does_not_respond_is_live_but_not_ready(node: Probed) -> None:
+def test_node_with_unresponsive_etcd_port_is_live_but_not_ready(node: StallableNode) -> None:
     with paused(node.etcd_pid()):
         node.wait_stalled("etcd_port")
-        assert node.node_page("/readyz")[0] == 503
-        assert node.node_page("/livez")[0] == 200
+        assert node.get_node_page("/readyz")[0] == 503
+        assert node.get_node_page("/livez")[0] == 200
         assert "etcd port" in node.ctl("health", code=8)
 
 
 @pytest.mark.long
-def test_a_port_that_does_not_respond_is_restarted(node: Probed) -> None:
+def test_unresponsive_etcd_port_is_restarted(node: StallableNode) -> None:
     os.kill(node.etcd_pid(), signal.SIGSTOP)
     wait_until(lambda: "has not responded" in node.read_log("n1"), "the node kills the port")
     node.wait_ports()

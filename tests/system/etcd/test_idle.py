@@ -14,14 +14,14 @@ from tests.support.processes.ports import free_ports
 
 NODES = 3
 OBSERVE_S = 5
-OBSERVATIONS_MAX = 4
+MAX_OBSERVATIONS = 4
 # Requests per second in the whole cluster, by operation. Any other operation fails the test. A slow
 # machine makes fewer requests, so it cannot exceed these.
-RATES_MAX = {
-    "present": NODES,  # the dashboard may still be opening its connections
+MAX_RATES = {
+    "present": NODES,  # authentication: the dashboard may still be opening its connections
     "members": 8 * NODES,  # the etcd ports and the dashboard track the leader
     "status": 2 * NODES,  # the dashboard's node cards
-    "tail": 3 * NODES,  # its log view: long polls, which each renewal of the lock wakes
+    "tail": 3 * NODES,  # the dashboard's log view: long polls that each lock renewal wakes
     "member_list": 2,
     "leases": 2,
     "list": 2,
@@ -31,7 +31,7 @@ RATES_MAX = {
 }
 
 
-class Monitored(SecuredEtcdCluster):
+class MonitoredCluster(SecuredEtcdCluster):
     """A secured cluster whose nodes serve metrics."""
 
     def __init__(self, directory: Path) -> None:
@@ -43,29 +43,29 @@ class Monitored(SecuredEtcdCluster):
         return super().flags(name, metrics_address=address, **changes)
 
     def request_counts(self) -> Counter[str]:
-        """Return how many requests all nodes have answered, by operation."""
+        """Return how many requests all nodes have served, by operation."""
         counts: Counter[str] = Counter()
         for port in self._metrics_ports.values():
             with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
                 families = text_string_to_metric_families(response.read().decode())
-            [requests] = [each for each in families if each.name == "dkv_gateway_requests"]
+            [requests] = [family for family in families if family.name == "dkv_gateway_requests"]
             for sample in requests.samples:
                 counts[sample.labels["op"]] += int(sample.value)
         return counts
 
     def observe_excess_requests(self) -> dict[str, int]:
-        """Count requests for `OBSERVE_S`, and return the counts that exceed `RATES_MAX`."""
-        started = time.monotonic()
+        """Count requests for `OBSERVE_S`, and return the counts that exceed `MAX_RATES`."""
+        start = time.monotonic()
         before = self.request_counts()
         time.sleep(OBSERVE_S)
         requests = self.request_counts() - before
         # A periodic request can fall on both ends of the interval.
-        seconds = time.monotonic() - started + 1
-        return {op: n for op, n in requests.items() if n > RATES_MAX.get(op, 0) * seconds}
+        seconds = time.monotonic() - start + 1
+        return {op: n for op, n in requests.items() if n > MAX_RATES.get(op, 0) * seconds}
 
 
 def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
-    with Monitored(tmp_path) as cluster, cluster.serve().client() as kv:
+    with MonitoredCluster(tmp_path) as cluster, cluster.serve().client() as kv:
         kv.access_user("app", "writer")
         secret = "the-secret-of-this-dashboard"
         with (
@@ -84,8 +84,8 @@ def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
         ):
             assert next(etcd_watch)["created"]
             event = pool.submit(next, iter(watch))
-            # The clients may still be starting. Those requests end, while a busy loop does not.
-            for _ in range(OBSERVATIONS_MAX):
+            # The clients may still be starting. Startup traffic stops, but a busy loop does not.
+            for _ in range(MAX_OBSERVATIONS):
                 excess = cluster.observe_excess_requests()
                 if not excess:
                     break

@@ -20,8 +20,8 @@ from tests.support.processes.ports import free_ports
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
 from tests.system.etcd.real_etcd import real_etcd
 
-MANY = {b"many/%04d" % n: b"%d" % n for n in range(2 * PAGE_KEYS + 1)}
-ODD = {b"\0": b"first", b"\xff\xff": b"\xff\n\0", b"empty": b""}
+MANY_ITEMS = {b"many/%04d" % n: b"%d" % n for n in range(2 * PAGE_KEYS + 1)}
+EDGE_CASE_ITEMS = {b"\0": b"first", b"\xff\xff": b"\xff\n\0", b"empty": b""}
 
 
 class Source(NamedTuple):
@@ -36,7 +36,9 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
         real_etcd(tmp_path_factory.mktemp("etcd"), *options) as address,
         GrpcClient(address) as etcd,
     ):
-        puts = [{"key": key, "value": value} for key, value in (MANY | ODD).items()]
+        puts = [
+            {"key": key, "value": value} for key, value in (MANY_ITEMS | EDGE_CASE_ITEMS).items()
+        ]
         etcd("KV.Txn", success=[{"request_put": put} for put in puts])
         etcd("KV.Put", key=b"z/leased", lease=etcd("Lease.LeaseGrant", ID=0xABC, TTL=3_600)["ID"])
         etcd("KV.Put", key=b"z/large", value=bytes(1_900_000))
@@ -44,72 +46,81 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
         yield Source(f"http://{address}", etcd)
 
 
-def _dkvctl(*words: str, password: str | None = None) -> Result:
-    return CliRunner().invoke(cli, words, env={"DKVCTL_ETCD_PASSWORD": password})
+def _source_options(url: str, prefix: bytes = b"", cacert: Path | None = None) -> EtcdSource:
+    return EtcdSource(url, prefix, cacert, cert=None, key=None, user=None, password="", timeout=20)
 
 
-def _import(into: EtcdCluster, url: str, *options: str, password: str | None = None) -> Result:
+def _dkvctl(*args: str, password: str | None = None) -> Result:
+    return CliRunner().invoke(cli, args, env={"DKVCTL_ETCD_PASSWORD": password})
+
+
+def _import(cluster: EtcdCluster, url: str, *options: str, password: str | None = None) -> Result:
     target = [
         "--insecure",
-        f"--endpoint={into.endpoints()[0]}",
-        f"--timeout={into.wait_timeout_s}s",
+        f"--endpoint={cluster.endpoints()[0]}",
+        f"--timeout={cluster.wait_timeout_s}s",
     ]
     return _dkvctl("import", *target, f"--from-etcd={url}", *options, password=password)
 
 
-def _under(cluster: EtcdCluster, prefix: bytes) -> dict[bytes, bytes]:
+def _read_prefix(cluster: EtcdCluster, prefix: bytes) -> dict[bytes, bytes]:
     with cluster.client() as kv:
         return {item.key.removeprefix(prefix): item.value for item in kv.list(prefix)}
 
 
-def test_all_keys_are_copied_and_those_left_out_are_named(
-    source: Source, one: EtcdCluster, prefix: bytes
+def test_import_copies_keys_and_reports_skipped_ones(
+    source: Source, shared_node: EtcdCluster, prefix: bytes
 ) -> None:
     options = [f"--prefix={prefix.decode()}", "-ojson"]
-    dry = _import(one, source.url, *options, "--dry-run")
-    assert not _under(one, prefix)
-    done = _import(one, source.url, *options)
-    assert _under(one, prefix) == MANY | ODD
+    dry_run = _import(shared_node, source.url, *options, "--dry-run")
+    assert not _read_prefix(shared_node, prefix)
+    real_run = _import(shared_node, source.url, *options)
+    assert _read_prefix(shared_node, prefix) == MANY_ITEMS | EDGE_CASE_ITEMS
     revision = source.etcd("KV.Range", key=b"k")["header"]["revision"]
-    for result in (dry, done):
+    for result in (dry_run, real_run):
         assert result.exit_code == Exit.UNMET
-        counts = {"put": len(MANY | ODD), "skipped": 3, "etcd_revision": revision}
+        counts = {"put": len(MANY_ITEMS | EDGE_CASE_ITEMS), "skipped": 3, "etcd_revision": revision}
         assert json.loads(result.stdout) == counts
         assert "skipped z/leased: it has the lease abc in etcd" in result.stderr
         assert "skipped z/large: its value has 1900000 bytes" in result.stderr
         assert "longlong: its key has" in result.stderr
 
 
-def test_a_prefix_selects_keys(source: Source, one: EtcdCluster, prefix: bytes) -> None:
-    done = _import(one, source.url, f"--prefix={prefix.decode()}", "--etcd-prefix=em")
-    assert (done.exit_code, _under(one, prefix)) == (Exit.DONE, {b"empty": b""})
-    none = _import(one, source.url, "--etcd-prefix=none")
-    assert (none.exit_code, "it has no key with this prefix" in none.stderr) == (Exit.USAGE, True)
+def test_etcd_prefix_selects_keys(source: Source, shared_node: EtcdCluster, prefix: bytes) -> None:
+    real_run = _import(shared_node, source.url, f"--prefix={prefix.decode()}", "--etcd-prefix=em")
+    assert (real_run.exit_code, _read_prefix(shared_node, prefix)) == (Exit.DONE, {b"empty": b""})
+    no_match = _import(shared_node, source.url, "--etcd-prefix=none")
+    assert (no_match.exit_code, "it has no key with this prefix" in no_match.stderr) == (
+        Exit.USAGE,
+        True,
+    )
 
 
 def _read_many(source: Source, compacts: bool) -> dict[bytes, bytes]:
-    """Read the pages of MANY, and change its last key after each."""
+    """Read `MANY_ITEMS` page by page, and overwrite the last key after each page."""
 
     async def read() -> dict[bytes, bytes]:
-        found = {}
-        async for page in read_pages(EtcdSource(source.url, b"many/", *[None] * 4, "", 20)):
-            found |= {item.key: item.value for item in page.items}
-            revision = source.etcd("KV.Put", key=max(MANY), value=b"later")["header"]["revision"]
+        values = {}
+        async for page in read_pages(_source_options(source.url, b"many/")):
+            values |= {item.key: item.value for item in page.items}
+            revision = source.etcd("KV.Put", key=max(MANY_ITEMS), value=b"later")["header"][
+                "revision"
+            ]
             if compacts:
                 source.etcd("KV.Compact", revision=revision)
-        return found
+        return values
 
     try:
         return asyncio.run(read())
     finally:
-        source.etcd("KV.Put", key=max(MANY), value=MANY[max(MANY)])
+        source.etcd("KV.Put", key=max(MANY_ITEMS), value=MANY_ITEMS[max(MANY_ITEMS)])
 
 
-def test_all_pages_are_of_one_revision(source: Source) -> None:
-    assert _read_many(source, compacts=False) == MANY
+def test_all_pages_are_read_at_one_revision(source: Source) -> None:
+    assert _read_many(source, compacts=False) == MANY_ITEMS
 
 
-def test_a_compaction_between_pages_is_explained(source: Source) -> None:
+def test_compaction_between_pages_is_reported(source: Source) -> None:
     with pytest.raises(
         PreconditionError, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
     ):
@@ -118,36 +129,36 @@ def test_a_compaction_between_pages_is_explained(source: Source) -> None:
 
 @needs_etcdctl
 def test_tls_with_a_certificate_or_a_password(
-    one: EtcdCluster, prefix: bytes, tmp_path: Path
+    shared_node: EtcdCluster, prefix: bytes, tmp_path: Path
 ) -> None:
     certs = tmp_path / "certs"
-    for words in (["cluster", "n1", "--etcd"], ["etcd", "root"]):
-        assert _dkvctl("certs", *words, f"--dir={certs}").exit_code == Exit.DONE
+    for args in (["cluster", "n1", "--etcd"], ["etcd", "root"]):
+        assert _dkvctl("certs", *args, f"--dir={certs}").exit_code == Exit.DONE
     url = f"https://127.0.0.1:{free_ports(1)[0]}"
     ca = certs / "etcd-ca.crt"
     tls = [f"--cert-file={certs}/n1.etcd.crt", f"--key-file={certs}/n1.etcd.key"]
     tls += [f"--trusted-ca-file={ca}", "--client-cert-auth", "--bcrypt-cost=4"]
 
-    def files(user: str) -> list[str]:
+    def tls_options(user: str) -> list[str]:
         pair = [f"--etcd-cert={certs}/{user}.etcd.crt", f"--etcd-key={certs}/{user}.etcd.key"]
         return [f"--etcd-cacert={ca}", *pair]
 
     with real_etcd(tmp_path / "etcd", *tls, second_url=url) as address:
         for line in ("put k v", "user add root:secret", "auth enable"):
             Etcdctl(address)(line)
-        as_root = [*files("admin"), "--etcd-user=root"]
-        for at, options, password, code, words in (
+        as_root = [*tls_options("admin"), "--etcd-user=root"]
+        for endpoint, options, password, code, message in (
             (url, [], None, Exit.USAGE, "is not trusted"),
             (url, [f"--etcd-cacert={ca}"], None, Exit.UNAVAILABLE, "demands --etcd-cert"),
-            (url, files("admin"), None, Exit.DENIED, "permission denied"),
+            (url, tls_options("admin"), None, Exit.DENIED, "permission denied"),
             (url, as_root, "wrong", Exit.DENIED, "authentication failed"),
             (f"http://{address}", [], None, Exit.DENIED, "Name a user"),
             (url, [*as_root, f"--prefix={prefix.decode()}password/"], "secret", Exit.DONE, ""),
-            (url, [*files("root"), f"--prefix={prefix.decode()}cert/"], None, Exit.DONE, ""),
+            (url, [*tls_options("root"), f"--prefix={prefix.decode()}cert/"], None, Exit.DONE, ""),
         ):
-            result = _import(one, at, *options, password=password)
-            assert (result.exit_code, words in result.stderr) == (code, True), result.output
-    assert _under(one, prefix) == {b"password/k": b"v", b"cert/k": b"v"}
+            result = _import(shared_node, endpoint, *options, password=password)
+            assert (result.exit_code, message in result.stderr) == (code, True), result.output
+    assert _read_prefix(shared_node, prefix) == {b"password/k": b"v", b"cert/k": b"v"}
 
 
 def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
@@ -157,17 +168,17 @@ def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
     tls = [f"--cert-file={tmp_path}/n1.etcd.crt", f"--key-file={tmp_path}/n1.etcd.key"]
 
     async def read() -> None:
-        async for _ in read_pages(EtcdSource(url, b"", ca, None, None, None, "", 20)):
+        async for _ in read_pages(_source_options(url, cacert=ca)):
             pass
 
     with real_etcd(tmp_path / "etcd", *tls, second_url=url):
-        for _ in range(40):  # each is a race between etcd's answer and the end of the loop
+        for _ in range(40):  # Each run races the TLS shutdown against closing the event loop.
             asyncio.run(read())
     gc.collect()  # an open socket warns, and a warning fails the test
 
 
 @pytest.mark.parametrize(
-    ("url", "option", "code", "words"),
+    ("url", "option", "code", "message"),
     [
         ("http://127.0.0.1:1", "--dry-run", Exit.UNAVAILABLE, "Check the address"),
         ("127.0.0.1:1", "--dry-run", Exit.USAGE, "needs http://HOST:PORT"),
@@ -178,8 +189,8 @@ def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
         ("https://host", "file", Exit.USAGE, "either PATH or --from-etcd"),
     ],
 )
-def test_a_mistake_gets_a_sentence(
-    one: EtcdCluster, url: str, option: str, code: Exit, words: str
+def test_invalid_option_gets_specific_error(
+    shared_node: EtcdCluster, url: str, option: str, code: Exit, message: str
 ) -> None:
-    result = _import(one, url, option)
-    assert (result.exit_code, words in result.stderr) == (code, True), result.output
+    result = _import(shared_node, url, option)
+    assert (result.exit_code, message in result.stderr) == (code, True), result.output

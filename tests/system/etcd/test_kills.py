@@ -1,4 +1,4 @@
-"""What etcd's clients are promised holds while ports and nodes are killed, also those that lead."""
+"""Linearizability, watches and locks stay correct while nodes and their etcd ports are killed."""
 
 import os
 import signal
@@ -16,17 +16,20 @@ import pytest
 from dkv.linearizability import KeyVerdict, Operation, check
 from tests.support.etcd.cluster import EtcdCluster
 from tests.system.etcd import workload
-from tests.system.etcd.workload import Change, Hold, Roaming
+from tests.system.etcd.workload import Change, FailoverClient, LockInterval
 
-_VICTIMS = [(is_node, leads) for leads in (True, False) for is_node in (False, True)]
-_RANGES = [(b"\0", b"\0"), (b"key/0/", b"key/1"), (b"key/0/", b"key/1")]
-_LAST = b"key/0/last"  # in every range
+# Pairs of (kill the whole node rather than its etcd port, choose the leader).
+_VICTIMS = [(is_node, is_leader) for is_leader in (True, False) for is_node in (False, True)]
+_WATCHED_RANGES = [(b"\0", b"\0"), (b"key/0/", b"key/1"), (b"key/0/", b"key/1")]
+_SENTINEL_KEY = (
+    b"key/0/last"  # This key is in every watched range, and writing it stops the watchers.
+)
 
 
 @pytest.mark.parametrize("seconds", [10, pytest.param(300, marks=pytest.mark.etcd_long)])
-def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -> None:
-    done = Event()
-    given_up = Event()
+def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, seconds: int) -> None:
+    stop = Event()
+    stop_watchers = Event()
     numbers = count()
     with ExitStack() as stack:
         cluster = stack.enter_context(EtcdCluster(tmp_path, secure=True, options=["--etcd-open"]))
@@ -34,55 +37,62 @@ def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -
         ports = [stack.enter_context(cluster.grpc(name)) for name in cluster.names]
         kv = stack.enter_context(cluster.client())
         threads = stack.enter_context(ThreadPoolExecutor(16))
-        stack.callback(done.set)
-        stack.callback(given_up.set)
+        stack.callback(stop.set)
+        stack.callback(stop_watchers.set)
 
-        def etcd(until: Event = done) -> Roaming:
-            return Roaming(ports, next(numbers), until)
+        def new_client(stop_event: Event = stop) -> FailoverClient:
+            return FailoverClient(ports, next(numbers), stop_event)
 
-        first = ports[0]("KV.Put", key=b"first")["header"]["revision"]
+        first_revision = ports[0]("KV.Put", key=b"first")["header"]["revision"]
         watchers = [
-            threads.submit(workload.watch, etcd(given_up), *keys, first, _LAST) for keys in _RANGES
+            threads.submit(
+                workload.watch, new_client(stop_watchers), *keys, first_revision, _SENTINEL_KEY
+            )
+            for keys in _WATCHED_RANGES
         ]
-        writers = [threads.submit(workload.read_and_write, etcd()) for _ in range(4)]
-        recipes = 2 * [workload.by_service, workload.by_recipe]
-        holders = [threads.submit(workload.contend, etcd(), recipe) for recipe in recipes]
-        holders.append(threads.submit(workload.contend_natively, kv, done))
+        writers = [threads.submit(workload.read_and_write, new_client()) for _ in range(4)]
+        recipes = 2 * [workload.acquire_with_service, workload.acquire_with_recipe]
+        holders = [threads.submit(workload.contend, new_client(), recipe) for recipe in recipes]
+        holders.append(threads.submit(workload.contend_natively, kv, stop))
         kills = _kill_in_turn(cluster, seconds)
-        done.set()
+        stop.set()
         history = [operation for writer in writers for operation in writer.result()]
-        holds = sorted(hold for holder in holders for hold in holder.result())
-        last = kv.put(_LAST, b"").revision
+        intervals = sorted(interval for holder in holders for interval in holder.result())
+        last_revision = kv.put(_SENTINEL_KEY, b"").revision
         wait(watchers, cluster.wait_timeout_s)
-        given_up.set()
-        watched = [watcher.result() for watcher in watchers]
-        bugs = [name for name in cluster.names if "which is a bug" in cluster.read_log(name)]
+        stop_watchers.set()
+        watch_results = [watcher.result() for watcher in watchers]
+        nodes_with_bugs = [
+            name for name in cluster.names if "which is a bug" in cluster.read_log(name)
+        ]
 
     report = check(history)
-    kinds = Counter(hold.kind for hold in holds)
-    print(f"{kills} kills, {report}, {last - first} revisions, holds: {dict(kinds)}")
+    kinds = Counter(interval.kind for interval in intervals)
+    print(
+        f"{kills} kills, {report}, {last_revision - first_revision} revisions, holds: {dict(kinds)}"
+    )
     assert report.verdict is KeyVerdict.LINEARIZABLE, "\n".join(report.lines())
-    _check_watches(watched, range(first, last + 1), history)
-    assert not _overlaps(holds)
-    assert not bugs
+    _check_watches(watch_results, range(first_revision, last_revision + 1), history)
+    assert not _overlaps(intervals)
+    assert not nodes_with_bugs
     assert len(kinds) == 3
     assert {o.op for o in history if o.is_known} == {"get", "put", "cap", "delete"}
 
 
 def _kill_in_turn(cluster: EtcdCluster, seconds: float) -> int:
-    """Kill each kind of victim at least once, and the next when the last serves again."""
+    """Kill each kind of victim at least once, recovering in between. Return the kill count."""
     rng = Random(1)
     end_s = time.monotonic() + seconds
-    for kills, (is_node, leads) in enumerate(cycle(_VICTIMS)):
+    for kills, (is_node, is_leader) in enumerate(cycle(_VICTIMS)):
         if kills >= len(_VICTIMS) and time.monotonic() > end_s:
             break
         leader = cluster.leader()
         for name in sorted(set(cluster.names) - {leader}):
-            cluster.pause(name)  # it falls behind, and then finds reads that wait for it
+            cluster.pause(name)  # The follower falls behind while reads queue up for it.
             time.sleep(rng.uniform(0.1, 0.3))
             cluster.resume(name)
             time.sleep(rng.uniform(0.1, 0.3))
-        name = rng.choice([name for name in cluster.names if (name == leader) == leads])
+        name = rng.choice([name for name in cluster.names if (name == leader) == is_leader])
         if is_node:
             cluster.kill(name)
             cluster.serve(name)
@@ -92,18 +102,25 @@ def _kill_in_turn(cluster: EtcdCluster, seconds: float) -> int:
     return kills
 
 
-def _check_watches(watched: list[list[Change]], revisions: range, history: list[Operation]) -> None:
-    """Each revision of this load has one change. So the watch of all keys must count them, and it
-    must agree with the answers to writes, and with the watches of fewer keys."""
-    everything, *parts = watched
-    assert [change.revision for change in everything] == list(revisions)
-    written = {
+def _check_watches(
+    watch_results: list[list[Change]], revisions: range, history: list[Operation]
+) -> None:
+    """Check that no watch missed, repeated or reordered an event.
+
+    Each revision of this workload has exactly one change, so the watch on all keys must report
+    every revision. It must also agree with the write responses and with the narrower watches.
+    """
+    all_changes, *range_changes = watch_results
+    assert [change.revision for change in all_changes] == list(revisions)
+    acked_changes = {
         Change(o.revision, o.key, o.value) for o in history if o.is_known and not o.is_read_only
     }
-    assert not written - set(everything)
-    for (start, end), changes in zip(_RANGES[1:], parts, strict=True):
-        assert changes == [change for change in everything if start <= change.key < end]
+    assert not acked_changes - set(all_changes)
+    for (start, end), changes in zip(_WATCHED_RANGES[1:], range_changes, strict=True):
+        assert changes == [change for change in all_changes if start <= change.key < end]
 
 
-def _overlaps(holds: list[Hold]) -> list[tuple[Hold, Hold]]:
-    return [(one, later) for one, later in pairwise(holds) if later.began_s < one.ended_s]
+def _overlaps(intervals: list[LockInterval]) -> list[tuple[LockInterval, LockInterval]]:
+    return [
+        (earlier, later) for earlier, later in pairwise(intervals) if later.start_s < earlier.end_s
+    ]

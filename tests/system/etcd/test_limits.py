@@ -1,4 +1,4 @@
-"""Each bound of the etcd port's connections is reached, and the port serves on."""
+"""The etcd port enforces each of its resource limits, and keeps serving other clients."""
 
 import json
 import socket
@@ -27,14 +27,16 @@ from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.raw import PREFACE, frame
-from tests.support.waiting import wait_until
+from tests.support.open_calls import wait_until
 
-RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
-ASK = raw.encode_request("KV.Range", {"key": b"k"})
+RANGE_HEADERS = raw.header_block("KV.Range")
+PUT_HEADERS = raw.header_block("KV.Put")
+WATCH_HEADERS = raw.header_block("Watch.Watch")
+RANGE_BODY = raw.encode_request("KV.Range", {"key": b"k"})
 PING = frame(raw.PING, payload=bytes(8))
-CLOSED_WINDOW = frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
+# HTTP/2 error codes
 PROTOCOL_ERROR = 1
-CALM_DOWN = 11
+ENHANCE_YOUR_CALM = 11
 
 
 @pytest.fixture(scope="module")
@@ -45,22 +47,22 @@ def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 def node(_node: EtcdCluster) -> Iterator[EtcdCluster]:
-    """A connection that was there before the test must outlast it."""
+    """The module's node. An unrelated connection opened before the test must survive it."""
     with _node.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         yield _node
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
-    for word in ("Traceback", "unexpected", "a bug"):
-        assert word not in _node.read_log("n1")
+    for marker in ("Traceback", "unexpected", "a bug"):
+        assert marker not in _node.read_log("n1")
 
 
-def goaway_of(connection: socket.socket) -> int:
+def read_goaway_code(connection: socket.socket) -> int:
     frames = raw.read_frames(connection)
     return next(int.from_bytes(payload[4:8]) for kind, *_, payload in frames if kind == raw.GOAWAY)
 
 
 def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
-    """Return whether the port has closed the connection meanwhile."""
+    """Send `frames` repeatedly, and return whether the server closed the connection."""
     try:
         for _ in range(times):
             connection.sendall(frames)
@@ -70,51 +72,58 @@ def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
 
 
 # -- one request ----------------------------------------------------------------------------------
-def test_a_request_that_is_too_large_is_refused_and_not_kept(node: EtcdCluster) -> None:
+def test_oversized_request_is_rejected_without_buffering(node: EtcdCluster) -> None:
     memory = raw.MemoryMonitor(node.etcd_pid())
     with node.grpc() as etcd, node.json() as gateway:
         for size in (ETCD_MAX_REQUEST_BYTES, 64 * MIB):
-            with pytest.raises(EtcdError, match="larger than max") as refused:
+            with pytest.raises(EtcdError, match="larger than max") as raised:
                 etcd("KV.Put", key=b"k", value=bytes(size))
-            assert refused.value.code == 8
+            assert raised.value.code == 8
         assert gateway("/v3/kv/put", b" " * (64 * MIB))[0] == 429
         assert gateway("/v3/kv/range", b'{"key": "aw=="}'.rjust(3 * MIB))[0] == 200
     assert memory.growth_mib < 32
 
 
-def test_the_rest_of_a_refused_request_does_not_end_the_connection(node: EtcdCluster) -> None:
-    first = PREFACE + raw.call(1, PUT, (3 * MIB).to_bytes(5), 0)
-    with raw.connect(node.address(), first) as connection:
-        endings = raw.read_trailers(connection)
-        assert next(endings)["grpc-status"] == "8"
-        connection.sendall(100 * frame(raw.DATA, 0, 1, bytes(16_000)) + raw.call(3, RANGE, ASK))
-        assert next(endings)["grpc-status"] == "0"
+def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdCluster) -> None:
+    opening = PREFACE + raw.call(1, PUT_HEADERS, (3 * MIB).to_bytes(5), 0)
+    with raw.connect(node.address(), opening) as connection:
+        trailers = raw.read_trailers(connection)
+        assert next(trailers)["grpc-status"] == "8"
+        connection.sendall(
+            100 * frame(raw.DATA, 0, 1, bytes(16_000)) + raw.call(3, RANGE_HEADERS, RANGE_BODY)
+        )
+        assert next(trailers)["grpc-status"] == "0"
 
 
 @pytest.mark.parametrize(
-    ("block", "body", "status", "words"),
+    ("block", "body", "status", "message"),
     [
-        (RANGE, b"\1" + ASK[1:], "12", "compression"),
-        (RANGE, ASK[:-1], "3", "cut off"),
-        (RANGE, b"", "3", "no request"),
-        (RANGE, b"\0\0\0\0\1\xff", "3", "no RangeRequest"),
-        (WATCH, b"\0\0\0\0\1\xff", "3", "no WatchRequest"),
+        (RANGE_HEADERS, b"\1" + RANGE_BODY[1:], "12", "compression"),
+        (RANGE_HEADERS, RANGE_BODY[:-1], "3", "cut off"),
+        (RANGE_HEADERS, b"", "3", "no request"),
+        (RANGE_HEADERS, b"\0\0\0\0\1\xff", "3", "no RangeRequest"),
+        (WATCH_HEADERS, b"\0\0\0\0\1\xff", "3", "no WatchRequest"),
         (raw.header_block("Lease.LeaseKeepAlive"), b"\0\0\0\0\1\xff", "3", "no LeaseKeepAlive"),
-        (raw.header_block("KV.Range", **{"grpc-timeout": "soon"}), ASK, "3", "grpc-timeout"),
-        (raw.header_block("KV.Range", **{"content-type": "text/plain"}), ASK, "12", "HTTP/1.1"),
+        (raw.header_block("KV.Range", **{"grpc-timeout": "soon"}), RANGE_BODY, "3", "grpc-timeout"),
+        (
+            raw.header_block("KV.Range", **{"content-type": "text/plain"}),
+            RANGE_BODY,
+            "12",
+            "HTTP/1.1",
+        ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_malformed_call_is_told_why(
-    node: EtcdCluster, block: bytes, body: bytes, status: str, words: str
+def test_malformed_call_gets_specific_error(
+    node: EtcdCluster, block: bytes, body: bytes, status: str, message: str
 ) -> None:
     with raw.connect(node.address(), PREFACE + raw.call(1, block, body)) as connection:
-        ending = next(raw.read_trailers(connection))
-    assert (ending["grpc-status"], words in ending["grpc-message"]) == (status, True)
+        trailer = next(raw.read_trailers(connection))
+    assert (trailer["grpc-status"], message in trailer["grpc-message"]) == (status, True)
 
 
 @pytest.mark.long
-def test_a_reply_that_is_too_large_is_refused(node: EtcdCluster) -> None:
+def test_oversized_response_is_rejected(node: EtcdCluster) -> None:
     with node.grpc() as etcd, node.json() as gateway:
         for number in range(ETCD_MAX_REPLY_BYTES // 1_000_000 + 1):
             etcd("KV.Put", key=b"big/%d" % number, value=bytes(1_000_000))
@@ -124,19 +133,19 @@ def test_a_reply_that_is_too_large_is_refused(node: EtcdCluster) -> None:
         assert len(etcd("KV.Range", key=b"big/", range_end=b"big0", limit=20)["kvs"]) == 20
 
 
-def test_headers_are_bounded(node: EtcdCluster) -> None:
+def test_header_size_is_limited(node: EtcdCluster) -> None:
     half = "x" * (ETCD_MAX_HEADER_BYTES // 2)
-    with node.json(a=half) as fits, node.json(a=half, b=half) as too_long:
-        assert fits("/version", method="GET")[0] == 200
+    with node.json(a=half) as within_limit, node.json(a=half, b=half) as too_long:
+        assert within_limit("/version", method="GET")[0] == 200
         assert too_long("/version", method="GET")[0] == 431
-    # HPACK repeats the long header for one byte.
-    bomb = RANGE + b"\x40\1a\x7f\xb1\x16" + b"x" * 2_992 + b"\xbe" * 6
-    with raw.connect(node.address(), PREFACE + raw.call(1, bomb, ASK)) as connection:
-        assert goaway_of(connection) == CALM_DOWN
+    # An HPACK bomb: each one-byte index repeats the long header.
+    bomb = RANGE_HEADERS + b"\x40\1a\x7f\xb1\x16" + b"x" * 2_992 + b"\xbe" * 6
+    with raw.connect(node.address(), PREFACE + raw.call(1, bomb, RANGE_BODY)) as connection:
+        assert read_goaway_code(connection) == ENHANCE_YOUR_CALM
 
 
 @pytest.mark.parametrize(
-    ("first", "more"),
+    ("opening", "filler"),
     [
         (b"GET /version HTTP/1.1\r\n", b"a: " + b"x" * 16_000 + b"\r\n"),
         (PREFACE + frame(raw.HEADERS, 0, 1), frame(raw.CONTINUATION, 0, 1, bytes(16_000))),
@@ -148,29 +157,35 @@ def test_headers_are_bounded(node: EtcdCluster) -> None:
     ],
     ids=["HTTP/1", "CONTINUATION", "empty CONTINUATION", "requests after a watch"],
 )
-def test_headers_without_end_close_the_connection(
-    node: EtcdCluster, first: bytes, more: bytes
-) -> None:
-    with raw.connect(node.address(), first) as connection:
-        flood(connection, more, 20)
+def test_endless_headers_close_connection(node: EtcdCluster, opening: bytes, filler: bytes) -> None:
+    with raw.connect(node.address(), opening) as connection:
+        flood(connection, filler, 20)
         with suppress(ConnectionError):
             while connection.recv(65_536):  # a connection that stays open times out
                 pass
 
 
 # -- one HTTP/2 connection ------------------------------------------------------------------------
-def test_streams_per_connection_are_bounded(node: EtcdCluster) -> None:
-    waiting = b"".join(raw.call(2 * i + 1, RANGE, b"", 0) for i in range(ETCD_MAX_STREAMS - 1))
+def test_streams_per_connection_are_limited(node: EtcdCluster) -> None:
+    open_calls = b"".join(
+        raw.call(2 * i + 1, RANGE_HEADERS, b"", 0) for i in range(ETCD_MAX_STREAMS - 1)
+    )
     last = 2 * ETCD_MAX_STREAMS
-    with raw.connect(node.address(), PREFACE + waiting + raw.call(last + 1, RANGE, ASK)) as client:
+    with raw.connect(
+        node.address(), PREFACE + open_calls + raw.call(last + 1, RANGE_HEADERS, RANGE_BODY)
+    ) as client:
         assert next(raw.read_trailers(client))["grpc-status"] == "0"
-        client.sendall(raw.call(last + 3, RANGE, b"", 0) + raw.call(last + 5, RANGE, b"", 0))
-        assert goaway_of(client) == PROTOCOL_ERROR
+        client.sendall(
+            raw.call(last + 3, RANGE_HEADERS, b"", 0) + raw.call(last + 5, RANGE_HEADERS, b"", 0)
+        )
+        assert read_goaway_code(client) == PROTOCOL_ERROR
 
 
 def _resets(count: int) -> bytes:
     streams = range(1, 2 * count, 2)
-    return b"".join(raw.call(i, RANGE, ASK) + frame(raw.RESET, 0, i, bytes(4)) for i in streams)
+    return b"".join(
+        raw.call(i, RANGE_HEADERS, RANGE_BODY) + frame(raw.RESET, 0, i, bytes(4)) for i in streams
+    )
 
 
 @pytest.mark.parametrize(
@@ -184,59 +199,62 @@ def _resets(count: int) -> bytes:
     ],
     ids=["rapid reset", "priorities", "unknown frames", "settings", "unknown settings"],
 )
-def test_a_flood_of_frames_closes_the_connection(node: EtcdCluster, frames: bytes) -> None:
+def test_frame_flood_closes_connection(node: EtcdCluster, frames: bytes) -> None:
     with raw.connect(node.address(), PREFACE) as connection:
         flood(connection, frames, 1)
-        assert goaway_of(connection) == CALM_DOWN
+        assert read_goaway_code(connection) == ENHANCE_YOUR_CALM
 
 
-def test_a_flood_of_pings_closes_the_connection(node: EtcdCluster) -> None:
+def test_ping_flood_closes_connection(node: EtcdCluster) -> None:
     """The GOAWAY may not arrive: it waits behind unread responses when TCP resets the socket."""
     with raw.connect(node.address(), PREFACE) as connection:
         flood(connection, 20_000 * PING, 1)
-        answered = sum(kind == raw.PING for kind, *_ in raw.read_frames(connection))
-    assert answered < 20_000
+        acks = sum(kind == raw.PING for kind, *_ in raw.read_frames(connection))
+    assert acks < 20_000
 
 
-def test_frames_of_extensions_are_ignored(node: EtcdCluster) -> None:
+def test_extension_frames_are_ignored(node: EtcdCluster) -> None:
     frames = b"".join(frame(kind, payload=b"\0\0\0\1") for kind in range(10, 256))
-    with raw.connect(node.address(), PREFACE + frames + raw.call(1, RANGE, ASK)) as connection:
+    with raw.connect(
+        node.address(), PREFACE + frames + raw.call(1, RANGE_HEADERS, RANGE_BODY)
+    ) as connection:
         assert next(raw.read_trailers(connection))["grpc-status"] == "0"
 
 
-def test_a_client_may_ping_after_every_reply(node: EtcdCluster) -> None:
+def test_client_may_ping_after_every_response(node: EtcdCluster) -> None:
     """Go's client does so to measure the bandwidth."""
-    wide = frame(raw.WINDOW, payload=(2**30).to_bytes(4))
-    with raw.connect(node.address(), PREFACE + wide) as connection:
-        endings = raw.read_trailers(connection)
-        for first in range(1, 6_000, 200):
-            streams = range(first, first + 200, 2)
-            connection.sendall(b"".join(raw.call(i, RANGE, ASK) + 3 * PING for i in streams))
-            assert len(list(islice(endings, 100))) == 100
+    with raw.connect(node.address(), PREFACE + raw.OPEN_CONNECTION_WINDOW) as connection:
+        trailers = raw.read_trailers(connection)
+        for start in range(1, 6_000, 200):
+            streams = range(start, start + 200, 2)
+            connection.sendall(
+                b"".join(raw.call(i, RANGE_HEADERS, RANGE_BODY) + 3 * PING for i in streams)
+            )
+            assert len(list(islice(trailers, 100))) == 100
 
 
-def test_a_stream_whose_requests_pile_up_is_ended(node: EtcdCluster) -> None:
-    """The client opens no window, so no reply leaves, and the handler stops reading."""
-    opened = frame(raw.SETTINGS, payload=b"\0\4" + (2**30).to_bytes(4))
+def test_stream_with_too_many_queued_requests_fails(node: EtcdCluster) -> None:
+    """With a zero flow-control window, the handler cannot respond and stops reading requests."""
     renewal = raw.encode_request("Lease.LeaseKeepAlive", {"ID": 0})
-    first = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
-    with raw.connect(node.address(), PREFACE + CLOSED_WINDOW + first) as connection:
+    opening = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
+    with raw.connect(node.address(), PREFACE + raw.ZERO_STREAM_WINDOW + opening) as connection:
         assert not flood(connection, frame(raw.DATA, 0, 1, 3_200 * renewal), 400)
-        connection.sendall(opened + frame(raw.WINDOW, payload=(2**30).to_bytes(4)))
+        connection.sendall(raw.OPEN_WINDOWS)
         assert (
             next(raw.read_trailers(connection))["grpc-message"] == "etcdserver: too many requests"
         )
 
 
-def test_a_client_that_does_not_read_is_not_heard(node: EtcdCluster) -> None:
+def test_client_that_does_not_read_gets_backpressure(node: EtcdCluster) -> None:
     with node.grpc() as etcd:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
-    wide = frame(raw.SETTINGS, payload=b"\0\4" + (2**30).to_bytes(4))
-    wide += frame(raw.WINDOW, payload=(2**30).to_bytes(4))
-    ask = raw.encode_request("KV.Range", {"key": b"large"})
-    calls = b"".join(raw.call(i, RANGE, ask) for i in range(1, 32, 2))
-    with raw.connect(node.address(), PREFACE + wide + calls) as connection, node.grpc() as etcd:
-        for _ in range(16):  # meanwhile its replies fill the kernel's buffers
+    body = raw.encode_request("KV.Range", {"key": b"large"})
+    calls = b"".join(raw.call(i, RANGE_HEADERS, body) for i in range(1, 32, 2))
+    with (
+        raw.connect(node.address(), PREFACE + raw.OPEN_WINDOWS + calls) as connection,
+        node.grpc() as etcd,
+    ):
+        for _ in range(16):  # Meanwhile, the unread responses fill the kernel's buffers.
             etcd("KV.Range", key=b"large")
         connection.settimeout(1)
         with pytest.raises(TimeoutError):
@@ -244,105 +262,109 @@ def test_a_client_that_does_not_read_is_not_heard(node: EtcdCluster) -> None:
 
 
 # -- all connections ------------------------------------------------------------------------------
-def test_trailers_are_not_kept(own: EtcdCluster) -> None:
-    """HPACK repeats a header for one byte, and each copy is an object."""
+def test_request_trailers_are_not_retained(fresh_node: EtcdCluster) -> None:
+    """One byte of HPACK repeats a header, and each decoded copy would be a Python object."""
     trailers = b"\x40\2aa\2bb" + b"\xbe" * 440
-    ask = raw.header_block("Cluster.MemberList"), bytes(5), 0
-    memory = raw.MemoryMonitor(own.etcd_pid())
-    with raw.connect(own.address(), PREFACE + CLOSED_WINDOW) as connection:
+    headers = raw.header_block("Cluster.MemberList")
+    memory = raw.MemoryMonitor(fresh_node.etcd_pid())
+    with raw.connect(fresh_node.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
         frames = raw.read_frames(connection)
         for stream in range(1, 1_000, 2):
             last = frame(raw.HEADERS, raw.END_HEADERS | raw.END_STREAM, stream, trailers)
-            connection.sendall(raw.call(stream, *ask) + last)
+            connection.sendall(raw.call(stream, headers, bytes(5), 0) + last)
             assert any(kind == raw.HEADERS for kind, *_ in frames)
         assert memory.growth_mib < 16
 
 
-def test_an_unread_reply_is_kept_only_as_bytes(own: EtcdCluster) -> None:
-    """Its objects take twenty times as much, and are not counted."""
-    with own.client() as kv:
-        for first in range(0, 2_000, 100):
-            kv.txn(then=[Do.put(b"%d" % key, b"") for key in range(first, first + 100)])
-    ask = raw.encode_request("KV.Range", {"key": b"0", "range_end": b"a"})
-    memory = raw.MemoryMonitor(own.etcd_pid())
-    with raw.connect(own.address(), PREFACE + CLOSED_WINDOW) as connection:
+def test_unread_response_is_retained_only_in_encoded_form(fresh_node: EtcdCluster) -> None:
+    """A decoded response is much larger, and is not counted against the memory budget."""
+    with fresh_node.client() as kv:
+        for start in range(0, 2_000, 100):
+            kv.txn(then=[Do.put(b"%d" % key, b"") for key in range(start, start + 100)])
+    body = raw.encode_request("KV.Range", {"key": b"0", "range_end": b"a"})
+    memory = raw.MemoryMonitor(fresh_node.etcd_pid())
+    with raw.connect(fresh_node.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
         frames = raw.read_frames(connection)
         for stream in range(1, 100, 2):
-            connection.sendall(raw.call(stream, RANGE, ask))
+            connection.sendall(raw.call(stream, RANGE_HEADERS, body))
             assert any(kind == raw.HEADERS for kind, *_ in frames)
         assert memory.growth_mib < 16
 
 
-def test_a_json_stream_does_not_keep_the_requests_that_it_has_served(own: EtcdCluster) -> None:
+def test_json_stream_does_not_retain_served_requests(fresh_node: EtcdCluster) -> None:
     body = b"{}" * (ETCD_MAX_REQUEST_PARTS - 2) + b'{"create_request": {"key": "aw=="}}'
-    memory = raw.MemoryMonitor(own.etcd_pid())
+    memory = raw.MemoryMonitor(fresh_node.etcd_pid())
     with ExitStack() as stack:
         for _ in range(50):
-            assert b"created" in stack.enter_context(own.json()).open("/v3/watch", body).readline()
+            assert (
+                b"created"
+                in stack.enter_context(fresh_node.json()).open("/v3/watch", body).readline()
+            )
         assert memory.growth_mib < 16
 
 
-def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCluster) -> None:
+def test_partial_requests_use_bounded_memory_and_block_no_client(node: EtcdCluster) -> None:
     memory = raw.MemoryMonitor(node.etcd_pid())
-    grpc_half = PREFACE + raw.call(1, PUT, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
-    json_half = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
-    with ExitStack() as stack, node.json() as honest:
-        assert honest("/v3/kv/range", {"key": "aw=="})[0] == 200
+    partial_grpc = PREFACE + raw.call(1, PUT_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
+    partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
+    with ExitStack() as stack, node.json() as bystander:
+        assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         for _ in range(ETCD_MAX_USER_BYTES // MIB):
-            stack.enter_context(raw.connect(node.address(), json_half + bytes(MIB)))
-            last = stack.enter_context(raw.connect(node.address(), grpc_half + PING))
-            assert any(
-                kind == raw.PING for kind, *_ in raw.read_frames(last)
-            )  # the port has read it
+            stack.enter_context(raw.connect(node.address(), partial_json + bytes(MIB)))
+            last = stack.enter_context(raw.connect(node.address(), partial_grpc + PING))
+            # The ping's acknowledgement shows that the server has read the partial request.
+            assert any(reply.kind == raw.PING for reply in raw.read_frames(last))
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
-        assert honest("/v3/kv/put", largest)[0] == 200
+        assert bystander("/v3/kv/put", largest)[0] == 200
     assert memory.growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
-    # Hundreds of connections were closed, and few lines say so.
-    wait_until(lambda: "closed a connection" in node.read_log("n1"), "it is logged")
+    # Hundreds of connections were closed, but the log message is rate-limited.
+    wait_until(lambda: "closed a connection" in node.read_log("n1"), "a warning is logged")
     assert node.read_log("n1").count("closed a connection") < 30
 
 
-def test_unread_responses_end_with_an_error_when_the_budget_is_full(node: EtcdCluster) -> None:
+def test_unread_responses_fail_when_memory_budget_is_full(node: EtcdCluster) -> None:
     with node.grpc() as etcd:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
-    ask = raw.encode_request("KV.Range", {"key": b"large"})
-    with raw.connect(node.address(), PREFACE) as greedy:  # its window stays closed
+    body = raw.encode_request("KV.Range", {"key": b"large"})
+    with raw.connect(node.address(), PREFACE) as connection:  # It sends no window updates.
         streams = range(1, 3 * ETCD_MAX_USER_BYTES // MIB, 2)
-        greedy.sendall(b"".join(raw.call(stream, RANGE, ask) for stream in streams))
-        assert next(raw.read_trailers(greedy))["grpc-message"] == "etcdserver: too many requests"
+        connection.sendall(b"".join(raw.call(stream, RANGE_HEADERS, body) for stream in streams))
+        assert (
+            next(raw.read_trailers(connection))["grpc-message"] == "etcdserver: too many requests"
+        )
 
 
-def test_a_stream_that_is_not_read_ends_with_an_error(node: EtcdCluster) -> None:
+def test_unread_stream_times_out(node: EtcdCluster) -> None:
     create = raw.encode_request("Watch.Watch", {"create_request": {"key": b"k"}})
-    first = PREFACE + CLOSED_WINDOW + raw.call(1, WATCH, create, 0)
-    with raw.connect(node.address(), first) as connection:
-        ending = next(raw.read_trailers(connection))
-    assert (ending["grpc-status"], "read no response" in ending["grpc-message"]) == ("14", True)
+    opening = PREFACE + raw.ZERO_STREAM_WINDOW + raw.call(1, WATCH_HEADERS, create, 0)
+    with raw.connect(node.address(), opening) as connection:
+        trailer = next(raw.read_trailers(connection))
+    assert (trailer["grpc-status"], "read no response" in trailer["grpc-message"]) == ("14", True)
 
 
-def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdCluster) -> None:
+def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) -> None:
     block = raw.header_block("KV.Put", **{"grpc-timeout": "10m"})
     body = raw.encode_request("KV.Put", {"key": b"large", "value": bytes(1_000_000)})
-    with own.grpc() as etcd, raw.connect(own.address(), PREFACE) as connection:
+    with fresh_node.grpc() as etcd, raw.connect(fresh_node.address(), PREFACE) as connection:
         etcd("KV.Put", key=b"k")
-        own.pause("n1")
-        endings = raw.read_trailers(connection)
+        fresh_node.pause("n1")
+        trailers = raw.read_trailers(connection)
         streams = iter(range(1, 10**6, 2))
 
         def put(frames: bytes) -> str:
             connection.sendall(frames)
-            return next(endings)["grpc-status"]
+            return next(trailers)["grpc-status"]
 
         count = ETCD_MAX_ABANDONED_BYTES // len(body) + 5
         codes = [put(raw.call(next(streams), block, body)) for _ in range(count)]
         assert (codes[0] in ("4", "14"), codes[-1]) == (True, "8")
-        own.resume("n1")
-        own.wait_serving()
-        assert any(put(raw.call(stream, RANGE, ASK)) == "0" for stream in streams)
+        fresh_node.resume("n1")
+        fresh_node.wait_serving()
+        assert any(put(raw.call(stream, RANGE_HEADERS, RANGE_BODY)) == "0" for stream in streams)
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
-def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool) -> None:
+def test_idle_connections_are_evicted_at_file_limit(tmp_path: Path, has_tls: bool) -> None:
     certs = tmp_path / "certs"
     options = []
     tls = None
@@ -351,21 +373,21 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
         options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
         tls = ssl.create_default_context(cafile=certs / "etcd-ca.crt")
     with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster, ExitStack() as stack:
-        cluster.ulimit = "-n 200"  # for 100 connections, of which users get 88
+        cluster.ulimit = "-n 200"  # Allows 100 connections, of which 88 are for non-admins.
         cluster.start()
         cluster.wait_ports(tls=tls)
 
         def client() -> JsonClient:
             return stack.enter_context(cluster.json(tls=tls))
 
-        known = client()
-        assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
+        established_client = client()
+        assert established_client("/v3/kv/put", {"key": "aw=="})[0] == 200
         memory = raw.MemoryMonitor(cluster.etcd_pid())
-        beginnings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
-        for first in 200 // len(beginnings) * beginnings:
-            stack.enter_context(raw.connect(cluster.address(), first))
+        openings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
+        for opening in 200 // len(openings) * openings:
+            stack.enter_context(raw.connect(cluster.address(), opening))
         assert client()("/v3/kv/put", {"key": "aw=="})[0] == 200
-        assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
+        assert established_client("/v3/kv/put", {"key": "aw=="})[0] == 200
         assert memory.growth_mib < 16
 
         # A user's new connection does not displace its own busy ones.
@@ -378,5 +400,5 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
             kv.put(b"k", b"v")
         for lines in watches:
             assert "events" in json.loads(list(islice(lines, 2))[1])["result"]
-        wait_until(lambda: "connections are taken" in cluster.read_log("n1"), "it is logged")
+        wait_until(lambda: "connections are taken" in cluster.read_log("n1"), "a warning is logged")
         assert "cannot accept" not in cluster.read_log("n1")

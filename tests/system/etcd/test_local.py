@@ -1,4 +1,4 @@
-"""The etcd ports of `dkv local`."""
+"""The etcd ports of the development cluster that `dkv local` runs."""
 
 import re
 import shutil
@@ -19,7 +19,10 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 def local_with_etcd(directory: Path) -> tuple[Local, int]:
-    """As with the default ports, the peers' come right after the first etcd port."""
+    """Return an unstarted cluster and its first etcd port number.
+
+    As with the defaults (2379 and 2380), the peer ports directly follow that port.
+    """
     local = Local(directory)
     ports = free_ports(9)
     local.ports = [
@@ -31,8 +34,8 @@ def local_with_etcd(directory: Path) -> tuple[Local, int]:
 
 
 @pytest.mark.skipif(not all(map(shutil.which, ("etcdctl", "curl"))), reason="install etcdctl, curl")
-def test_the_printed_commands_work(tmp_path: Path) -> None:
-    local, first = local_with_etcd(tmp_path)
+def test_printed_commands_work(tmp_path: Path) -> None:
+    local, first_port = local_with_etcd(tmp_path)
 
     def run(line: str) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
@@ -43,11 +46,14 @@ def test_the_printed_commands_work(tmp_path: Path) -> None:
         local.start()
         local.wait_for("  curl ")
         etcdctl, curl = re.findall(r"^  ((?:etcdctl|curl) .*)$", local.output, re.MULTILINE)
-        assert f" https://127.0.0.1:{first} " in etcdctl
+        assert f" https://127.0.0.1:{first_port} " in etcdctl
         assert run(etcdctl).stdout == "OK\n"
         assert '"aGVsbG8="' in run(curl).stdout
         assert '"aGVsbG8="' not in run(re.sub(r"--(cert|key) \S+", "", curl)).stdout
-        assert f"127.0.0.1:{first}, 127.0.0.1:{first + 4}, 127.0.0.1:{first + 5}:" in local.output
+        assert (
+            f"127.0.0.1:{first_port}, 127.0.0.1:{first_port + 4}, 127.0.0.1:{first_port + 5}:"
+            in local.output
+        )
     finally:
         assert local.stop() == 0
     assert "warning etcd" not in local.output
@@ -59,7 +65,7 @@ def test_no_command_is_printed_until_the_port_is_ready(
     """A port accepts connections before it has learned of its node's leader."""
     status = 503
 
-    class Port(BaseHTTPRequestHandler):
+    class FakeEtcdPort(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(status)
             self.end_headers()
@@ -71,7 +77,7 @@ def test_no_command_is_printed_until_the_port_is_ready(
     kv.__enter__.return_value.members.return_value = {"members": [{"name": "n1"}]}
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certs / "n1.etcd.crt", certs / "n1.etcd.key")
-    with HTTPServer(("127.0.0.1", port), Port) as server:
+    with HTTPServer(("127.0.0.1", port), FakeEtcdPort) as server:
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         Thread(target=server.serve_forever).start()
         try:
@@ -84,9 +90,9 @@ def test_no_command_is_printed_until_the_port_is_ready(
             server.shutdown()
 
 
-def test_a_taken_port_is_only_a_warning(tmp_path: Path) -> None:
-    local, first = local_with_etcd(tmp_path)
-    with socket.create_server(("127.0.0.1", first + 4)):
+def test_port_in_use_is_only_a_warning(tmp_path: Path) -> None:
+    local, first_port = local_with_etcd(tmp_path)
+    with socket.create_server(("127.0.0.1", first_port + 4)):
         try:
             local.start()
             assert local.ctl("put", "greeting", "hello").returncode == 0
@@ -96,9 +102,12 @@ def test_a_taken_port_is_only_a_warning(tmp_path: Path) -> None:
     assert "etcdctl" not in local.output
 
 
-def test_a_node_gives_up_a_port_that_was_taken_later(tmp_path: Path) -> None:
-    first, second = free_ports(2)
-    etcd = LocalEtcd(tmp_path / "certs", ("n1", "n2"), first, set())
-    with socket.create_server(("127.0.0.1", first)):
+def test_etcd_port_is_disabled_if_its_address_is_taken_later(tmp_path: Path) -> None:
+    first_port, second_port = free_ports(2)
+    etcd = LocalEtcd(tmp_path / "certs", ("n1", "n2"), first_port, set())
+    with socket.create_server(("127.0.0.1", first_port)):
         assert [etcd.disable_if_taken(name) for name in ("n1", "n2", "n1")] == [True, False, False]
-    assert (etcd.options("n1"), etcd.options("n2")["listen-etcd"]) == ({}, f"127.0.0.1:{second}")
+    assert (etcd.options("n1"), etcd.options("n2")["listen-etcd"]) == (
+        {},
+        f"127.0.0.1:{second_port}",
+    )

@@ -1,6 +1,6 @@
 """PostgreSQL under Patroni fails over on dkv as it does on etcd. The five runs happen in order.
 
-Both sides fail over at the same time, so the machine's load is the same for both.
+The dkv and etcd deployments fail over at the same time, so that machine load affects both equally.
 """
 
 import time
@@ -12,46 +12,45 @@ from typing import NamedTuple
 import pytest
 
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.external_commands import eventually
+from tests.support.waiting import wait_until
 from tests.system.etcd.patroni import NAMES, Etcd, Patroni
-from tests.system.kubernetes.namespace import eventually
 
 pytestmark = pytest.mark.etcd_long
 
-RUNS_THAT_KILL_THE_STORES_LEADER = (2, 4)
+RUNS_WITH_STORE_FAILOVER = (2, 4)
 ROWS_PER_RUN = 1_000
 WAIT_TIMEOUT_S = 90
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
-class Side(NamedTuple):
+class Deployment(NamedTuple):
     store: EtcdCluster | Etcd
     servers: Patroni
 
 
 @pytest.fixture(scope="module")
-def sides(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Side]]:
-    """The side of dkv, and that of etcd."""
-    new_folder = tmp_path_factory.mktemp
+def deployments(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Deployment]]:
+    """One Patroni cluster on dkv, and one on etcd."""
+    mktemp = tmp_path_factory.mktemp
     with ExitStack() as stack:
-        dkv = stack.enter_context(
-            EtcdCluster(new_folder("dkv"), secure=True, options=["--etcd-open"])
-        )
+        dkv = stack.enter_context(EtcdCluster(mktemp("dkv"), secure=True, options=["--etcd-open"]))
         dkv.wait_timeout_s = WAIT_TIMEOUT_S
-        made = []
-        for store in (dkv, stack.enter_context(closing(Etcd(new_folder("etcd"))))):
-            servers = Patroni(new_folder("patroni"), [store.address(n) for n in store.names])
-            made.append(Side(store, stack.enter_context(closing(servers))))
+        deployments = []
+        for store in (dkv, stack.enter_context(closing(Etcd(mktemp("etcd"))))):
+            servers = Patroni(mktemp("patroni"), [store.address(n) for n in store.names])
+            deployments.append(Deployment(store, stack.enter_context(closing(servers))))
         with ThreadPoolExecutor() as pool:
-            list(pool.map(_start, made))
-        yield made
+            list(pool.map(_start, deployments))
+        yield deployments
 
 
-def _start(side: Side) -> None:
-    side.store.serve()
+def _start(deployment: Deployment) -> None:
+    deployment.store.serve()
     for name in NAMES:
-        side.servers.start(name)
-    [primary] = eventually(side.servers.primaries, "a primary is elected")
-    side.servers.sql(primary, "create table t (n int)")
+        deployment.servers.start(name)
+    [primary] = eventually(deployment.servers.primaries, "a primary is elected")
+    deployment.servers.sql(primary, "create table t (n int)")
 
 
 def _wait_for_rows(servers: Patroni, rows: int) -> None:
@@ -62,46 +61,58 @@ def _wait_for_rows(servers: Patroni, rows: int) -> None:
 
 
 def _wait_for_renewal(servers: Patroni) -> None:
-    """A failover lasts as long as the rest of the lease, so each begins just after a renewal."""
-    before = servers.lease_left_s()
-    while (left := servers.lease_left_s()) <= before:
-        before = left
-        time.sleep(LOOK_S)
+    """Wait until the primary renews its lease, since the remaining TTL sets the failover time."""
+    ttls = [servers.remaining_lease_s()]
+
+    def has_renewed() -> bool:
+        ttls.append(servers.remaining_lease_s())
+        return ttls[-1] > ttls[-2]
+
+    wait_until(
+        has_renewed, "the lease is renewed", timeout_s=WAIT_TIMEOUT_S, interval_s=POLL_INTERVAL_S
+    )
 
 
-def _fail_over(side: Side, with_leader: bool) -> float:
+def _fail_over(deployment: Deployment, kill_store_leader: bool) -> float:
     """Kill the primary, and bring it back as a replica. Returns the seconds without a primary."""
-    store, servers = side
-    [old], leader = servers.primaries(), store.leader()
-    servers.sql(old, f"insert into t select generate_series(1, {ROWS_PER_RUN})")
-    rows = int(servers.sql(old, "select count(*) from t"))
+    store, servers = deployment
+    [old_primary] = servers.primaries()
+    leader = store.leader()
+    servers.sql(old_primary, f"insert into t select generate_series(1, {ROWS_PER_RUN})")
+    rows = int(servers.sql(old_primary, "select count(*) from t"))
     _wait_for_rows(servers, rows)  # replication is asynchronous
     _wait_for_renewal(servers)
-    began = time.monotonic()
-    servers.kill(old)
-    if with_leader:
+    start = time.monotonic()
+    servers.kill(old_primary)
+    if kill_store_leader:
         store.kill(leader)
-    while not servers.primaries():
-        assert time.monotonic() < began + WAIT_TIMEOUT_S, "no server became the primary"
-        time.sleep(LOOK_S)
-    took = time.monotonic() - began
-    [new] = servers.primaries()
-    eventually(lambda: servers.sql(new, "select pg_is_in_recovery()") == "f", "it takes writes")
-    servers.sql(new, "insert into t values (0)")
-    if with_leader:
+    wait_until(
+        servers.primaries,
+        "a new primary is elected",
+        timeout_s=WAIT_TIMEOUT_S,
+        interval_s=POLL_INTERVAL_S,
+    )
+    downtime_s = time.monotonic() - start
+    [new_primary] = servers.primaries()
+    eventually(
+        lambda: servers.sql(new_primary, "select pg_is_in_recovery()") == "f",
+        "the new primary accepts writes",
+    )
+    servers.sql(new_primary, "insert into t values (0)")
+    if kill_store_leader:
         store.serve(leader)
-    servers.start(old)
+    servers.start(old_primary)
     _wait_for_rows(servers, rows + 1)
-    assert servers.primaries() == [new]
-    return took
+    assert servers.primaries() == [new_primary]
+    return downtime_s
 
 
 @pytest.mark.parametrize("run", [1, 2, 3, 4, 5])
-def test_a_killed_primary_loses_no_row_and_is_replaced_as_fast_as_on_etcd(
-    sides: list[Side], run: int
+def test_failover_loses_no_row_and_is_as_fast_as_on_etcd(
+    deployments: list[Deployment], run: int
 ) -> None:
-    with_leader = run in RUNS_THAT_KILL_THE_STORES_LEADER
+    kill_store_leader = run in RUNS_WITH_STORE_FAILOVER
     with ThreadPoolExecutor() as pool:
-        on_dkv, on_etcd = pool.map(_fail_over, sides, [with_leader] * 2)
+        on_dkv, on_etcd = pool.map(_fail_over, deployments, [kill_store_leader] * 2)
     print(f"\n  a new primary after {on_dkv:.1f} s on dkv, and {on_etcd:.1f} s on etcd")
     assert on_dkv <= 1.1 * on_etcd

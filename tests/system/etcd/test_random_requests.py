@@ -1,4 +1,4 @@
-"""The port and a real etcd get the same random requests, and must give the same answers."""
+"""Differential test: the etcd port and a real etcd must respond alike to random requests."""
 
 from pathlib import Path
 from typing import Any
@@ -13,8 +13,8 @@ from tests.system.etcd.random_requests import LEASES, RandomRequests
 from tests.system.etcd.real_etcd import real_etcd
 
 
-def answer(server: GrpcClient, method: str, request: MessageDict) -> Any:
-    """Return the reply without what names the server, or the error."""
+def send(server: GrpcClient, method: str, request: MessageDict) -> Any:
+    """Return the response with its header reduced to the revision, or the error."""
     try:
         reply = server(f"KV.{method}", **request)
     except EtcdError as error:
@@ -26,20 +26,21 @@ def answer(server: GrpcClient, method: str, request: MessageDict) -> Any:
     ("seed", "count"),
     [(1, 500), pytest.param(2, 30_000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])],
 )
-def test_the_port_answers_as_etcd_does(
+def test_responses_match_real_etcd(
     seed: int, count: int, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     with real_etcd(tmp_path / "etcd") as address, GrpcClient(address) as etcd:
-        own: EtcdCluster = request.getfixturevalue("own")  # only if the test is not skipped
-        with own.grpc() as port:
+        # Request the fixture late, so that no node is started if the test is skipped.
+        fresh_node: EtcdCluster = request.getfixturevalue("fresh_node")
+        with fresh_node.grpc() as port:
             for lease in LEASES:
                 for server in etcd, port:
                     server("Lease.LeaseGrant", ID=lease, TTL=100_000)
             requests = RandomRequests(seed)
             for number in range(count):
-                drawn = requests.draw()
-                expected = answer(etcd, *drawn)
-                assert answer(port, *drawn) == expected, f"request {number}: {drawn}"
+                method, body = requests.generate()
+                expected = send(etcd, method, body)
+                assert send(port, method, body) == expected, f"request {number}: {method} {body}"
                 if isinstance(expected, dict):
                     requests.revision = expected["header"]
     assert requests.revision > count // 4  # many requests were valid, and changed something

@@ -1,4 +1,4 @@
-"""A node starts, replaces and ends the process of its etcd port, and survives whatever it does."""
+"""A node starts, restarts and stops the child process that serves its etcd port."""
 
 import json
 import os
@@ -18,76 +18,82 @@ from tests.support.waiting import wait_until
 from tests.system.security.test_authentication import make_pair, reload, take_into_use
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
         return False
 
 
-def test_a_killed_child_comes_back_and_the_log_and_a_metric_tell_it(tmp_path: Path) -> None:
-    (metrics,) = free_ports(1)
-    options = ("--log-format=json", f"--metrics-address=:{metrics}", f"--value-bytes-max={MIB}")
+def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
+    (metrics_port,) = free_ports(1)
+    options = (
+        "--log-format=json",
+        f"--metrics-address=:{metrics_port}",
+        f"--value-bytes-max={MIB}",
+    )
     with EtcdCluster(tmp_path, 1, options=options) as cluster:
         cluster.serve()
         maps = Path(f"/proc/{cluster.processes['n1'].pid}/maps").read_text()
         assert [name for name in ("aiohttp", "_upb", "cryptography") if name in maps] == []
         os.kill(cluster.etcd_pid(), signal.SIGKILL)
-        wait_until(lambda: "died of signal 9" in cluster.read_log("n1"), "the node notices")
+        wait_until(lambda: "died of signal 9" in cluster.read_log("n1"), "the node logs the crash")
         cluster.wait_ports()
         with cluster.grpc() as etcd:
             assert etcd("KV.Put", key=b"k")["header"]["revision"] == 2
-        with urlopen(f"http://127.0.0.1:{metrics}/metrics") as answer:
-            assert b"\ndkv_etcd_restarts_total 1.0\n" in answer.read()
+        with urlopen(f"http://127.0.0.1:{metrics_port}/metrics") as response:
+            assert b"\ndkv_etcd_restarts_total 1.0\n" in response.read()
         assert cluster.stop() == {"n1": 0}
         lines = map(json.loads, cluster.read_log("n1").splitlines())
-        said = [(x["level"], x["message"][:21]) for x in lines if x["reason"] == "etcd"]
-        start = [("info", "serves etcd's API at "), ("warning", "this cluster takes va")]
-        opened = ("warning", "the etcd port is open")
-        died = ("warning", "the etcd port died of")
-        assert said == [opened, *start, died, *start]
+        messages = [
+            (line["level"], line["message"][:21]) for line in lines if line["reason"] == "etcd"
+        ]
+        startup_messages = [("info", "serves etcd's API at "), ("warning", "this cluster takes va")]
+        open_warning = ("warning", "the etcd port is open")
+        crash_warning = ("warning", "the etcd port died of")
+        assert messages == [open_warning, *startup_messages, crash_warning, *startup_messages]
 
 
-def test_a_child_that_hangs_outlives_neither_a_kill_nor_a_stop_of_its_node(
-    own: EtcdCluster,
+def test_hung_child_does_not_outlive_its_node(
+    fresh_node: EtcdCluster,
 ) -> None:
-    first = own.etcd_pid()
-    os.kill(first, signal.SIGSTOP)
-    own.kill("n1")
+    first_pid = fresh_node.etcd_pid()
+    os.kill(first_pid, signal.SIGSTOP)
+    fresh_node.kill("n1")
     try:
-        wait_until(lambda: not runs(first), "the child has ended")
+        wait_until(lambda: not is_running(first_pid), "the child has exited")
     except AssertionError:
-        os.kill(first, signal.SIGKILL)
+        os.kill(first_pid, signal.SIGKILL)
         raise
-    second = own.serve().etcd_pid()
-    os.kill(second, signal.SIGSTOP)
-    with own.client() as kv:
+    second_pid = fresh_node.serve().etcd_pid()
+    os.kill(second_pid, signal.SIGSTOP)
+    with fresh_node.client() as kv:
         kv.put("k", "v")
-    assert own.stop() == {"n1": 0}
-    assert not runs(second)
-    assert "is killed" in own.read_log("n1")
-    assert "this cluster takes" not in own.read_log("n1")
+    assert fresh_node.stop() == {"n1": 0}
+    assert not is_running(second_pid)
+    assert "is killed" in fresh_node.read_log("n1")
+    assert "this cluster takes" not in fresh_node.read_log("n1")
 
 
-def test_ctrl_c_ends_the_port_while_the_gateway_still_answers(tmp_path: Path) -> None:
-    class InTerminal(EtcdCluster):
+def test_ctrl_c_stops_child_while_node_still_serves(tmp_path: Path) -> None:
+    class ProcessGroupCluster(EtcdCluster):
         def launcher(self, name: str) -> list[str]:
             return ["env", "--default-signal=INT", "setsid", *super().launcher(name)]
 
-    with InTerminal(tmp_path, 1) as cluster:
+    with ProcessGroupCluster(tmp_path, 1) as cluster:
         child = cluster.serve().etcd_pid()
         with cluster.client() as kv:
-            os.kill(child, signal.SIGSTOP)  # so the node waits for it
+            os.kill(child, signal.SIGSTOP)  # This holds the node in its shutdown.
             os.killpg(cluster.processes["n1"].pid, signal.SIGINT)
             wait_until(lambda: "stopping" in cluster.read_log("n1"), "the node begins to stop")
             kv.put("k", "v")
             os.kill(child, signal.SIGCONT)
         assert cluster.wait("n1") == 0
-        assert not runs(child)
+        assert not is_running(child)
         assert "warning" not in cluster.read_log("n1").partition("stopping")[2]
 
 
-def test_a_taken_port_ends_the_start(tmp_path: Path) -> None:
+def test_startup_fails_if_address_is_in_use(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1) as cluster:
         with socket.create_server(("127.0.0.1", cluster.etcd_ports["n1"])):
             cluster.start()
@@ -95,32 +101,34 @@ def test_a_taken_port_ends_the_start(tmp_path: Path) -> None:
         assert "Address already in use. Give --listen-etcd another" in cluster.read_log("n1")
 
 
-def test_only_a_new_server_key_replaces_the_child(tmp_path: Path) -> None:
+def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, secure=True, options=["--etcd-open"]) as cluster:
-        first = cluster.serve().etcd_pid()
+        first_pid = cluster.serve().etcd_pid()
         reload(cluster)
         file = tmp_path / "certs" / "trust"
-        new = make_pair(cluster, "server", "server")
-        replace_file(file, load_trust(file)._replace(server_certificates=(new,)).text, 0o644)
+        certificate = make_pair(cluster, "server", "server")
+        replace_file(
+            file, load_trust(file)._replace(server_certificates=(certificate,)).text, 0o644
+        )
         take_into_use(cluster, "server")
         with cluster.grpc() as etcd:
             etcd("KV.Put", key=b"k")
-        assert cluster.etcd_pid() == first
+        assert cluster.etcd_pid() == first_pid
         cluster.signal("n1", signal.SIGHUP)
-        wait_until(lambda: not runs(first), "the first child ends")
+        wait_until(lambda: not is_running(first_pid), "the first child exits")
         cluster.wait_ports()
         with cluster.grpc() as etcd:
             assert etcd("KV.Range", key=b"k")["count"] == 1
         assert "starts again" not in cluster.read_log("n1")
 
 
-def test_a_node_that_starts_again_by_exec_leaves_no_child_behind(tmp_path: Path) -> None:
+def test_re_executed_node_leaves_no_child_behind(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 2) as cluster:
         cluster.serve()
         cluster.kill("n2")
         shutil.rmtree(cluster.data_dir("n2"))
         cluster.start("n2")
-        wait_until(lambda: "waits to join" in cluster.read_log("n2"), "n2 has started again")
+        wait_until(lambda: "waits to join" in cluster.read_log("n2"), "n2 has re-executed itself")
         tasks = Path(f"/proc/{cluster.processes['n2'].pid}/task")
         assert not any(path.read_text() for path in tasks.glob("*/children"))
         assert "starts again in" not in cluster.read_log("n2")

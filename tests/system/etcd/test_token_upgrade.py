@@ -1,4 +1,7 @@
-"""Passwords and tokens during a rolling upgrade from 0.4.0."""
+"""Passwords and auth tokens during a rolling upgrade from 0.4.0.
+
+The token format changes when the cluster's feature level rises, after all nodes are upgraded.
+"""
 
 from pathlib import Path
 
@@ -13,19 +16,17 @@ from tests.support.processes.releases import (
     has_commit,
 )
 from tests.support.waiting import wait_until
-from tests.system.etcd.test_users import BAD_TOKEN, json_put, refusal, watching
-
-OK = 0, ""
+from tests.system.etcd.auth_helpers import BAD_TOKEN, OK, Status, expect_error, json_put, open_watch
 
 
-class Upgrading(SecuredEtcdCluster, MixedVersionCluster):
+class UpgradingCluster(SecuredEtcdCluster, MixedVersionCluster):
     def upgrade(self, name: str) -> None:
         self.kill(name)
         self.old_nodes -= {name}
         self.serve(name)
         self.wait_ports()
 
-    def put_everywhere(self, token: str) -> set[tuple[int, str]]:
+    def put_everywhere(self, token: str) -> set[Status]:
         results = set()
         for node in self.names:
             with self.tls_json(node=node, Authorization=token) as gateway:
@@ -34,22 +35,24 @@ class Upgrading(SecuredEtcdCluster, MixedVersionCluster):
 
 
 @pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git does not have 0.4.0")
-def test_old_tokens_work_until_the_level_rises_and_old_passwords_after_it(tmp_path: Path) -> None:
-    cluster = Upgrading(tmp_path / "cluster", 3)
+def test_upgrade_keeps_passwords_and_invalidates_tokens_only_when_complete(tmp_path: Path) -> None:
+    cluster = UpgradingCluster(tmp_path / "cluster", 3)
     cluster.old_source = extract_commit(COMMIT_0_4_0, tmp_path / "0.4.0")
     cluster.old_nodes = frozenset(("n3",))
     with cluster:
         cluster.serve()
         cluster.ctl("access user web --role writer --password", "sesame\n")
         with cluster.tls_grpc(node="n3") as etcd:
-            old = etcd("Auth.Authenticate", name="web", password="sesame")["token"]
-        assert cluster.put_everywhere(old) == {OK}
+            old_token = etcd("Auth.Authenticate", name="web", password="sesame")["token"]
+        assert cluster.put_everywhere(old_token) == {OK}
         assert cluster.put_everywhere(cluster.log_in("web")) == {OK}
 
-        cluster.ctl("leader transfer n1")  # an election would end the watch too
+        cluster.ctl("leader transfer n1")  # an election would close the watch too
         cluster.wait_ports()
-        with cluster.tls_grpc(token=old) as etcd, watching(etcd, b"idle", 600) as watch:
+        with cluster.tls_grpc(token=old_token) as etcd, open_watch(etcd, b"idle", 600) as watch:
             cluster.upgrade("n3")
-            wait_until(lambda: cluster.put_everywhere(old) == {BAD_TOKEN}, "the level rises")
+            wait_until(
+                lambda: cluster.put_everywhere(old_token) == {BAD_TOKEN}, "the feature level rises"
+            )
             assert cluster.put_everywhere(cluster.log_in("web")) == {OK}
-            assert refusal(watch)[0] == UNAVAILABLE
+            assert expect_error(watch).code == UNAVAILABLE

@@ -1,26 +1,28 @@
-"""The port gives the answers that were recorded from etcd (`questions.py`)."""
+"""The etcd port's responses match a transcript recorded from etcd (see `transcript.py`)."""
 
 from pathlib import Path
 
 import pytest
 
 from tests.support.etcd.cluster import EtcdCluster
-from tests.system.etcd.transcript import answers_of
 from tests.system.etcd.real_etcd import real_etcd
+from tests.system.etcd.transcript import record_transcript
 
-RECORDED = Path(__file__).with_name("answers.txt").read_text()
+TRANSCRIPT = Path(__file__).with_name("transcript.txt").read_text()
 
-# The one difference. A watch from the compacted revision tells the deletion at that revision, as
-# etcd does from 3.4.36, 3.5.18 and 3.6 on.
-_AFTER_IT = "watch_id=1 events={kv={key=b'w3'"
-_WITH_IT = "watch_id=1 events={type=1 kv={key=b'w2' mod_revision=23}} events={kv={key=b'w3'"
+# The only expected difference: a watch that starts at the compacted revision reports a deletion at
+# that revision. etcd does so too since 3.4.36, 3.5.18 and 3.6.
+_WITHOUT_DELETION = "watch_id=1 events={kv={key=b'w3'"
+_WITH_DELETION = "watch_id=1 events={type=1 kv={key=b'w2' mod_revision=23}} events={kv={key=b'w3'"
 
 
-def test_the_port_gives_the_recorded_answers(own: EtcdCluster) -> None:
-    assert answers_of(own.address()) == RECORDED.replace(_AFTER_IT, _WITH_IT)
+def test_etcd_port_matches_transcript(fresh_node: EtcdCluster) -> None:
+    assert record_transcript(fresh_node.address()) == TRANSCRIPT.replace(
+        _WITHOUT_DELETION, _WITH_DELETION
+    )
 
 
 @pytest.mark.long
-def test_the_recorded_answers_are_those_of_etcd(tmp_path: Path) -> None:
+def test_real_etcd_matches_transcript(tmp_path: Path) -> None:
     with real_etcd(tmp_path / "etcd") as address:
-        assert answers_of(address).replace(_WITH_IT, _AFTER_IT) == RECORDED
+        assert record_transcript(address).replace(_WITH_DELETION, _WITHOUT_DELETION) == TRANSCRIPT

@@ -1,4 +1,4 @@
-"""gRPC and JSON on one port, as real clients see it."""
+"""The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port."""
 
 import json
 import shutil
@@ -19,7 +19,7 @@ from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 
-LARGE = bytes(1_000_000)
+LARGE_VALUE = bytes(1_000_000)
 needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="install curl")
 
 
@@ -42,10 +42,10 @@ def test_grpc_and_json_share_the_port(etcd: GrpcClient, gateway: JsonClient, pre
         assert reply["kvs"] == [{"key": b64(prefix), **revisions, "version": "1", "value": "/w=="}]
 
 
-def test_the_pages_and_errors_of_the_gateway_come_on_one_connection(gateway: JsonClient) -> None:
+def test_gateway_keeps_connection_alive_across_errors(gateway: JsonClient) -> None:
     version = {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
     assert gateway("/version", {}, "GET") == (200, version)  # Patroni sends this body
-    first = gateway.connection.sock
+    original_socket = gateway.connection.sock
     assert gateway("/health", method="GET") == (200, {"health": "true"})
     assert gateway("/v3/kv/range", method="GET")[0] == 405
     assert gateway("/v2/keys/a", method="GET")[0] == 404
@@ -54,79 +54,87 @@ def test_the_pages_and_errors_of_the_gateway_come_on_one_connection(gateway: Jso
     assert gateway("/v3/kv/lease/revoke", {"ID": 77})[0] == 404
     status, reply = gateway("/v3/kv/put", {"key": "not base64!"})
     assert (status, reply["code"]) == (400, 3)
-    assert gateway.connection.sock is first
+    assert gateway.connection.sock is original_socket
 
 
-def test_each_message_of_a_stream_is_one_chunk(
-    one: EtcdCluster, etcd: GrpcClient, prefix: bytes
+def test_each_stream_message_is_one_http_chunk(
+    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes
 ) -> None:
     body = json.dumps({"create_request": {"key": b64(prefix)}}).encode()
     head = b"POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: %d\r\n\r\n" % len(body)
-    with raw.connect(one.address(), head + body) as watching, watching.makefile("rb") as file:
+    with (
+        raw.connect(shared_node.address(), head + body) as connection,
+        connection.makefile("rb") as file,
+    ):
         assert b"Transfer-Encoding: chunked\r\n" in list(iter(file.readline, b"\r\n"))
 
-        def chunk() -> dict:
+        def read_chunk() -> dict:
             text = file.read(int(file.readline(), 16) + 2)
             assert text.endswith(b"}\n\r\n")
             return json.loads(text)["result"]
 
-        assert chunk()["created"] is True
-        for value in (b"short", LARGE):
+        assert read_chunk()["created"] is True
+        for value in (b"short", LARGE_VALUE):
             etcd("KV.Put", key=prefix, value=value)
-            assert chunk()["events"][0]["kv"]["value"] == b64(value)
+            assert read_chunk()["events"][0]["kv"]["value"] == b64(value)
 
 
-def test_a_keepalive_answers_the_ids_of_its_body_and_ends(
+def test_json_keepalive_responds_to_each_id_and_closes(
     etcd: GrpcClient, gateway: JsonClient
 ) -> None:
     lease = etcd("Lease.LeaseGrant", TTL=60)["ID"]
     lines = gateway.open("/v3/lease/keepalive", b'{"ID": "%d"}\n{"ID": 5}' % lease)
     results = [json.loads(line)["result"] for line in lines]
-    assert [(x["ID"], x.get("TTL")) for x in results] == [(str(lease), "60"), ("5", None)]
+    assert [(result["ID"], result.get("TTL")) for result in results] == [
+        (str(lease), "60"),
+        ("5", None),
+    ]
 
 
-@pytest.mark.parametrize("how", ["socket closed", "call cancelled", "deadline"])
-def test_a_call_ends_with_its_client(
-    one: EtcdCluster, etcd: GrpcClient, prefix: bytes, how: str
+@pytest.mark.parametrize("cause", ["socket closed", "call cancelled", "deadline"])
+def test_abandoned_call_is_cancelled(
+    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, cause: str
 ) -> None:
-    """A call that waits for a lock has a key, so its end can be seen."""
+    """A waiting Lock call owns a key, so the key's deletion shows that the call was cancelled."""
     holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
     etcd("Lock.Lock", name=prefix, lease=holder)
     key = prefix + b"/%x" % waiter
     with etcd.stream("Watch.Watch", create_request={"key": key}) as events, ExitStack() as client:
         next(events)
         request = {"name": prefix, "lease": waiter}
-        if how == "socket closed":
+        if cause == "socket closed":
             body = json.dumps({"name": b64(prefix), "lease": waiter})
-            client.enter_context(one.json()).connection.request("POST", "/v3/lock/lock", body)
-        elif how == "call cancelled":
+            client.enter_context(shared_node.json()).connection.request(
+                "POST", "/v3/lock/lock", body
+            )
+        elif cause == "call cancelled":
             client.enter_context(etcd.stream("Lock.Lock", **request))
         else:  # this client does not cancel its call by itself
             block = raw.header_block("Lock.Lock", **{"grpc-timeout": "1500m"})
             frames = raw.PREFACE + raw.call(1, block, raw.encode_request("Lock.Lock", request))
-            waiting = client.enter_context(raw.connect(one.address(), frames))
-            assert next(raw.read_trailers(waiting))["grpc-status"] == "4"
+            lock_call = client.enter_context(raw.connect(shared_node.address(), frames))
+            assert next(raw.read_trailers(lock_call))["grpc-status"] == "4"
         assert "type" not in next(events)["events"][0]
         client.close()
         assert next(events)["events"][0]["type"] == 1
 
 
 @pytest.mark.parametrize("name", sorted(set(METHODS) - set(HANDLERS)))
-def test_what_is_not_served_names_dkvs_command(
+def test_unsupported_method_suggests_dkv_command(
     etcd: GrpcClient, gateway: JsonClient, name: str
 ) -> None:
-    with pytest.raises(EtcdError, match=f"not supported by dkv: {name}; .*`dkv") as refused:
+    with pytest.raises(EtcdError, match=f"not supported by dkv: {name}; .*`dkv") as raised:
         etcd(name)
-    assert (refused.value.code, "--help" in refused.value.message) == (12, False)
+    assert (raised.value.code, "--help" in raised.value.message) == (12, False)
     status, reply = gateway(METHODS[name].json_paths[0])
     error = reply["error"] if METHODS[name].streams_responses else reply
-    assert (status, error["code"], error["message"]) == (501, 12, refused.value.message)
+    assert (status, error["code"], error["message"]) == (501, 12, raised.value.message)
 
 
-def test_an_unknown_method_is_refused_in_words(etcd: GrpcClient) -> None:
-    with pytest.raises(grpc.RpcError, match=r"KV\.RangeStream; use Range") as refused:
+def test_unknown_method_gets_explanatory_error(etcd: GrpcClient) -> None:
+    with pytest.raises(grpc.RpcError, match=r"KV\.RangeStream; use Range") as raised:
         etcd.channel.unary_unary("/etcdserverpb.KV/RangeStream")(b"")
-    assert refused.value.code() == grpc.StatusCode.UNIMPLEMENTED
+    assert raised.value.code() == grpc.StatusCode.UNIMPLEMENTED
 
 
 @pytest.mark.parametrize(
@@ -138,13 +146,15 @@ def test_an_unknown_method_is_refused_in_words(etcd: GrpcClient) -> None:
         {"Sec-Fetch-Site": "same-origin"},
     ],
 )
-def test_a_web_page_cannot_write(
-    one: EtcdCluster, etcd: GrpcClient, prefix: bytes, headers: dict[str, str]
+def test_browser_requests_are_rejected(
+    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, headers: dict[str, str]
 ) -> None:
-    with one.json(**headers) as page:
+    with shared_node.json(**headers) as page:
         assert page("/v3/kv/put", {"key": b64(prefix)})[0] == 403
     assert "kvs" not in etcd("KV.Range", key=prefix)
-    with one.json(Host="any.name", **{"Sec-Fetch-Mode": "cors"}) as program:  # as Node.js does
+    with shared_node.json(
+        Host="any.name", **{"Sec-Fetch-Mode": "cors"}
+    ) as program:  # as Node.js does
         assert program("/v3/kv/put", {"key": b64(prefix)})[0] == 200
 
 
@@ -159,11 +169,11 @@ def test_a_web_page_cannot_write(
     ],
 )
 def test_curl_puts_a_large_value(
-    one: EtcdCluster, etcd: GrpcClient, prefix: bytes, options: list[str]
+    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, options: list[str]
 ) -> None:
-    body = json.dumps({"key": b64(prefix), "value": b64(LARGE)})
-    assert "revision" in curl(*options, f"http://{one.address()}/v3/kv/put", body=body)
-    assert etcd("KV.Range", key=prefix)["kvs"][0]["value"] == LARGE
+    body = json.dumps({"key": b64(prefix), "value": b64(LARGE_VALUE)})
+    assert "revision" in curl(*options, f"http://{shared_node.address()}/v3/kv/put", body=body)
+    assert etcd("KV.Range", key=prefix)["kvs"][0]["value"] == LARGE_VALUE
 
 
 @needs_curl
@@ -175,31 +185,34 @@ def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_ports(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))
         with cluster.grpc(ca=certs / "etcd-ca.crt") as etcd:
-            etcd("KV.Put", key=b"k", value=LARGE)
-            assert etcd("KV.Range", key=b"k")["kvs"][0]["value"] == LARGE
+            etcd("KV.Put", key=b"k", value=LARGE_VALUE)
+            assert etcd("KV.Range", key=b"k")["kvs"][0]["value"] == LARGE_VALUE
         url = f"https://{cluster.address()}/v3/kv/range"
         reply = curl("--cacert", certs / "etcd-ca.crt", url, body='{"key": "aw=="}')
-        assert json.loads(reply)["kvs"][0]["value"] == b64(LARGE)
+        assert json.loads(reply)["kvs"][0]["value"] == b64(LARGE_VALUE)
 
 
-def test_pings_and_unknown_frames_are_borne_without_any_call(one: EtcdCluster) -> None:
+def test_pings_and_unknown_frames_are_accepted_on_idle_connection(shared_node: EtcdCluster) -> None:
     frames = raw.PREFACE + raw.frame(0xEE) + 100 * raw.frame(raw.PING, payload=b"12345678")
-    with raw.connect(one.address(), frames) as pinging:
-        answers = (x for x in raw.read_frames(pinging) if x[0] == raw.PING)
-        assert [next(answers) for _ in range(100)] == 100 * [(raw.PING, raw.ACK, 0, b"12345678")]
+    with raw.connect(shared_node.address(), frames) as connection:
+        acks = (frame for frame in raw.read_frames(connection) if frame.kind == raw.PING)
+        assert [next(acks) for _ in range(100)] == 100 * [(raw.PING, raw.ACK, 0, b"12345678")]
 
 
-def test_without_a_leader_streams_end(tmp_path: Path) -> None:
+def test_streams_fail_without_leader(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 3) as cluster, ExitStack() as stack:
         cluster.serve()
-        required = stack.enter_context(cluster.grpc(hasleader="true"))
+        requires_leader = stack.enter_context(cluster.grpc(hasleader="true"))
         plain = stack.enter_context(cluster.grpc())
-        streams = [x.stream("Watch.Watch", create_request={"key": b"k"}) for x in (required, plain)]
-        streams.append(required.stream("Lease.LeaseKeepAlive", ID=1))
+        streams = [
+            client.stream("Watch.Watch", create_request={"key": b"k"})
+            for client in (requires_leader, plain)
+        ]
+        streams.append(requires_leader.stream("Lease.LeaseKeepAlive", ID=1))
         lines = stack.enter_context(cluster.json()).open("/v3/watch", {"create_request": {}})
         block = raw.header_block("Watch.Watch", **{"user-agent": "grpc-go/1.60"})
-        go = stack.enter_context(raw.connect(cluster.address(), raw.PREFACE))
-        go.sendall(raw.call(1, block, b""))
+        go_client = stack.enter_context(raw.connect(cluster.address(), raw.PREFACE))
+        go_client.sendall(raw.call(1, block, b""))
         for stream in (*streams, lines):
             next(stream)
         cluster.kill("n2")
@@ -210,25 +223,28 @@ def test_without_a_leader_streams_end(tmp_path: Path) -> None:
         error = {"grpc_code": 14, "code": 14, "message": "etcdserver: no leader", "http_code": 503}
         error["http_status"] = "Service Unavailable"
         assert [json.loads(line) for line in lines] == [{"error": error}]
-        assert next(raw.read_trailers(go))["grpc-message"] == "etcdserver: no leader; watch again"
+        assert (
+            next(raw.read_trailers(go_client))["grpc-message"]
+            == "etcdserver: no leader; watch again"
+        )
         status, reply = stack.enter_context(cluster.json())("/health", method="GET")
         assert (status, reply["health"]) == (503, "false")
         plain("KV.Range", key=b"k", serializable=True)
         with pytest.raises(EtcdError, match="no leader"):
-            required("KV.Range", key=b"k", serializable=True)
+            requires_leader("KV.Range", key=b"k", serializable=True)
 
 
-def test_when_the_node_stops_every_call_is_told(own: EtcdCluster) -> None:
-    with own.grpc() as etcd:
+def test_open_calls_get_errors_when_node_stops(fresh_node: EtcdCluster) -> None:
+    with fresh_node.grpc() as etcd:
         holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
         etcd("Lock.Lock", name=b"l", lease=holder)
         events = etcd.stream("Watch.Watch", create_request={"key": b"l/%x" % waiter})
         next(events)
-        waiting = etcd.stream("Lock.Lock", name=b"l", lease=waiter)
+        lock_call = etcd.stream("Lock.Lock", name=b"l", lease=waiter)
         next(events)
-        assert own.stop() == {"n1": 0}
+        assert fresh_node.stop() == {"n1": 0}
         with pytest.raises(EtcdError, match="etcdserver: server stopped"):
             next(events)
         with pytest.raises(EtcdError, match="etcdserver: request timed out"):
-            next(waiting)
-    assert "warning etcd" not in own.read_log("n1").partition("serves etcd")[2]
+            next(lock_call)
+    assert "warning etcd" not in fresh_node.read_log("n1").partition("serves etcd")[2]

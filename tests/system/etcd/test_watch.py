@@ -1,4 +1,4 @@
-"""Watches through the real port: etcdctl, the JSON gateway, and a node that loses its leader."""
+"""Watches on a real etcd port: with etcdctl, with the JSON gateway, and during leader loss."""
 
 import json
 import shutil
@@ -14,13 +14,21 @@ from tests.support.etcd.cluster import EtcdCluster
 
 
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="install etcdctl")
-def test_etcdctl_watches_from_the_past_and_goes_on(
-    one: EtcdCluster, etcd: GrpcClient, prefix: bytes
+def test_etcdctl_watch_reports_past_and_new_events(
+    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes
 ) -> None:
     key = prefix + b"k"
-    first = etcd("KV.Put", key=key, value=b"old")["header"]["revision"]
-    command = ["etcdctl", f"--endpoints={one.address()}", "watch", prefix.decode(), "--prefix"]
-    with subprocess.Popen([*command, "--prev-kv", f"--rev={first}"], stdout=subprocess.PIPE) as ctl:
+    revision = etcd("KV.Put", key=key, value=b"old")["header"]["revision"]
+    command = [
+        "etcdctl",
+        f"--endpoints={shared_node.address()}",
+        "watch",
+        prefix.decode(),
+        "--prefix",
+    ]
+    with subprocess.Popen(
+        [*command, "--prev-kv", f"--rev={revision}"], stdout=subprocess.PIPE
+    ) as ctl:
         try:
             assert ctl.stdout is not None
             assert [ctl.stdout.readline().strip() for _ in range(3)] == [b"PUT", key, b"old"]
@@ -31,7 +39,7 @@ def test_etcdctl_watches_from_the_past_and_goes_on(
             ctl.kill()
 
 
-def test_the_json_gateway_tells_each_message_in_a_line(
+def test_json_gateway_sends_one_message_per_line(
     gateway: JsonClient, etcd: GrpcClient, prefix: bytes
 ) -> None:
     key = b64encode(prefix).decode()
@@ -44,18 +52,18 @@ def test_the_json_gateway_tells_each_message_in_a_line(
     assert result["header"]["revision"] == revision
 
 
-def test_a_stream_hears_of_other_nodes_writes_and_ends_without_a_leader(tmp_path: Path) -> None:
+def test_watch_reports_remote_writes_and_fails_without_leader(tmp_path: Path) -> None:
     with (
         EtcdCluster(tmp_path, 2) as cluster,
-        cluster.serve().grpc("n1", hasleader="true") as here,
-        cluster.grpc("n2") as there,
-        here.stream("Watch.Watch", create_request={"key": b"k"}) as stream,
+        cluster.serve().grpc("n1", hasleader="true") as n1,
+        cluster.grpc("n2") as n2,
+        n1.stream("Watch.Watch", create_request={"key": b"k"}) as stream,
     ):
         assert next(stream)["created"]
-        there("KV.Put", key=b"k", value=b"v")
+        n2("KV.Put", key=b"k", value=b"v")
         assert next(stream)["events"][0]["kv"]["value"] == b"v"
-        revision = there("KV.Put", key=b"other")["header"]["revision"]
-        here("KV.Range", key=b"other")  # so this node has that revision
+        revision = n2("KV.Put", key=b"other")["header"]["revision"]
+        n1("KV.Range", key=b"other")  # A linearizable read makes n1 catch up.
         stream.send(progress_request={})
         assert next(stream)["header"]["revision"] == revision
         cluster.kill("n2")

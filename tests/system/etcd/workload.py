@@ -1,6 +1,7 @@
-"""Clients of the etcd port that go on while nodes and ports are killed, and record what they see.
+"""Clients that keep using the etcd port while nodes are killed, and record what they observe.
 
-Each runs in a thread until `done` is set. After an error it uses the next node, as etcd's do.
+Each workload runs in a thread until `stop` is set. Like etcd's clients, it fails over to the next
+node after an error.
 """
 
 import time
@@ -22,109 +23,121 @@ LOCK = b"lock"
 _TTL_S = 20
 _TIMEOUT_S = 5.0
 _PAUSE_S = 0.05
-_KEYS_CHANGE_S = 5  # each write of unknown outcome makes the search of its key's history longer
-_NOT_DONE = "etcdserver: no leader"
-# targets of a compare
-_CREATE = 1
-_MOD = 2
-_DESCEND = 2
-_BY_CREATE = 2
-_DELETE = 1
+# Switch keys regularly, because each write with an unknown outcome slows down the linearizability
+# check of its key.
+_KEY_ROTATION_S = 5
+_NO_LEADER = "etcdserver: no leader"  # A write that fails with this error was not applied.
+# Enum values of etcd's API.
+_COMPARE_CREATE = 1
+_COMPARE_MOD = 2
+_SORT_DESCEND = 2
+_SORT_BY_CREATE = 2
+_EVENT_DELETE = 1
 
 
-class Roaming:
-    """Calls one port until a call fails, and then the next."""
+class FailoverClient:
+    """Sends calls to one etcd port until a call fails, and then switches to the next port."""
 
-    def __init__(self, ports: list[GrpcClient], number: int, done: Event) -> None:
+    def __init__(self, ports: list[GrpcClient], client_id: int, stop: Event) -> None:
         self.ports = ports
-        self.number = number
-        self.done = done
-        self.rng = Random(number)
-        self.turn = number
+        self.client_id = client_id
+        self.stop = stop
+        self.rng = Random(client_id)
+        self.port_index = client_id
 
     @property
     def port(self) -> GrpcClient:
-        return self.ports[self.turn % len(self.ports)]
+        return self.ports[self.port_index % len(self.ports)]
 
-    def move(self) -> None:
-        self.turn += 1
+    def fail_over(self) -> None:
+        self.port_index += 1
         time.sleep(_PAUSE_S)
 
     def __call__(self, method: str, /, timeout: float = _TIMEOUT_S, **request: Any) -> MessageDict:
         try:
             return self.port(method, timeout, **request)
         except EtcdError:
-            self.move()
+            self.fail_over()
             raise
 
 
 # -- reads and writes ----------------------------------------------------------------------------
-def read_and_write(etcd: Roaming) -> list[Operation]:
-    """Read a key, and then write it, with or without a condition. No value is written twice."""
+def read_and_write(etcd: FailoverClient) -> list[Operation]:
+    """Repeatedly read a key and then write it, and return the history. All values are unique."""
     history: list[Operation] = []
 
-    def do(op: str, key: bytes, **fields: Any) -> Operation:
-        blank = Operation(op, key, time.monotonic_ns(), None, client=etcd.number, **fields)
+    def record(op: str, key: bytes, **fields: Any) -> Operation:
+        invocation = Operation(op, key, time.monotonic_ns(), None, client=etcd.client_id, **fields)
         try:
-            history.append(blank._replace(**_answer(etcd, blank), ret=time.monotonic_ns()))
+            history.append(
+                invocation._replace(**_execute(etcd, invocation), ret=time.monotonic_ns())
+            )
         except EtcdError as error:
-            if op != "get" and error.message != _NOT_DONE:
-                history.append(blank)
+            if op != "get" and error.message != _NO_LEADER:
+                history.append(invocation)
             raise
         return history[-1]
 
-    for turn in count():
-        if etcd.done.is_set():
+    for iteration in count():
+        if etcd.stop.is_set():
             break
-        key = b"key/%d/%d" % (etcd.number % 2, time.monotonic() // _KEYS_CHANGE_S)
-        value = b"%d.%d" % (etcd.number, turn)
-        pick = etcd.rng.random()
+        key = b"key/%d/%d" % (etcd.client_id % 2, time.monotonic() // _KEY_ROTATION_S)
+        value = b"%d.%d" % (etcd.client_id, iteration)
+        roll = etcd.rng.random()
         with suppress(EtcdError):
-            seen = do("get", key).revision
+            revision = record("get", key).revision
             time.sleep(etcd.rng.uniform(0, _PAUSE_S))
-            if pick < 0.3:
-                do("put", key, value=value)
-            elif pick < 0.8:
-                do("cap", key, value=value, expected=seen)
+            if roll < 0.3:
+                record("put", key, value=value)
+            elif roll < 0.8:
+                record("cap", key, value=value, expected=revision)  # compare-and-put
             else:
-                do("delete", key, expected=seen if seen and pick < 0.9 else None)
-            etcd.turn += 1  # another node must know the write at once
+                record("delete", key, expected=revision if revision and roll < 0.9 else None)
+            etcd.port_index += 1  # Read from another node next, which must already see the write.
     return history
 
 
-def _answer(etcd: Roaming, asked: Operation) -> dict[str, Any]:
-    """Make the call, and return the fields of `Operation` that its reply gives."""
-    key = {"key": asked.key}
-    put = key | {"value": asked.value}
-    if asked.op == "get":
+def _execute(etcd: FailoverClient, operation: Operation) -> dict[str, Any]:
+    """Send an operation, and return the result fields of `Operation` from the response."""
+    key = {"key": operation.key}
+    put = key | {"value": operation.value}
+    if operation.op == "get":
         reply = etcd("KV.Range", **key)
-        return {"out": _only(reply).get("value"), "revision": _mod(reply), "store": _at(reply)}
-    if asked.op == "put":
+        return {
+            "out": _first_item(reply).get("value"),
+            "revision": _mod_revision(reply),
+            "store": _header_revision(reply),
+        }
+    if operation.op == "put":
         reply = etcd("KV.Put", **put)
-    elif asked.expected is None:
+    elif operation.expected is None:
         reply = etcd("KV.DeleteRange", **key)
     else:  # as Kubernetes does
-        write = {"request_put": put} if asked.op == "cap" else {"request_delete_range": key}
-        compare = key | {"target": _MOD, "mod_revision": asked.expected}
+        write = {"request_put": put} if operation.op == "cap" else {"request_delete_range": key}
+        compare = key | {"target": _COMPARE_MOD, "mod_revision": operation.expected}
         outer = etcd("KV.Txn", compare=[compare], success=[write], failure=[{"request_range": key}])
         (reply,) = outer["responses"][0].values()
         if not outer.get("succeeded"):
-            return {"ok": False, "revision": _mod(reply), "store": _at(outer)}
-    if asked.op != "delete":
-        return {"revision": _at(reply), "store": _at(reply)}
-    found = "deleted" in reply
-    return {"found": found, "revision": _at(reply) if found else None, "store": _at(reply)}
+            return {"ok": False, "revision": _mod_revision(reply), "store": _header_revision(outer)}
+    if operation.op != "delete":
+        return {"revision": _header_revision(reply), "store": _header_revision(reply)}
+    existed = "deleted" in reply
+    return {
+        "found": existed,
+        "revision": _header_revision(reply) if existed else None,
+        "store": _header_revision(reply),
+    }
 
 
-def _only(reply: MessageDict) -> MessageDict:
+def _first_item(reply: MessageDict) -> MessageDict:
     return reply.get("kvs", [{}])[0]
 
 
-def _mod(reply: MessageDict) -> int:
-    return _only(reply).get("mod_revision", 0)
+def _mod_revision(reply: MessageDict) -> int:
+    return _first_item(reply).get("mod_revision", 0)
 
 
-def _at(reply: MessageDict) -> int:
+def _header_revision(reply: MessageDict) -> int:
     return reply["header"]["revision"]
 
 
@@ -135,57 +148,72 @@ class Change(NamedTuple):
     value: bytes | None  # None: deleted
 
 
-def watch(etcd: Roaming, start: bytes, end: bytes, first: int, last_key: bytes) -> list[Change]:
-    """Return the changes of a range from revision `first` on, up to one of `last_key`. After each
-    break, it resumes after the last event or progress. It also breaks by itself, at a deadline."""
+def watch(
+    etcd: FailoverClient, start: bytes, end: bytes, next_revision: int, last_key: bytes
+) -> list[Change]:
+    """Return a range's changes from `next_revision` up to the first change of `last_key`.
+
+    After an interruption, the watch resumes after the last event or progress notification. Short
+    random deadlines cause additional interruptions.
+    """
     changes: list[Change] = []
-    while not (etcd.done.is_set() or (changes and changes[-1].key == last_key)):
-        create = {"key": start, "range_end": end, "start_revision": first, "progress_notify": True}
+    while not (etcd.stop.is_set() or (changes and changes[-1].key == last_key)):
+        create = {
+            "key": start,
+            "range_end": end,
+            "start_revision": next_revision,
+            "progress_notify": True,
+        }
         stream = etcd.port.stream("Watch.Watch", etcd.rng.uniform(0.5, 3), create_request=create)
         with stream, suppress(EtcdError):
             for reply in stream:
                 assert not reply.get("canceled"), reply
                 for event in reply.get("events", []):
-                    pair = event["kv"]
-                    is_deleted = event.get("type") == _DELETE
-                    value = None if is_deleted else pair.get("value", b"")
-                    changes.append(Change(pair["mod_revision"], pair["key"], value))
-                    first = pair["mod_revision"] + 1
+                    item = event["kv"]
+                    is_deleted = event.get("type") == _EVENT_DELETE
+                    value = None if is_deleted else item.get("value", b"")
+                    changes.append(Change(item["mod_revision"], item["key"], value))
+                    next_revision = item["mod_revision"] + 1
                 if "events" not in reply and not reply.get("created"):
-                    first = max(first, _at(reply) + 1)
+                    next_revision = max(next_revision, _header_revision(reply) + 1)
                 elif changes and changes[-1].key == last_key:
                     break
                 elif etcd.rng.random() < 0.3:
                     stream.send(progress_request={})
                 if "events" not in reply and etcd.rng.random() < 0.1:
-                    break  # a progress that came too early shows only if nothing follows it
-        etcd.move()
+                    # Reconnect now: if the notification was premature, events will be missing.
+                    break
+        etcd.fail_over()
     return changes
 
 
 # -- locks ---------------------------------------------------------------------------------------
-class Hold(NamedTuple):
-    """From when to when a client was entitled to believe that it held the lock."""
+class LockInterval(NamedTuple):
+    """A period in which a client had acquired the lock and its lease could not have expired."""
 
-    began_s: float
-    ended_s: float
+    start_s: float
+    end_s: float
     kind: str
 
 
-def contend(etcd: Roaming, acquire: Callable[[Roaming, int], bytes]) -> list[Hold]:
-    """Take the lock again and again, each time under a new lease."""
-    holds = []
-    while not etcd.done.is_set():
+def contend(
+    etcd: FailoverClient, acquire: Callable[[FailoverClient, int], bytes]
+) -> list[LockInterval]:
+    """Acquire and release the lock repeatedly, each time with a new lease."""
+    intervals = []
+    while not etcd.stop.is_set():
         expires_s = time.monotonic() + _TTL_S
         lease = 0
         with suppress(EtcdError):
             lease = etcd("Lease.LeaseGrant", TTL=_TTL_S)["ID"]
             key = acquire(etcd, lease)
-            began_s = time.monotonic()
-            _work(etcd.rng)
-            if began_s < expires_s:
-                holds.append(Hold(began_s, min(time.monotonic(), expires_s), acquire.__name__))
-            etcd("Lock.Unlock" if acquire is by_service else "KV.DeleteRange", key=key)
+            start_s = time.monotonic()
+            _simulate_work(etcd.rng)
+            if start_s < expires_s:
+                intervals.append(
+                    LockInterval(start_s, min(time.monotonic(), expires_s), acquire.__name__)
+                )
+            etcd("Lock.Unlock" if acquire is acquire_with_service else "KV.DeleteRange", key=key)
         while lease and time.monotonic() < expires_s:
             try:
                 etcd("Lease.LeaseRevoke", ID=lease)
@@ -193,53 +221,61 @@ def contend(etcd: Roaming, acquire: Callable[[Roaming, int], bytes]) -> list[Hol
             except EtcdError as error:
                 if error.code == NOT_FOUND:
                     break
-    return holds
+    return intervals
 
 
-def by_service(etcd: Roaming, lease: int) -> bytes:
-    return etcd("Lock.Lock", _patience_s(etcd.rng), name=LOCK, lease=lease)["key"]
+def acquire_with_service(etcd: FailoverClient, lease: int) -> bytes:
+    """Acquire the lock with the Lock service, and return the lock's key."""
+    return etcd("Lock.Lock", _random_timeout_s(etcd.rng), name=LOCK, lease=lease)["key"]
 
 
-def by_recipe(etcd: Roaming, lease: int) -> bytes:
-    """What `etcdctl lock` and Go's `concurrency.Mutex` do."""
+def acquire_with_recipe(etcd: FailoverClient, lease: int) -> bytes:
+    """Acquire the lock with KV and Watch calls, like `etcdctl lock` and `concurrency.Mutex`."""
     key = b"%b/%x" % (LOCK, lease)
-    is_new = {"key": key, "target": _CREATE, "create_revision": 0}
+    is_new = {"key": key, "target": _COMPARE_CREATE, "create_revision": 0}
     put = {"request_put": {"key": key, "lease": lease}}
-    own = _at(etcd("KV.Txn", compare=[is_new], success=[put]))
-    older = {"key": LOCK + b"/", "range_end": LOCK + b"0", "max_create_revision": own - 1}
-    youngest = {"sort_order": _DESCEND, "sort_target": _BY_CREATE, "limit": 1}
-    while "kvs" in (reply := etcd("KV.Range", **older, **youngest)):
-        create = {"key": _only(reply)["key"], "start_revision": _at(reply)}
+    create_revision = _header_revision(etcd("KV.Txn", compare=[is_new], success=[put]))
+    older = {
+        "key": LOCK + b"/",
+        "range_end": LOCK + b"0",
+        "max_create_revision": create_revision - 1,
+    }
+    newest = {"sort_order": _SORT_DESCEND, "sort_target": _SORT_BY_CREATE, "limit": 1}
+    while "kvs" in (reply := etcd("KV.Range", **older, **newest)):
+        create = {"key": _first_item(reply)["key"], "start_revision": _header_revision(reply)}
         with etcd.port.stream(
-            "Watch.Watch", _patience_s(etcd.rng), create_request=create
+            "Watch.Watch", _random_timeout_s(etcd.rng), create_request=create
         ) as stream:
-            for told in stream:
-                if any(event.get("type") == _DELETE for event in told.get("events", [])):
+            for response in stream:
+                if any(event.get("type") == _EVENT_DELETE for event in response.get("events", [])):
                     break
     if "kvs" not in etcd("KV.Range", key=key):
         raise EtcdError(NOT_FOUND, "the session has expired")
     return key
 
 
-def contend_natively(kv: Client, done: Event) -> list[Hold]:
-    holds = []
+def contend_natively(kv: Client, stop: Event) -> list[LockInterval]:
+    """Like `contend`, but with dkv's own client."""
+    intervals = []
     rng = Random(0)
     lock = kv.lock(LOCK, ttl=_TTL_S)
-    while not done.is_set():
+    while not stop.is_set():
         with suppress(Unavailable):
             if lock.acquire(_TIMEOUT_S):
-                began_s = time.monotonic()
-                expires_s = began_s + lock.remaining
-                _work(rng)
-                holds.append(Hold(began_s, min(time.monotonic(), expires_s), "natively"))
+                start_s = time.monotonic()
+                expires_s = start_s + lock.remaining
+                _simulate_work(rng)
+                intervals.append(
+                    LockInterval(start_s, min(time.monotonic(), expires_s), "natively")
+                )
                 lock.release()
-    return holds
+    return intervals
 
 
-def _patience_s(rng: Random) -> float:
-    """Many waiters give up. The next in the queue must not take that for its turn."""
+def _random_timeout_s(rng: Random) -> float:
+    """Return an often short timeout. The next waiter must not mistake a timeout for a release."""
     return rng.choice([0.1, _TIMEOUT_S])
 
 
-def _work(rng: Random) -> None:
+def _simulate_work(rng: Random) -> None:
     time.sleep(rng.uniform(0.02, 0.3))

@@ -1,4 +1,4 @@
-"""One node for all floods of a module, so that what they leave behind adds up."""
+"""The tests of a module share one node, so that any resources leaked by their floods add up."""
 
 from collections.abc import Iterator
 
@@ -19,12 +19,12 @@ from tests.system.isolation.harness import (
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedNode]:
     raise_limit()
-    shared = SharedNode(tmp_path_factory.mktemp("isolation"))
-    with shared:
-        shared.serve()
-        shared.add_user(ATTACKER, ATTACKER_PREFIX)
-        shared.add_user(VICTIM, VICTIM_PREFIX)
-        yield shared
+    cluster = SharedNode(tmp_path_factory.mktemp("isolation"))
+    with cluster:
+        cluster.serve()
+        cluster.add_user(ATTACKER, ATTACKER_PREFIX)
+        cluster.add_user(VICTIM, VICTIM_PREFIX)
+        yield cluster
 
 
 @pytest.fixture

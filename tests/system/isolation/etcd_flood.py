@@ -1,4 +1,4 @@
-"""Floods of one method of the etcd port, by gRPC and JSON at once."""
+"""Floods the etcd port with calls of one method, over gRPC and JSON at the same time."""
 
 import socket
 import ssl
@@ -26,17 +26,13 @@ from tests.system.isolation.harness import ATTACKER_PREFIX
 ADMIN = "root"
 ATTACKER_LEASE = 666
 LARGE_PREFIX = ATTACKER_PREFIX + b"large/"
-_WIDE = (2**30).to_bytes(4)
-_OPEN_WINDOWS = raw.frame(raw.SETTINGS, payload=b"\0\4" + _WIDE) + raw.frame(
-    raw.WINDOW, 0, 0, _WIDE
-)
-CLOSED_WINDOWS = raw.frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
-# A larger flood has begun with this many connections: its own traffic delays its other handshakes.
-_CONNECTED_MIN = 300
+# A larger flood counts as started once this many connections are up, because its own traffic delays
+# its remaining TLS handshakes.
+_ENOUGH_CONNECTIONS = 300
 _MESSAGES_PER_STREAM = 200
 
-# By a field's name and type: what the attacker may use, and what makes the most work.
-_VALUES = {
+# Field values, by name and type, that the attacker is allowed to use and that cause the most work.
+_COSTLY_VALUES = {
     ("key", FieldDescriptor.TYPE_BYTES): LARGE_PREFIX,
     ("range_end", FieldDescriptor.TYPE_BYTES): end_of_prefix(LARGE_PREFIX),
     ("value", FieldDescriptor.TYPE_BYTES): bytes(1_000),
@@ -61,8 +57,8 @@ def costly_request(descriptor: Descriptor) -> MessageDict:
         if field.message_type:
             inner = costly_request(field.message_type)
             request[field.name] = [inner] * MAX_TXN_LIST_LENGTH if is_repeated(field) else inner
-        elif (field.name, field.type) in _VALUES:
-            request[field.name] = _VALUES[field.name, field.type]
+        elif (field.name, field.type) in _COSTLY_VALUES:
+            request[field.name] = _COSTLY_VALUES[field.name, field.type]
         if field.containing_oneof:
             break
     return request
@@ -83,8 +79,8 @@ def _grpc_calls(method: Method, request: MessageDict, token: str, reads: bool) -
     if method.streams_requests:
         body *= _MESSAGES_PER_STREAM
         flags = 0
-    yield raw.PREFACE + (_OPEN_WINDOWS if reads else CLOSED_WINDOWS)
-    # With more open streams than allowed, the port would close the connection and be rid of them.
+    yield raw.PREFACE + (raw.OPEN_WINDOWS if reads else raw.ZERO_STREAM_WINDOW)
+    # Stay within the stream limit, or the port would end the attack by closing the connection.
     streams = count(1, 2) if reads else range(1, 2 * ETCD_MAX_STREAMS, 2)
     for stream in streams:
         yield raw.call(stream, headers, body, flags)
@@ -97,8 +93,8 @@ def _json_calls(method: Method, request: MessageDict, token: str) -> Iterator[by
     return repeat(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
 
 
-def senders_of(method: Method, token: str, reads: bool) -> list["Sender"]:
-    """Return what four connections send: a costly and an inflating request, in both protocols."""
+def create_senders(method: Method, token: str, reads: bool) -> list["Sender"]:
+    """Return four senders: a costly and an inflating request, each over gRPC and JSON."""
     senders = []
     for request in (
         costly_request(method.request.DESCRIPTOR),
@@ -110,35 +106,42 @@ def senders_of(method: Method, token: str, reads: bool) -> list["Sender"]:
 
 
 class Sender(NamedTuple):
-    """`pieces` returns what to send on a new connection. `reads`: whether responses are read."""
+    """The behaviour of one flooding connection.
 
-    pieces: Callable[[], Iterator[bytes]]
+    Attributes:
+        generate_data: Returns the byte strings to send on a new connection.
+        reads: Whether the connection reads its responses.
+    """
+
+    generate_data: Callable[[], Iterator[bytes]]
     reads: bool
 
 
-class _Link:
-    """One flooding connection, which never blocks."""
+class _Connection:
+    """A non-blocking TLS connection that sends a `Sender`'s data."""
 
     def __init__(self, address: str, tls: ssl.SSLContext, sender: Sender) -> None:
         self.sender = sender
-        self.has_sent = False
-        plain = raw.connect(address)
-        plain.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
+        self.is_established = False
+        tcp_socket = raw.connect(address)
+        tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
         # Reset on close, or the port would go on reading this flood during the next test.
-        plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        plain.setblocking(False)
+        tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        tcp_socket.setblocking(False)
         host = address.rpartition(":")[0]
-        self.socket = tls.wrap_socket(plain, server_hostname=host, do_handshake_on_connect=False)
-        self._pieces = sender.pieces()
+        self.socket = tls.wrap_socket(
+            tcp_socket, server_hostname=host, do_handshake_on_connect=False
+        )
+        self._data = sender.generate_data()
         self._unsent = b""
 
     def pump(self) -> None:
-        """Send and read what is possible now. Raises `OSError` if the port has closed it."""
+        """Send and read as much as possible. Raises `OSError` if the connection was closed."""
         with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            self._unsent = self._unsent or b"".join(islice(self._pieces, 64))
+            self._unsent = self._unsent or b"".join(islice(self._data, 64))
             if self._unsent:
                 self._unsent = self._unsent[self.socket.send(self._unsent) :]
-        self.has_sent = self.socket.version() is not None
+        self.is_established = self.socket.version() is not None
         with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
             for _ in range(100 if self.sender.reads else 0):
                 if not self.socket.recv(65_536):
@@ -149,39 +152,39 @@ class _Link:
 def flood(
     address: str, senders: list[tuple[ssl.SSLContext, Sender]], while_starting: Callable[[], None]
 ) -> Iterator[None]:
-    """Keep one connection for each sender full during the block; reconnect if it is closed.
+    """Saturate one connection per sender during the block, reconnecting when it is closed.
 
     Connecting can take longer than a lease lasts, so `while_starting` is called once a second.
     """
     is_running = threading.Event()
-    is_over = threading.Event()
+    stop = threading.Event()
 
     def run() -> None:
-        links = [_Link(address, *each) for each in senders]
-        starting = set(range(len(links)))
+        connections = [_Connection(address, tls, sender) for tls, sender in senders]
+        starting = set(range(len(connections)))
         try:
-            while not is_over.wait(0.005):
-                for number, link in enumerate(links):
+            while not stop.wait(0.005):
+                for number, connection in enumerate(connections):
                     try:
-                        link.pump()
+                        connection.pump()
                     except OSError:
-                        link.socket.close()
-                        links[number] = _Link(address, *senders[number])
-                    if link.has_sent:
+                        connection.socket.close()
+                        connections[number] = _Connection(address, *senders[number])
+                    if connection.is_established:
                         starting.discard(number)
-                if len(links) - len(starting) >= min(len(links), _CONNECTED_MIN):
+                if len(connections) - len(starting) >= min(len(connections), _ENOUGH_CONNECTIONS):
                     is_running.set()
         finally:
-            for link in links:
-                link.socket.close()
+            for connection in connections:
+                connection.socket.close()
 
     with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(run)
+        future = thread.submit(run)
         try:
             while not is_running.wait(1):
-                assert not running.done(), "the flood has failed"
+                assert not future.done(), "the flood has failed"
                 while_starting()
             yield
         finally:
-            is_over.set()
-            running.result()
+            stop.set()
+            future.result()

@@ -1,4 +1,4 @@
-"""Floods a node's client port with one operation, whose arguments come from the table."""
+"""Floods a node's native client port with one operation, generated from the operation's schema."""
 
 import threading
 from collections.abc import Iterator
@@ -29,21 +29,33 @@ from tests.support.processes.attackers import (
     read_certificate_file,
     read_key_pair,
 )
-from tests.support.waiting import WAIT_TIMEOUT_S
-from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
+from tests.system.isolation.harness import (
+    ATTACKER,
+    ATTACKER_PREFIX,
+    SETUP_TIMEOUT_S,
+    VICTIM_PREFIX,
+    SharedNode,
+)
 
 LEASE = 7
 _TXN_OPERATIONS = 100
-_PAUSE_S = 0.1  # between two bursts of a connection; the node cannot keep up with that
+_PAUSE_S = 0.1  # between two bursts of a connection, short enough to saturate the node
 
 
 class Attacker(NamedTuple):
-    """Who floods: whether it has a certificate, and whether it reads its responses."""
+    """A group of flooding connections.
+
+    Attributes:
+        authenticated: Whether the connections have a valid certificate.
+        reads: Whether they read their responses.
+        connections: The number of connections.
+        burst: The number of messages that each connection sends without a pause.
+    """
 
     authenticated: bool
     reads: bool
     connections: int
-    burst: int = 1  # messages that each connection sends without a pause
+    burst: int = 1
 
 
 def store_data(node: SharedNode) -> None:
@@ -57,13 +69,15 @@ def store_data(node: SharedNode) -> None:
             kv.execute("grant", LEASE, 3_600_000)
 
 
-def sample(kind: OperationKind, prefix: bytes) -> RawOp:
+def sample_operation(kind: OperationKind, prefix: bytes) -> RawOp:
     """Return a well-formed operation on the keys under `prefix`."""
-    arguments = {each.name: _value(kind, each, prefix) for each in kind.arguments}
+    arguments = {
+        argument.name: _sample_argument(kind, argument, prefix) for argument in kind.arguments
+    }
     return operation(kind.name, **arguments)
 
 
-def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
+def _sample_argument(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
     data = prefix + b"data/"
     if argument.scope is Scope.BODY:
         keys = [b"%b0/%d" % (data, n) for n in range(_TXN_OPERATIONS)]
@@ -82,18 +96,22 @@ def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
     return {bytes: b"x".ljust(argument.minimum), str: "x", int: LEASE, bool: True}[argument.type]
 
 
-def _messages(kind: OperationKind) -> list[bytes]:
+def _build_messages(kind: OperationKind) -> list[bytes]:
     """Return full batches on the attacker's keys and on forbidden keys, and a single operation."""
-    own = sample(kind, ATTACKER_PREFIX)
-    count = min(MAX_OPERATIONS_PER_MESSAGE, (MAX_MESSAGE_BYTES - KIB) // len(pack(own)))
-    batches = [(own,) * count, (sample(kind, VICTIM_PREFIX),) * count, (own,)]
+    allowed_op = sample_operation(kind, ATTACKER_PREFIX)
+    count = min(MAX_OPERATIONS_PER_MESSAGE, (MAX_MESSAGE_BYTES - KIB) // len(pack(allowed_op)))
+    batches = [
+        (allowed_op,) * count,
+        (sample_operation(kind, VICTIM_PREFIX),) * count,
+        (allowed_op,),
+    ]
     return [pack_message(1, ops, ttl_ms=60_000) for ops in batches]
 
 
 def _connect(
     context: zmq.Context[Any], node: SharedNode, attacker: Attacker
 ) -> list[zmq.Socket[bytes]]:
-    """Open the connections, and wait until the node has answered on each."""
+    """Open the connections, and wait until the node has responded on each."""
     pair = read_key_pair(node, ATTACKER) if attacker.authenticated else generate_curve_pair()
     options = [
         *curve_options(pair, read_key_pair(node, "server").public),
@@ -101,7 +119,7 @@ def _connect(
     ]
     if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
         options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]
-    # The certificate is refused unless the connection has its key.
+    # `present` sends a certificate. The node rejects it if it does not match the connection's key.
     present = pack_message(1, (("present", read_certificate_file(node, ATTACKER)),))
     sockets = [context.socket(zmq.DEALER) for _ in range(attacker.connections)]
     for socket in sockets:
@@ -109,7 +127,7 @@ def _connect(
             socket.set(option, value)
         socket.connect(f"tcp://{node.endpoints()[0]}")
         socket.send(present)
-        assert socket.poll(int(WAIT_TIMEOUT_S * 1_000)), "the attacker could not connect"
+        assert socket.poll(int(SETUP_TIMEOUT_S * 1_000)), "the attacker could not connect"
         socket.recv()
     return sockets
 
@@ -117,11 +135,11 @@ def _connect(
 def open_all_sessions(node: SharedNode) -> list[int]:
     """Open as many sessions as the attacker may have, and return their ids."""
     sessions = []
-    with ProtocolClient(node, "n1", ATTACKER) as caller:
+    with ProtocolClient(node, "n1", ATTACKER) as client:
         for _ in range(ClusterLimits().sessions_per_name_max):
-            caller.send(operation("open_session"), ttl_ms=60_000)
+            client.send(operation("open_session"), ttl_ms=60_000)
         for _ in range(ClusterLimits().sessions_per_name_max):
-            reply = caller.receive()
+            reply = client.receive()
             if not reply.errors:
                 session, _ttl_ms = reply.results[0]
                 sessions.append(session)
@@ -129,7 +147,7 @@ def open_all_sessions(node: SharedNode) -> list[int]:
 
 
 def unacknowledged_writes(sessions: list[int]) -> Iterator[bytes]:
-    """Yield writes whose responses the sessions must all remember, and then their retries."""
+    """Yield writes whose responses the node must keep for deduplication, and then their retries."""
     put = operation("put", key=ATTACKER_PREFIX + b"key", value=b"")
     for sequence in cycle(range(1, SEQUENCE_WINDOW + 1)):
         for session in sessions:
@@ -140,7 +158,7 @@ def flood(
     node: SharedNode, kind: OperationKind, attackers: list[Attacker]
 ) -> AbstractContextManager[None]:
     """Flood the node with one operation during the block."""
-    return flood_with(node, cycle(_messages(kind)), attackers)
+    return flood_with(node, cycle(_build_messages(kind)), attackers)
 
 
 @contextmanager
@@ -165,7 +183,11 @@ def flood_with(
             send_round()
 
     try:
-        sockets = {socket: each for each in attackers for socket in _connect(context, node, each)}
+        sockets = {
+            socket: attacker
+            for attacker in attackers
+            for socket in _connect(context, node, attacker)
+        }
         send_round()
         with ThreadPoolExecutor() as pool:
             sender = pool.submit(keep_sending)

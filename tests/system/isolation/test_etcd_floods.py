@@ -1,7 +1,7 @@
-"""No flood at the etcd port costs another user its lock or its events, or keeps an admin out.
+"""A flood of the etcd port does not cost other users their locks or events, or lock out admins.
 
-The cases come from the table of methods. The four kinds of attackers flood a method at the same
-time; under `make test-long` each also does so alone, and every flood outlasts the lock's TTL.
+Every method is flooded by four kinds of attackers at once: with and without credentials, and
+reading or ignoring their responses. `make test-long` also runs each kind on its own.
 """
 
 from collections.abc import Iterator
@@ -22,11 +22,10 @@ from tests.system.isolation import native_flood
 from tests.system.isolation.etcd_flood import (
     ADMIN,
     ATTACKER_LEASE,
-    CLOSED_WINDOWS,
     LARGE_PREFIX,
     Sender,
+    create_senders,
     flood,
-    senders_of,
 )
 from tests.system.isolation.harness import (
     ATTACKER,
@@ -43,7 +42,8 @@ pytestmark = pytest.mark.scalable
 
 _COPIES = 8 if IS_LONG else 1  # of each flooding connection
 _LARGE_KEYS = 8
-_RENEWALS = 100  # at once on one stream, as Go's client sends them for many leases
+_RENEWALS = 100  # Pipelined on one stream, as the Go client does when it has many leases.
+_WATCH_DEADLINE_S = 600  # The victim's watch must outlast the whole flood.
 
 
 class EtcdVictim:
@@ -55,7 +55,9 @@ class EtcdVictim:
         self._lease = etcd("Lease.LeaseGrant", TTL=LOCK_TTL_S)["ID"]
         name = VICTIM_PREFIX + b"etcd/lock%d" % self._lease
         self._lock_key = etcd("Lock.Lock", name=name, lease=self._lease)["key"]
-        self._watch = etcd.stream("Watch.Watch", create_request={"key": self._key})
+        self._watch = etcd.stream(
+            "Watch.Watch", _WATCH_DEADLINE_S, create_request={"key": self._key}
+        )
         assert "canceled" not in next(self._watch)
 
     def assert_progress(self) -> None:
@@ -71,17 +73,17 @@ class EtcdVictim:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _admin(node: SharedNode) -> None:
+def _create_admin(node: SharedNode) -> None:
     with node.client() as kv:
         kv.access_user(ADMIN, "admin", hash_password("sesame"))
     node.certify(ADMIN)
 
 
 @pytest.fixture(autouse=True)
-def _attackers_data(node: SharedNode) -> None:
+def _restore_attacker_data(node: SharedNode) -> None:
     """Restore what an earlier flood has deleted."""
     with node.client(principal=ATTACKER) as kv:
-        with suppress(Rejected):  # it exists
+        with suppress(Rejected):  # The lease may still exist.
             kv.execute("grant", lease=ATTACKER_LEASE, ttl_ms=10**8)
         if kv.count(LARGE_PREFIX + b"value") < _LARGE_KEYS:
             for number in range(_LARGE_KEYS):
@@ -89,7 +91,7 @@ def _attackers_data(node: SharedNode) -> None:
 
 
 def assert_admin_connects(node: SharedNode) -> None:
-    """On new connections from the attacker's host: by certificate, and by password."""
+    """Check that an admin can connect from the attacker's host, by certificate and by password."""
     with node.tls_json(node.pair(ADMIN)) as gateway:
         assert gateway("/v3/auth/user/list")[0] == 200
     with node.tls_grpc(token=node.log_in(ADMIN)) as etcd:
@@ -103,28 +105,28 @@ def assert_harmless(
         *product([node.tls()], unauthenticated),
         *product([node.tls(node.pair(ATTACKER))], unprivileged),
     ]
-    port = node.etcd_pid()
+    etcd_pid = node.etcd_pid()
     with node.tls_grpc(node.pair(VICTIM)) as etcd:
         etcd_victim = EtcdVictim(etcd)
         with flood(node.address(), senders * _COPIES, etcd_victim.assert_progress):
             assert_isolated(node, victim, etcd_victim.assert_progress)
             assert_admin_connects(node)
-    assert node.etcd_pid() == port
-    for word in ("Traceback", "unexpected", "a bug"):
-        assert word not in node.read_log("n1")
+    assert node.etcd_pid() == etcd_pid
+    for marker in ("Traceback", "unexpected", "a bug"):
+        assert marker not in node.read_log("n1")
 
 
 def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:
     cases = product(methods, reads)
-    return [each for name, read in cases for each in senders_of(METHODS[name], token, read)]
+    return [sender for name, read in cases for sender in create_senders(METHODS[name], token, read)]
 
 
-# The methods without a handler are all refused by the same line, so they share one flood.
-_GROUPS = {name: [name] for name in HANDLERS} | {"refused": sorted(METHODS.keys() - HANDLERS)}
+# All methods without a handler are rejected by the same code, so they share one flood.
+_GROUPS = {name: [name] for name in HANDLERS} | {"unsupported": sorted(METHODS.keys() - HANDLERS)}
 
 
 @pytest.mark.parametrize("group", _GROUPS)
-def test_a_flood_of_a_method(node: SharedNode, victim: Victim, group: str) -> None:
+def test_method_flood_harms_no_other_user(node: SharedNode, victim: Victim, group: str) -> None:
     unauthenticated = _senders(_GROUPS[group], "wrong", True, False)
     unprivileged = _senders(_GROUPS[group], "", True, False)
     assert_harmless(node, victim, unauthenticated=unauthenticated, unprivileged=unprivileged)
@@ -134,7 +136,7 @@ def test_a_flood_of_a_method(node: SharedNode, victim: Victim, group: str) -> No
 @pytest.mark.parametrize("reads", [True, False], ids=["reading", "not reading"])
 @pytest.mark.parametrize("has_user", [False, True], ids=["unauthenticated", "unprivileged"])
 @pytest.mark.parametrize("group", _GROUPS)
-def test_one_attacker_alone(
+def test_single_attacker_harms_no_other_user(
     node: SharedNode, victim: Victim, group: str, has_user: bool, reads: bool
 ) -> None:
     senders = _senders(_GROUPS[group], "", reads)
@@ -144,27 +146,29 @@ def test_one_attacker_alone(
         assert_harmless(node, victim, unauthenticated=senders, unprivileged=[])
 
 
-def test_a_flood_of_frames_and_handshakes(node: SharedNode, victim: Victim) -> None:
+def test_frame_and_handshake_flood_harms_no_other_user(node: SharedNode, victim: Victim) -> None:
     headers = raw.header_block("Maintenance.Status")
     calls = b"".join(raw.call(stream, headers, bytes(5), 0) for stream in range(1, 400, 2))
 
     def repeating(frame: bytes) -> Sender:
-        def pieces() -> Iterator[bytes]:
-            return chain([raw.PREFACE + CLOSED_WINDOWS + calls], repeat(20 * frame))
+        def generate_data() -> Iterator[bytes]:
+            return chain([raw.PREFACE + raw.ZERO_STREAM_WINDOW + calls], repeat(20 * frame))
 
-        return Sender(pieces, reads=True)
+        return Sender(generate_data, reads=True)
 
     senders = [
         repeating(raw.frame(raw.WINDOW, payload=(1).to_bytes(4))),  # each wakes all streams
         repeating(raw.frame(raw.DATA, 0, 1)),
         repeating(raw.frame(raw.PING, raw.ACK, payload=bytes(8))),
-        repeating(CLOSED_WINDOWS),
+        repeating(raw.ZERO_STREAM_WINDOW),
         Sender(lambda: iter([b"PRI, but no preface of HTTP/2"]), reads=True),  # reconnects at once
     ]
     assert_harmless(node, victim, unauthenticated=4 * senders, unprivileged=4 * senders)
 
 
-def test_large_reads_through_both_protocols_at_once(node: SharedNode, victim: Victim) -> None:
+def test_large_reads_over_both_protocols_harm_no_other_user(
+    node: SharedNode, victim: Victim
+) -> None:
     """The node and its port have separate budgets, but share one memory limit."""
     attackers = [
         native_flood.Attacker(authenticated=True, reads=reads, connections=25 * _COPIES)

@@ -23,19 +23,20 @@ from tests.system.isolation.native_flood import (
     flood,
     flood_with,
     open_all_sessions,
-    sample,
+    sample_operation,
     store_data,
     unacknowledged_writes,
 )
 
 
-def test_the_floods_are_well_formed() -> None:
+def test_flood_operations_are_valid() -> None:
     """A malformed operation would be rejected before it costs anything."""
-    checker = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+    validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
     for kind in OPERATIONS.values():
-        assert checker.check(sample(kind, ATTACKER_PREFIX)) is kind
+        assert validator.check(sample_operation(kind, ATTACKER_PREFIX)) is kind
 
 
+@pytest.mark.scalable
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_all_attackers_at_once_harm_no_other_user(
     node: SharedNode, victim: Victim, name: str
@@ -65,9 +66,7 @@ def test_pipelined_tiny_messages_harm_no_other_user(
 
 
 @pytest.mark.scalable
-def test_a_user_that_fills_all_its_sessions_keeps_nobody_from_locking(
-    node: SharedNode, victim: Victim
-) -> None:
+def test_session_exhaustion_does_not_block_other_users(node: SharedNode, victim: Victim) -> None:
     def lock_in_a_new_session() -> None:
         with (
             node.client(principal=VICTIM) as kv,
@@ -86,7 +85,7 @@ def test_a_user_that_fills_all_its_sessions_keeps_nobody_from_locking(
 @pytest.mark.parametrize("reads", [True, False], ids=["reads", "never_reads"])
 @pytest.mark.parametrize("authenticated", [False, True], ids=["unauthenticated", "unprivileged"])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_flood_that_outlasts_the_lock_harms_no_other_user(
+def test_long_flood_harms_no_other_user(
     node: SharedNode, victim: Victim, name: str, authenticated: bool, reads: bool
 ) -> None:
     store_data(node)

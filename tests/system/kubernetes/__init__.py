@@ -1,9 +1,9 @@
-"""dkv on a real Kubernetes: `make kubernetes-test`. CONTRIBUTING.md lists its variables.
+"""Tests of the Helm chart on a real Kubernetes (`make kubernetes-test`).
 
-cluster.sh, pause.c  a Kubernetes of one node, without a registry
-cluster              the Kubernetes that the tests use, and how programs reach it
-images               builds the images, and gives them to the cluster
-namespace            one installation of dkv, and what an operator types there
-application          the load; it runs in a pod
-load                 starts that load, prints its figures, and checks its history
+CONTRIBUTING.md lists the variables, and `tests.support.kubernetes` provides the cluster. Helpers:
+
+    images       builds the container images and loads them into the cluster
+    namespace    installs and operates one dkv release
+    application  generates load from inside a pod
+    load         runs that program, prints its statistics and checks its history
 """

@@ -1,4 +1,4 @@
-# The pod in which the load and dkvctl run. The test puts in the image.
+# The pod that runs the load generator and dkvctl. The test substitutes the image name.
 apiVersion: v1
 kind: Pod
 metadata: {name: client}

@@ -1,4 +1,4 @@
-"""One Kubernetes and one image for all tests. Each test has namespaces of its own."""
+"""All tests share one Kubernetes cluster and one image. Each test gets its own namespaces."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -7,32 +7,32 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.compose.project import Missing
-from tests.support.kubernetes.cluster import Cluster, chosen_cluster
-from tests.system.kubernetes.images import this_image
+from tests.support.external_commands import MissingPrerequisiteError
+from tests.support.kubernetes.cluster import Cluster, select_cluster
+from tests.system.kubernetes.images import build_current_image
 from tests.system.kubernetes.namespace import Namespace
 
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
-    began = time.monotonic()
+    start = time.monotonic()
     with ExitStack() as stack:
         try:
-            chosen = stack.enter_context(chosen_cluster())
-        except Missing as missing:
-            pytest.skip(str(missing))
-        print(f"\n  Kubernetes is there: {time.monotonic() - began:.1f} s")
-        yield chosen
+            kubernetes = stack.enter_context(select_cluster())
+        except MissingPrerequisiteError as error:
+            pytest.skip(str(error))
+        print(f"\n  Kubernetes is ready: {time.monotonic() - start:.1f} s")
+        yield kubernetes
 
 
 @pytest.fixture(scope="session")
 def image(cluster: Cluster) -> str:
-    began = time.monotonic()
+    start = time.monotonic()
     try:
-        name = this_image(cluster)
-    except Missing as missing:
-        pytest.skip(str(missing))
-    print(f"  {name} is built and loaded: {time.monotonic() - began:.1f} s")
+        name = build_current_image(cluster)
+    except MissingPrerequisiteError as error:
+        pytest.skip(str(error))
+    print(f"  {name} is built and loaded: {time.monotonic() - start:.1f} s")
     return name
 
 
@@ -40,15 +40,17 @@ def image(cluster: Cluster) -> str:
 def new_namespace(
     cluster: Cluster, image: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> Iterator[Callable[[], Namespace]]:
-    """Makes empty namespaces that share one folder of certificates. If the test fails, it prints
-    their pods and logs before it deletes them."""
+    """A factory of empty namespaces that share one certificate directory.
+
+    If the test fails, their pods and logs are printed before the namespaces are deleted.
+    """
     failures = request.session.testsfailed
 
     def describe_failure(namespace: Namespace) -> None:
         if request.session.testsfailed > failures:
             print(f"\n{namespace.describe()}")
 
-    def make() -> Namespace:
+    def create_namespace() -> Namespace:
         namespace = Namespace(cluster, image, tmp_path)
         stack.callback(namespace.delete)
         namespace.create()
@@ -57,7 +59,7 @@ def new_namespace(
 
     print()
     with ExitStack() as stack:
-        yield make
+        yield create_namespace
 
 
 @pytest.fixture

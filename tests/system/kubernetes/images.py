@@ -1,6 +1,6 @@
-"""Builds the images of this checkout and of release 0.4.0, and gives them to the cluster.
+"""Builds the images of this checkout and of release 0.4.0, and loads them into the cluster.
 
-KUBE_IMAGE is their repository. Docker keeps the last build of each, so that the next one is quick.
+KUBE_IMAGE sets their repository name. The latest builds stay in Docker to speed up the next run.
 """
 
 import os
@@ -8,37 +8,40 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.system.compose.project import Missing, base_image, run
-from tests.support.kubernetes.cluster import ROOT, Cluster
+from tests.support.docker import find_base_image
+from tests.support.external_commands import MissingPrerequisiteError, run
+from tests.support.kubernetes.cluster import Cluster
+from tests.support.processes.releases import COMMIT_0_4_0
 
-_COMMIT_OF_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
-
-
-def this_image(cluster: Cluster) -> str:
-    """Return the name of this checkout's image."""
-    return _provide(cluster, ROOT, "checkout")
+ROOT = Path(__file__).resolve().parents[3]
 
 
-def image_of_0_4_0(cluster: Cluster) -> str:
-    """Return the name of that release's image. Raises `Missing` if git does not have it."""
+def build_current_image(cluster: Cluster) -> str:
+    """Build and load the image of this checkout, and return its name."""
+    return _build_and_load(cluster, ROOT, "checkout")
+
+
+def build_0_4_0_image(cluster: Cluster) -> str:
+    """Build and load the image of release 0.4.0 from git history, and return its name."""
     with tempfile.TemporaryDirectory(prefix="dkv-0.4.0-") as directory:
         archive = subprocess.run(
-            f"git archive {_COMMIT_OF_0_4_0}", shell=True, cwd=ROOT, capture_output=True
+            f"git archive {COMMIT_0_4_0}", shell=True, cwd=ROOT, capture_output=True
         )
         if archive.returncode:
-            raise Missing(f"release 0.4.0 is built from commit {_COMMIT_OF_0_4_0}, which git lacks")
+            raise MissingPrerequisiteError(
+                f"release 0.4.0 is built from commit {COMMIT_0_4_0}, which git lacks"
+            )
         run("tar", "-x", "--no-same-owner", "-C", directory, input=archive.stdout)
-        return _provide(cluster, Path(directory), "0.4.0", "--build-arg", "COMPILE=0")
+        return _build_and_load(cluster, Path(directory), "0.4.0", "--build-arg", "COMPILE=0")
 
 
-def _provide(cluster: Cluster, source: Path, tag: str, *options: str) -> str:
-    """The name in the cluster has the image's id, so a cluster that is used again runs no older
-    build."""
-    built = f"{os.environ.get('KUBE_IMAGE') or 'dkv-kubernetes-test'}:{tag}"
-    options += ("--build-arg", f"BASE_IMAGE={base_image()}", "--file", "compose/Dockerfile")
-    identity = run("docker", "build", "--quiet", "--tag", built, *options, ".", cwd=source)
-    name = f"{built}-{identity[-12:]}"
-    run("docker", "tag", identity, name)
+def _build_and_load(cluster: Cluster, source: Path, tag: str, *options: str) -> str:
+    cache_tag = f"{os.environ.get('KUBE_IMAGE') or 'dkv-kubernetes-test'}:{tag}"
+    options += ("--build-arg", f"BASE_IMAGE={find_base_image()}", "--file", "compose/Dockerfile")
+    image_id = run("docker", "build", "--quiet", "--tag", cache_tag, *options, ".", cwd=source)
+    # The name includes the image id, so that a reused cluster never runs a stale build.
+    name = f"{cache_tag}-{image_id[-12:]}"
+    run("docker", "tag", image_id, name)
     try:
         cluster.load(name)
     finally:

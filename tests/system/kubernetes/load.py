@@ -1,24 +1,32 @@
-"""Runs `application.py` in a namespace's client pod, prints its figures, and checks its history."""
+"""Runs `application.py` in the client pod, prints its statistics, and checks its history."""
 
 import json
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from subprocess import Popen
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dkv.linearizability import KeyVerdict, Operation, check, read_history
-from tests.support.kubernetes.cluster import HERE
 from tests.system.kubernetes.namespace import Namespace
 
-_NOTABLE_S = 0.1
+_APPLICATION = Path(__file__).with_name("application.py")
+_MIN_REPORTED_LAG_S = 0.1
 
 
 class Step(NamedTuple):
-    """What the application saw during a step. `longest_put_s` is of the acknowledged puts."""
+    """What the load generator measured during one step of a test.
+
+    Attributes:
+        longest_put_s: The highest latency of an acknowledged put.
+        failed_puts: The error of each failed put.
+        loop_lag_s: The longest time for which the load generator itself was not scheduled.
+    """
 
     longest_put_s: float
     failed_puts: list[str]
+    loop_lag_s: float
 
 
 class Load:
@@ -29,60 +37,63 @@ class Load:
 
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
-        """Run the block, wait until puts succeed, and print the figures since the step before."""
-        began = time.monotonic()
+        """Run the block, wait until puts succeed, and print statistics since the previous step."""
+        start = time.monotonic()
         yield
-        report = self.report()
-        step = Step(report["longest_put_s"], report["failed_puts"])
+        step = self.request_report()
         self.steps.append(step)
-        figures = [f"{time.monotonic() - began:.1f} s", f"longest put {step.longest_put_s:.2f} s"]
+        statistics = [
+            f"{time.monotonic() - start:.1f} s",
+            f"longest put {step.longest_put_s:.2f} s",
+        ]
         if step.failed_puts:
-            figures.append(f"{len(step.failed_puts)} failed")
-        if report["overslept_s"] > _NOTABLE_S:
-            figures.append(f"the load itself stood still for {report['overslept_s']:.2f} s")
-        print(f"  {name}: {'; '.join(figures)}")
+            statistics.append(f"{len(step.failed_puts)} failed")
+        if step.loop_lag_s > _MIN_REPORTED_LAG_S:
+            statistics.append(f"the load generator stalled for {step.loop_lag_s:.2f} s")
+        print(f"  {name}: {'; '.join(statistics)}")
 
     def failed_puts(self) -> list[str]:
         return [error for step in self.steps for error in step.failed_puts]
 
-    def acknowledged(self) -> dict[str, str]:
-        """The keys that are written once, as far as they were reported, with their values."""
-        puts = (o for o in self.history if o.op == "put" and o.is_known and b"/once/" in o.key)
-        return {o.key.decode(): o.value.decode() for o in puts}
+    def acknowledged_puts(self) -> dict[str, str]:
+        """Return the write-once keys that have been reported as acknowledged, with their values."""
+        puts = (op for op in self.history if op.op == "put" and op.is_known and b"/once/" in op.key)
+        return {op.key.decode(): op.value.decode() for op in puts}
 
-    def report(self) -> dict[str, Any]:
+    def request_report(self) -> Step:
         print(file=self._application.stdin, flush=True)
-        return self._read()
+        return self._read_report()
 
     def check(self) -> None:
-        """End the load, and check its history. That ends with a read of every key, so a lost write
-        contradicts linearizability as a stale read does."""
+        """Stop the load, and assert that its history is linearizable.
+
+        The history ends with a read of every key, so this also detects lost writes.
+        """
         self._application.stdin.close()
-        self._read()
+        self._read_report()
         report = check(self.history)
         print(
             f"  {report.verdict.value}: {report.operations:,} operations on {report.keys:,} keys, "
             f"{report.unknown} with an unknown outcome"
         )
-        explained = "\n".join((report.verdict.value, *report.lines()))
-        assert report.verdict is KeyVerdict.LINEARIZABLE, explained
+        explanation = "\n".join((report.verdict.value, *report.lines()))
+        assert report.verdict is KeyVerdict.LINEARIZABLE, explanation
 
-    def _read(self) -> dict[str, Any]:
+    def _read_report(self) -> Step:
         line = self._application.stdout.readline()
-        assert line, "the load has ended; its error is printed above"
-        report: dict[str, Any] = json.loads(line)
-        self.history += read_history(report["history"])
-        return report
+        assert line, "the load generator has exited; its error is printed above"
+        report = json.loads(line)
+        self.history += read_history(report.pop("history"))
+        return Step(**report)
 
 
 @contextmanager
 def checked_load(namespace: Namespace) -> Iterator[Load]:
-    """Run the load during the block. Afterwards the history must be linearizable, the cluster
-    healthy, and the state of all members equal."""
-    with namespace.start_python((HERE / "application.py").read_text()) as application:
+    """Run the load during the block, then check linearizability, health and state hashes."""
+    with namespace.start_python(_APPLICATION.read_text()) as application:
         try:
             load = Load(application)
-            load.report()
+            load.request_report()
             yield load
             load.check()
         finally:

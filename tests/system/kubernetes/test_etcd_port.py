@@ -1,19 +1,20 @@
-"""The chart's etcd port, set up as docs/kubernetes.md says."""
+"""The chart's etcd port, set up as described in docs/kubernetes.md."""
 
-from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually
+from tests.support.external_commands import eventually
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
-# It asks the Service for the members, and then writes through each of them.
+# This program gets the member list from the Service, and then writes through each member.
 _CLIENT = """
 import json, ssl, sys, urllib.request
 
 tls = ssl.create_default_context(cafile="/tmp/ca.crt")
 tls.load_cert_chain("/tmp/tls.crt", "/tmp/tls.key")
 
-def ask(url, body):
+def post(url, body):
     return json.load(urllib.request.urlopen(url, json.dumps(body).encode(), 10, context=tls))
 
-for member in ask(sys.argv[1] + "/v3/cluster/member/list", {})["members"]:
-    ask(member["clientURLs"][0] + "/v3/kv/put", {"key": "aw==", "value": "dg=="})
+for member in post(sys.argv[1] + "/v3/cluster/member/list", {})["members"]:
+    post(member["clientURLs"][0] + "/v3/kv/put", {"key": "aw==", "value": "dg=="})
     print(member["name"])
 """
 
@@ -29,7 +30,9 @@ def test_a_user_writes_through_the_service_and_through_each_member(dkv: Namespac
         dkv.kubectl("exec", "--stdin", "deploy/dkv-admin", "--", *write, input=content.encode())
 
     client = ("python3", "-c", _CLIENT, f"https://dkv.{dkv.name}.svc:2379")
-    used = eventually(lambda: dkv.kubectl("exec", "deploy/dkv-admin", "--", *client), "it writes")
+    output = eventually(
+        lambda: dkv.kubectl("exec", "deploy/dkv-admin", "--", *client), "the puts succeed"
+    )
 
-    assert sorted(used.split()) == list(INITIAL_MEMBERS)
+    assert sorted(output.split()) == list(INITIAL_MEMBERS)
     assert dkv.ctl("get", "k") == "v"

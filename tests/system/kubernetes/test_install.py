@@ -1,4 +1,4 @@
-"""From nothing to a put, as docs/kubernetes.md says, and the view from outside the cluster."""
+"""Installation as described in docs/kubernetes.md, and access from outside Kubernetes."""
 
 import json
 import time
@@ -7,12 +7,12 @@ from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
-def test_three_commands_lead_to_a_put_and_helm_test_passes(dkv: Namespace) -> None:
-    began = time.monotonic()
+def test_fresh_install_serves_requests_and_passes_helm_test(dkv: Namespace) -> None:
+    start = time.monotonic()
     dkv.apply_secrets()
     dkv.install_chart()
     dkv.ctl("put", "greeting", "hello")
-    print(f"  from nothing to a put: {time.monotonic() - began:.1f} s")
+    print(f"  time to the first put: {time.monotonic() - start:.1f} s")
     assert dkv.ctl("get", "greeting") == "hello"
     dkv.start_client()
     with checked_load(dkv) as load, load.step("helm test"):
@@ -20,7 +20,7 @@ def test_three_commands_lead_to_a_put_and_helm_test_passes(dkv: Namespace) -> No
     assert load.failed_puts() == []
 
 
-def test_status_through_one_outside_address_ends_with_0(dkv: Namespace) -> None:
+def test_dkvctl_works_through_a_single_node_port(dkv: Namespace) -> None:
     dkv.install("outside.enabled=true", "outside.type=NodePort")
     ports = dkv.kubectl("get", "services", "-o", "jsonpath={..nodePort}")
     [port] = ports.split()

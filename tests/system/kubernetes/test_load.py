@@ -1,4 +1,4 @@
-"""The check on which all other tests rely can fail."""
+"""Verifies that `checked_load`, on which the other tests rely, detects data loss."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import Namespace
 
 
-def test_the_load_notices_one_lost_write(dkv: Namespace) -> None:
+def test_checked_load_detects_one_lost_write(dkv: Namespace) -> None:
     dkv.install()
     with pytest.raises(AssertionError, match="NOT linearizable"), checked_load(dkv) as load:
-        dkv.ctl("delete", min(load.acknowledged()))
+        dkv.ctl("delete", min(load.acknowledged_puts()))

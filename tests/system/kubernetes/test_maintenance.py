@@ -1,15 +1,15 @@
-"""An upgrade and its way back, and renewed certificates, as docs/kubernetes.md says."""
+"""Upgrade, rollback and certificate renewal, as described in docs/kubernetes.md."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
-from tests.system.compose.project import Missing
-from tests.support.kubernetes.cluster import HERE
-from tests.system.kubernetes.images import image_of_0_4_0
+from tests.support.external_commands import MissingPrerequisiteError, eventually
+from tests.system.kubernetes.images import build_0_4_0_image
 from tests.system.kubernetes.load import checked_load
-from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
 def _install_without_chart(dkv: Namespace, image: str) -> None:
@@ -22,30 +22,33 @@ def _install_without_chart(dkv: Namespace, image: str) -> None:
         "create", "secret", "generic", "dkv-nodes", *(f"--from-file=certs/{f}" for f in files)
     )
     dkv.start_client()
-    dkv.apply((HERE / "without_chart.yaml").read_text().replace("IMAGE", image))
+    manifest = Path(__file__).with_name("without_chart.yaml").read_text()
+    dkv.apply(manifest.replace("IMAGE", image))
     dkv.wait_rollout()
 
 
-def _roll_out(dkv: Namespace, image: str, level_max: int) -> None:
-    held = {"name": "DKV_FEATURE_LEVEL_MAX", "value": str(level_max)}
-    pod = {"spec": {"containers": [{"name": "dkv", "image": image, "env": [held]}]}}
+def _roll_out(dkv: Namespace, image: str, max_level: int) -> None:
+    variable = {"name": "DKV_FEATURE_LEVEL_MAX", "value": str(max_level)}
+    pod = {"spec": {"containers": [{"name": "dkv", "image": image, "env": [variable]}]}}
     dkv.kubectl("patch", "statefulset/dkv", "--patch", json.dumps({"spec": {"template": pod}}))
     dkv.wait_rollout()
 
 
 def _releases(dkv: Namespace) -> list[tuple[int, str]]:
-    """The cluster's feature level and the node's version, as each node says."""
+    """Return the feature level and the version that each node reports."""
     return [(row["level"], row["version"]) for row in dkv.status().values()]
 
 
-def test_an_upgrade_from_0_4_0_can_be_undone_while_the_level_is_held(dkv: Namespace) -> None:
+def test_upgrade_from_0_4_0_can_be_rolled_back_while_feature_level_is_capped(
+    dkv: Namespace,
+) -> None:
     try:
-        older = image_of_0_4_0(dkv.cluster)
-    except Missing as missing:
-        pytest.skip(str(missing))
-    _install_without_chart(dkv, older)
+        old_image = build_0_4_0_image(dkv.cluster)
+    except MissingPrerequisiteError as error:
+        pytest.skip(str(error))
+    _install_without_chart(dkv, old_image)
     with checked_load(dkv) as load:
-        with load.step("the upgrade, with the level held"):
+        with load.step("the upgrade, with the feature level capped"):
             _roll_out(dkv, dkv.image, FEATURE_LEVEL_3)
         assert _releases(dkv) == [(FEATURE_LEVEL_3, CURRENT_RELEASE.version)] * 3
         with load.step("back to 0.4.0"):
@@ -59,19 +62,25 @@ def test_an_upgrade_from_0_4_0_can_be_undone_while_the_level_is_held(dkv: Namesp
 
 
 def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None:
-    def ends() -> dict[tuple[str, str], int]:
-        rows = dkv.status().items()
-        found = {(n, what): at for n, row in rows for what, at in row["certificate_ends"].items()}
-        return {key: at for key, at in found.items() if key[1].startswith("/certs/")}
+    def read_expiry_times() -> dict[tuple[str, str], int]:
+        return {
+            (node, path): expiry
+            for node, row in dkv.status().items()
+            for path, expiry in row["certificate_ends"].items()
+            if path.startswith("/certs/")
+        }
 
     dkv.install()
     uids = [dkv.uid(pod) for pod in INITIAL_MEMBERS]
-    before = ends()
-    assert len(before) == 2 * len(INITIAL_MEMBERS), "each node has its own and the server's"
+    before = read_expiry_times()
+    assert len(before) == 2 * len(INITIAL_MEMBERS), "each node has a peer and a server certificate"
     with checked_load(dkv) as load, load.step("the nodes use renewed certificates"):
         dkv.ctl_outside("certs", "renew", "--days", "1000", "server", "admin", *INITIAL_MEMBERS)
         dkv.apply_secrets()
-        eventually(lambda: all(at > before[key] for key, at in ends().items()), "all end later")
+        eventually(
+            lambda: all(expiry > before[key] for key, expiry in read_expiry_times().items()),
+            "all certificates expire later",
+        )
     assert [(dkv.uid(pod), dkv.restarts(pod)) for pod in INITIAL_MEMBERS] == [
         (uid, 0) for uid in uids
     ]

@@ -1,29 +1,30 @@
-"""A lost volume, and a restore from a backup, as docs/kubernetes.md says."""
+"""Recovery from a lost volume and from a backup, as described in docs/kubernetes.md."""
 
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from tests.support.external_commands import eventually
 from tests.system.kubernetes.load import checked_load
-from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
-def test_a_pod_that_lost_its_volume_waits_for_one_command(dkv: Namespace) -> None:
+def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> None:
     dkv.install()
     with checked_load(dkv) as load:
-        lost, _term = dkv.leader()
-        uid = dkv.uid(lost)
-        with load.step(f"{lost}, which leads, is deleted with its volume"):
-            dkv.kubectl("delete", "pvc", f"data-{lost}", "--wait=false")
-            dkv.kubectl("delete", "pod", lost)
-            eventually(lambda: "member replace" in dkv.kubectl("logs", lost), "it says what to do")
-        assert dkv.uid(lost) != uid
-        assert not dkv.get("pod", lost)["status"]["containerStatuses"][0]["ready"]
+        pod, _term = dkv.leader()
+        uid = dkv.uid(pod)
+        with load.step(f"leader {pod} is deleted with its volume"):
+            dkv.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
+            dkv.kubectl("delete", "pod", pod)
+            eventually(lambda: "member replace" in dkv.kubectl("logs", pod), "the remedy is logged")
+        assert dkv.uid(pod) != uid
+        assert not dkv.get("pod", pod)["status"]["containerStatuses"][0]["ready"]
         with load.step("dkvctl member replace"):
-            dkv.ctl("member", "replace", lost)
-            dkv.wait_replaced(lost, uid)
-    assert dkv.restarts(lost) == 0
+            dkv.ctl("member", "replace", pod)
+            dkv.wait_replaced(pod, uid)
+    assert dkv.restarts(pod) == 0
     assert load.failed_puts() == []
 
 
@@ -32,10 +33,10 @@ def _back_up(dkv: Namespace, job: str) -> None:
     dkv.kubectl("wait", "--for=condition=Complete", f"job/{job}", "--timeout=300s")
 
 
-def _fetch_only_backup(dkv: Namespace, to: Path) -> None:
+def _fetch_only_backup(dkv: Namespace, destination: Path) -> None:
     admin = ("exec", "deploy/dkv-admin", "--")
     [name] = [name for name in dkv.kubectl(*admin, "ls").split() if name != "lost+found"]
-    with to.open("wb") as file:
+    with destination.open("wb") as file:
         dkv.kubectl(*admin, "cat", name, capture_output=False, stdout=file)
 
 
@@ -51,7 +52,7 @@ def _restore(dkv: Namespace, backup: Path) -> None:
     dkv.wait_rollout()
 
 
-def test_the_cronjobs_backup_is_restored_into_a_new_namespace(
+def test_cronjob_backup_is_restored_into_new_namespace(
     new_namespace: Callable[[], Namespace], tmp_path: Path
 ) -> None:
     backup = tmp_path / "backup.dkv"
@@ -60,7 +61,7 @@ def test_the_cronjobs_backup_is_restored_into_a_new_namespace(
     with checked_load(old) as load:
         with load.step("a backup"):
             _back_up(old, "first")
-        acknowledged = load.acknowledged()
+        acknowledged_puts = load.acknowledged_puts()
         with load.step("another backup, which replaces the first"):
             _back_up(old, "second")
     _fetch_only_backup(old, backup)
@@ -69,11 +70,11 @@ def test_the_cronjobs_backup_is_restored_into_a_new_namespace(
     new = new_namespace()
     _restore(new, backup)
     new.start_client()
-    with checked_load(new) as load, load.step("restore.until is taken away"):
+    with checked_load(new) as load, load.step("restore.until is unset"):
         new.upgrade("restore.until=")
         new.wait_rollout()
     items = map(json.loads, new.ctl("list", "load/", "-o", "jsonl").splitlines())
     restored = {item["key"]: item["value"] for item in items}
-    print(f"  {len(acknowledged):,} keys were acknowledged before the backup")
-    assert acknowledged
-    assert {key: restored.get(key) for key in acknowledged} == acknowledged
+    print(f"  {len(acknowledged_puts):,} keys were acknowledged before the backup")
+    assert acknowledged_puts
+    assert {key: restored.get(key) for key in acknowledged_puts} == acknowledged_puts

@@ -1,4 +1,4 @@
-"""Helm changes the members. `kubectl scale` changes only how many of them run."""
+"""Scaling with Helm changes the membership. `kubectl scale` changes only the number of pods."""
 
 import json
 
@@ -12,7 +12,7 @@ def _voters(dkv: Namespace) -> list[str]:
     return sorted(member["name"] for member in members)
 
 
-def test_helm_scales_from_3_to_5_to_3_to_5_on_kept_volumes(dkv: Namespace) -> None:
+def test_helm_scales_up_and_down_and_reuses_volumes(dkv: Namespace) -> None:
     dkv.install()
     volumes = set()
     with checked_load(dkv) as load:
@@ -26,7 +26,7 @@ def test_helm_scales_from_3_to_5_to_3_to_5_on_kept_volumes(dkv: Namespace) -> No
     assert load.failed_puts() == []
 
 
-def test_kubectl_scales_from_3_to_2_to_3_and_changes_no_member(dkv: Namespace) -> None:
+def test_kubectl_scale_leaves_membership_unchanged(dkv: Namespace) -> None:
     dkv.install()
     with checked_load(dkv) as load:
         with load.step("kubectl scale --replicas=2"):

@@ -1,5 +1,5 @@
-# Three nodes as they were run with dkv 0.3.0, before there was a chart. The options must keep working.
-# The test makes the Secret dkv-nodes, and puts in the image.
+# A three-node cluster deployed without the Helm chart. These options must keep working.
+# The test creates the Secret dkv-nodes and substitutes the image name.
 apiVersion: v1
 kind: Service
 metadata: {name: dkv-peers}

@@ -1,94 +1,92 @@
-"""The files in compose/ fit together: variables, options, confinement, Grafana's dashboard.
+"""Consistency of the files in compose/: variables, options, hardening and the Grafana dashboard.
 
-No container is started. A test that needs a missing tool is skipped and names it.
+No container is started. Tests that need a missing tool are skipped.
 """
 
 import json
 import os
 import re
-import shutil
 import subprocess
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dkv_actors.process.metrics import METRICS
 from dkv_cli.node.main import dkv
+from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
+from tests.support.external_commands import MissingPrerequisiteError
 
-DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
-YAML = sorted(DIRECTORY.glob("*.yaml"))
-DASHBOARD = json.loads((DIRECTORY / "grafana/dkv.json").read_text())
+COMPOSE_FILES = sorted(COMPOSE_DIRECTORY.glob("*.yaml"))
+DASHBOARD = json.loads((COMPOSE_DIRECTORY / "grafana/dkv.json").read_text())
 OVERLAYS = ("five", "chaos", "monitoring", "etcd", "patroni")
 
 
-def _knobs() -> dict[str, str]:
-    lines = (DIRECTORY / ".env").read_text().splitlines()
+def _read_env_file() -> dict[str, str]:
+    lines = (COMPOSE_DIRECTORY / ".env").read_text().splitlines()
     return dict(line.split("=", 1) for line in lines if line and not line.startswith("#"))
 
 
-def _options() -> dict[str, Any]:
-    """Variable → default, for every option of a node."""
+def _option_defaults() -> dict[str, Any]:
+    """Return the default of every node option, keyed by its environment variable."""
     return {f"DKV_{p.name.upper()}": p.default for p in dkv.params if p.name}
 
 
-def test_every_knob_is_used_and_every_variable_is_a_knob() -> None:
-    used = {name for file in YAML for name in re.findall(r"\$\{(\w+)\}", file.read_text())}
-    assert used | {"COMPOSE_PROJECT_NAME"} == set(_knobs())
+def test_env_file_defines_exactly_the_used_variables() -> None:
+    references = {
+        name for file in COMPOSE_FILES for name in re.findall(r"\$\{(\w+)\}", file.read_text())
+    }
+    assert references | {"COMPOSE_PROJECT_NAME"} == set(_read_env_file())
 
 
-def test_every_knob_is_explained() -> None:
-    lines = (DIRECTORY / ".env").read_text().splitlines()
-    bare = [n for n, line in pairwise(lines) if not n and "=" in line]
-    assert bare == []
+def test_env_file_settings_have_comments() -> None:
+    lines = (COMPOSE_DIRECTORY / ".env").read_text().splitlines()
+    uncommented = [line for previous, line in pairwise(lines) if not previous and "=" in line]
+    assert uncommented == []
 
 
-def test_a_nodes_knobs_are_options_of_dkv_with_the_same_defaults() -> None:
-    knobs = _knobs()
-    options = _options()
+def test_node_settings_are_dkv_options_with_the_same_defaults() -> None:
+    settings = _read_env_file()
+    options = _option_defaults()
     for file in ("node.yaml", "compose.yaml", "etcd.yaml"):
-        text = (DIRECTORY / file).read_text()
-        given = re.findall(r"^ +(DKV_\w+): (.+)", text, re.MULTILINE)
-        assert given
-        for name, value in given:
-            knob = re.fullmatch(r"\$\{(\w+)\}", value)
+        text = (COMPOSE_DIRECTORY / file).read_text()
+        variables = re.findall(r"^ +(DKV_\w+): (.+)", text, re.MULTILINE)
+        assert variables
+        for name, value in variables:
+            reference = re.fullmatch(r"\$\{(\w+)\}", value)
             if name.startswith("DKV_CERT_"):
                 continue  # an option of dkv-certs
-            assert name in options, f"{file}: {name} is no option of dkv"
-            if knob and name != "DKV_INITIAL_CLUSTER_TOKEN":
-                assert knobs[knob[1]] == str(options[name]), name
+            assert name in options, f"{file}: {name} is not an option of dkv"
+            if reference and name != "DKV_INITIAL_CLUSTER_TOKEN":
+                assert settings[reference[1]] == str(options[name]), name
 
 
-# -- as docker compose reads them ------------------------------------------------------------------
-def _compose() -> list[str]:
-    for command in (["docker", "compose"], ["docker-compose"]):
-        if shutil.which(command[0]):
-            found = subprocess.run([*command, "version"], capture_output=True)
-            if not found.returncode:
-                return command
-    pytest.skip("neither `docker compose` nor `docker-compose` is here")
-
-
+# -- the merged configuration ----------------------------------------------------------------------
 @pytest.fixture(scope="module")
 def services() -> dict[str, Any]:
     """All services as docker compose reads them. This needs no container engine."""
-    files = [w for name in ("compose", *OVERLAYS) for w in ("-f", f"{name}.yaml")]
-    command = [*_compose(), *files, "--profile", "tools", "--profile", "chaos", "config"]
-    clean = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE"))}
-    done = subprocess.run(command, cwd=DIRECTORY, env=clean, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    try:
+        compose = find_compose_command()
+    except MissingPrerequisiteError as error:
+        pytest.skip(str(error))
+    files = [arg for name in ("compose", *OVERLAYS) for arg in ("-f", f"{name}.yaml")]
+    command = [*compose, *files, "--profile", "tools", "--profile", "chaos", "config"]
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE"))}
+    result = subprocess.run(
+        command, cwd=COMPOSE_DIRECTORY, env=environment, capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stderr
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
-    found: dict[str, Any] = yaml.safe_load(done.stdout)["services"]
-    return found
+    definitions: dict[str, Any] = yaml.safe_load(result.stdout)["services"]
+    return definitions
 
 
-def test_all_overlays_fit_together(services: dict[str, Any]) -> None:
+def test_all_overlays_can_be_combined(services: dict[str, Any]) -> None:
     assert {"n1", "n2", "n3", "n4", "n5", "certs", "invite", "ctl", "dashboard"} < set(services)
     assert {"chaos", "prometheus", "grafana", "etcd-admin", "pg1", "pg2", "pg3"} < set(services)
 
 
-def test_every_container_is_confined(services: dict[str, Any]) -> None:
+def test_every_container_is_hardened(services: dict[str, Any]) -> None:
     for name, service in services.items():
         assert service["read_only"] is True, name
         assert service["cap_drop"] == ["ALL"], name
@@ -97,55 +95,58 @@ def test_every_container_is_confined(services: dict[str, Any]) -> None:
             raise AssertionError(f"{name} has a user that the image does not know")
 
 
-def test_nothing_is_open_to_other_machines(services: dict[str, Any]) -> None:
+def test_ports_are_published_only_on_localhost(services: dict[str, Any]) -> None:
     for name, service in services.items():
         for port in service.get("ports", ()):
             host = port["host_ip"] if isinstance(port, dict) else str(port)
             assert host.startswith("127.0.0.1"), name
 
 
-def test_no_node_sees_the_authority(services: dict[str, Any]) -> None:
-    seen = {name for name, s in services.items() if "authority" in json.dumps(s.get("volumes"))}
-    assert seen == {"certs"}
+def test_only_the_certs_service_mounts_the_ca(services: dict[str, Any]) -> None:
+    with_ca_volume = {
+        name for name, s in services.items() if "authority" in json.dumps(s.get("volumes"))
+    }
+    assert with_ca_volume == {"certs"}
 
 
-# -- metrics ---------------------------------------------------------------------------------------
-def test_the_dashboard_has_its_own_key_and_logs_no_link() -> None:
+def test_dashboard_has_own_key_and_logs_no_link() -> None:
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
-    dashboard = yaml.safe_load((DIRECTORY / "compose.yaml").read_text())["services"]["dashboard"]
+    dashboard = yaml.safe_load((COMPOSE_DIRECTORY / "compose.yaml").read_text())["services"][
+        "dashboard"
+    ]
     assert dashboard["volumes"] == ["dashboard-certs:/certs:ro"]
     assert "--link-file" in dashboard["command"]
 
 
-def test_dashboard_and_alerts_name_existing_metrics() -> None:
-    known = {meaning.name for meaning in METRICS}
+# -- metrics ---------------------------------------------------------------------------------------
+def test_grafana_and_alerts_use_existing_metrics() -> None:
+    metric_names = {metric.name for metric in METRICS}
     for file in ("alerts.yml", "grafana/dkv.json"):
-        named = set(re.findall(r"dkv_\w+", (DIRECTORY / file).read_text()))
-        assert named
-        assert {re.sub("_(bucket|count|sum)$", "", name) for name in named} <= known, file
+        references = set(re.findall(r"dkv_\w+", (COMPOSE_DIRECTORY / file).read_text()))
+        assert references
+        assert {re.sub("_(bucket|count|sum)$", "", name) for name in references} <= metric_names, (
+            file
+        )
 
 
-def test_no_alert_takes_an_answer_for_a_member() -> None:
-    """A node that waits to join answers /metrics with an empty page, so it is `up`."""
-    assert not re.search(r"expr:.*\bup\b", (DIRECTORY / "alerts.yml").read_text())
+def test_no_alert_relies_on_the_up_metric() -> None:
+    """A node that is waiting to join serves an empty /metrics, so `up` does not imply a member."""
+    assert not re.search(r"expr:.*\bup\b", (COMPOSE_DIRECTORY / "alerts.yml").read_text())
 
 
 # -- Grafana --------------------------------------------------------------------------------------
-def test_the_dashboard_follows_grafanas_model() -> None:
-    """Grafana's published model reads it and writes it again.
-
-    Fields unknown to the model would be lost.
-    """
+def test_grafana_dashboard_matches_the_schema() -> None:
+    """A round trip through Grafana's SDK would drop any field that Grafana does not know."""
     sdk = pytest.importorskip(
         "grafana_foundation_sdk.models.dashboard", reason="grafana-foundation-sdk is not installed"
     )
     from grafana_foundation_sdk.cog.encoder import JSONEncoder
 
-    again = json.loads(json.dumps(sdk.Dashboard.from_json(DASHBOARD), cls=JSONEncoder))
-    assert _missing(DASHBOARD, again) == []
+    copy = json.loads(json.dumps(sdk.Dashboard.from_json(DASHBOARD), cls=JSONEncoder))
+    assert _find_differences(DASHBOARD, copy) == []
 
 
-def test_the_panels_options_follow_grafanas_model() -> None:
+def test_panel_options_match_the_schema() -> None:
     models = {
         kind: pytest.importorskip(
             f"grafana_foundation_sdk.models.{kind}",
@@ -157,35 +158,35 @@ def test_the_panels_options_follow_grafanas_model() -> None:
 
     for panel in _panels():
         model = models[panel["type"]]
-        again = json.loads(json.dumps(model.Options.from_json(panel["options"]), cls=JSONEncoder))
-        assert _missing(panel["options"], again) == [], panel["title"]
+        copy = json.loads(json.dumps(model.Options.from_json(panel["options"]), cls=JSONEncoder))
+        assert _find_differences(panel["options"], copy) == [], panel["title"]
 
 
-def _missing(told: Any, again: Any, place: str = "") -> list[str]:
-    """The paths at which `told` has something that `again` lacks or has otherwise."""
-    if isinstance(told, dict):
-        if not isinstance(again, dict):
-            return [place]
-        return [p for k, v in told.items() for p in _missing(v, again.get(k), f"{place}/{k}")]
-    if isinstance(told, list):
-        if not isinstance(again, list) or len(told) != len(again):
-            return [place]
-        pairs = zip(told, again, strict=True)
-        return [p for n, (a, b) in enumerate(pairs) for p in _missing(a, b, f"{place}/{n}")]
-    return [] if told == again else [place]
+def _find_differences(original: Any, copy: Any, path: str = "") -> list[str]:
+    """Return the paths of the values in `original` that are missing or different in `copy`."""
+    differences = []
+    if isinstance(original, dict) and isinstance(copy, dict):
+        for key, value in original.items():
+            differences += _find_differences(value, copy.get(key), f"{path}/{key}")
+    elif isinstance(original, list) and isinstance(copy, list) and len(original) == len(copy):
+        for index, value in enumerate(original):
+            differences += _find_differences(value, copy[index], f"{path}/{index}")
+    elif original != copy:
+        differences.append(path)
+    return differences
 
 
 def _panels() -> list[dict[str, Any]]:
     return [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 
 
-def test_each_panel_has_its_own_place_a_title_and_a_description() -> None:
-    taken: set[tuple[int, int]] = set()
+def test_panels_do_not_overlap_and_have_titles_and_descriptions() -> None:
+    occupied_cells: set[tuple[int, int]] = set()
     for panel in DASHBOARD["panels"]:
-        at = panel["gridPos"]
-        cells = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
-        assert not cells & taken, panel["title"]
-        assert at["x"] + at["w"] <= 24
-        taken |= cells
+        box = panel["gridPos"]
+        cells = {(box["x"] + x, box["y"] + y) for x in range(box["w"]) for y in range(box["h"])}
+        assert not cells & occupied_cells, panel["title"]
+        assert box["x"] + box["w"] <= 24
+        occupied_cells |= cells
     assert all(p["title"] and p["description"] for p in _panels())
     assert len({p["id"] for p in DASHBOARD["panels"]}) == len(DASHBOARD["panels"])

@@ -1,9 +1,9 @@
-"""The documents have each generated table once, as the source has it now."""
+"""Each generated table appears exactly once in the documentation, and is up to date."""
 
-from tools.docs_tables import PAGES, PLACE, TABLES, with_current_tables
+from tools.docs_tables import PAGES, TABLE_BLOCK, TABLES, update_tables
 
 
-def test_the_generated_tables_are_current() -> None:
+def test_generated_tables_are_up_to_date() -> None:
     text = "".join(path.read_text() for path in PAGES)
-    assert sorted(place[2] for place in PLACE.finditer(text)) == sorted(TABLES)
-    assert text.splitlines() == with_current_tables(text).splitlines(), "run `make docs-tables`"
+    assert sorted(block["name"] for block in TABLE_BLOCK.finditer(text)) == sorted(TABLES)
+    assert text.splitlines() == update_tables(text).splitlines(), "run `make docs-tables`"

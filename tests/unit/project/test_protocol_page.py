@@ -1,4 +1,4 @@
-"""docs/protocol.md agrees with the tables of operations, limits and rules."""
+"""docs/protocol.md matches the operations, limits and client rules in the source."""
 
 import json
 import re
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv import limits as fixed
+from dkv import limits as fixed_limits
 from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.protocol.ops import OPERATIONS
@@ -15,48 +15,63 @@ from tests.system.conformance.vectors import parse_result_type
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
-TYPES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
-USUAL = {"write": Role.WRITER, "read": Role.READER, "here": Role.READER, "lead": Role.ADMIN}
+TYPE_NAMES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
+# The page omits an operation's required role if that is the default for the operation's route.
+DEFAULT_ROLES = {"write": Role.WRITER, "read": Role.READER, "here": Role.READER, "lead": Role.ADMIN}
 
 
 # -- operations ----------------------------------------------------------------------------------
-def beginning(name: str) -> str:
-    """The first three cells of an operation's row: name, arguments, result."""
-    row = OPERATIONS[name]
-    role = "node" if row.allows_nodes else row.role.name.lower()
-    shown = f" ({role})" if row.allows_nodes or row.role != USUAL[row.route] else ""
-    arguments = " · ".join(argument(each) for each in row.arguments)
-    return f"| `{name}`{shown} | {arguments} | {result(row)} | ".replace("|  |", "| |")
+def format_row_start(name: str) -> str:
+    """Return the first three cells of an operation's table row: name, arguments and result."""
+    operation = OPERATIONS[name]
+    role = "node" if operation.allows_nodes else operation.role.name.lower()
+    role_suffix = (
+        f" ({role})"
+        if operation.allows_nodes or operation.role != DEFAULT_ROLES[operation.route]
+        else ""
+    )
+    arguments = " · ".join(format_argument(argument) for argument in operation.arguments)
+    return f"| `{name}`{role_suffix} | {arguments} | {format_result(operation)} | ".replace(
+        "|  |", "| |"
+    )
 
 
-def argument(each: Argument) -> str:
-    shown = f"`{each.name}` {TYPES[each.type]}"
-    if each.default:
-        shown += f", default {each.default:,}"
-    if isinstance(each.maximum, int) and each.type is int and each.maximum != INT_MAX:
-        shown += ", at most 2^62-1" if each.maximum == 2**62 - 1 else f", at most {each.maximum:,}"
-    return shown if each.required else f"[{shown}]"
+def format_argument(argument: Argument) -> str:
+    text = f"`{argument.name}` {TYPE_NAMES[argument.type]}"
+    if argument.default:
+        text += f", default {argument.default:,}"
+    if isinstance(argument.maximum, int) and argument.type is int and argument.maximum != INT_MAX:
+        text += (
+            ", at most 2^62-1"
+            if argument.maximum == 2**62 - 1
+            else f", at most {argument.maximum:,}"
+        )
+    return text if argument.required else f"[{text}]"
 
 
-def result(row: OperationKind) -> str:
-    if row.returns[0] == "{":
+def format_result(operation: OperationKind) -> str:
+    if operation.returns[0] == "{":
         return "map"
-    if row.returns[0] != "[":
-        return row.returns
-    return f"[{', '.join(f'`{name}` {kind}' for name, kind in parse_result_type(row.returns))}]"
+    if operation.returns[0] != "[":
+        return operation.returns
+    return (
+        f"[{', '.join(f'`{name}` {kind}' for name, kind in parse_result_type(operation.returns))}]"
+    )
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_each_operation_has_its_arguments_and_result(name: str) -> None:
-    assert PAGE.count(f"\n{beginning(name)}") == 1, f"a row begins with {beginning(name)}"
+def test_operation_arguments_and_result_are_documented(name: str) -> None:
+    assert PAGE.count(f"\n{format_row_start(name)}") == 1, (
+        f"expected a row that starts with {format_row_start(name)}"
+    )
     parts = [part for part, _kind in parse_result_type(OPERATIONS[name].returns)]
     assert [part for part in parts if part and f"`{part}`" not in PAGE] == []
 
 
 # -- limits and rules ----------------------------------------------------------------------------
-def test_each_limit_has_its_real_value() -> None:
+def test_documented_cluster_limits_match_defaults() -> None:
     limits = ClusterLimits()
-    shown = {
+    expected_values = {
         "key_bytes_max": f"{limits.key_bytes_max:,}",
         "value_bytes_max": f"{limits.value_bytes_max / MIB} MiB",
         "request_bytes_max": f"{limits.request_bytes_max // MIB} MiB",
@@ -66,35 +81,38 @@ def test_each_limit_has_its_real_value() -> None:
         ),
         "state_hash_entries": f"{limits.state_hash_entries:,}",
     }
-    assert [name for name, value in shown.items() if f"| `{name}` | {value} | " not in PAGE] == []
+    assert [
+        name for name, value in expected_values.items() if f"| `{name}` | {value} | " not in PAGE
+    ] == []
 
 
-def test_the_limits_of_transactions_leases_and_watches_have_their_real_values() -> None:
+def test_documented_fixed_limits_match_constants() -> None:
     phrases = (
-        f"beyond {fixed.MAX_TXN_LIST_LENGTH} compares",
-        f"{fixed.MAX_TXN_PARTS} of each with nested ones, {fixed.MAX_TXN_DEPTH} levels",
-        f"{fixed.MAX_SUB_REVISIONS:,} changes (a moved key is two), {fixed.MAX_TXN_KEYS:,} existing keys",
-        f"in ms, which is at least {fixed.MIN_LEASE_TTL_MS:,}",
-        f"{fixed.MAX_LEASES:,} leases, each with up to {fixed.MAX_KEYS_PER_LEASE:,} keys",
-        f"{fixed.MAX_WATCHES:,} per node, {fixed.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
-        f"{fixed.MAX_WATCHES_PER_CONNECTION:,} per connection",
-        f"{fixed.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
-        f"{fixed.MAX_WATCHED_RANGES} other ranges",
-        f"{fixed.MAX_GRANT_BYTES // MIB} MiB of grants, {fixed.MAX_REVOCATIONS:,} revocations",
-        f"or {fixed.MAX_USERS:,} users",
+        f"beyond {fixed_limits.MAX_TXN_LIST_LENGTH} compares",
+        f"{fixed_limits.MAX_TXN_PARTS} of each with nested ones, {fixed_limits.MAX_TXN_DEPTH} levels",
+        f"{fixed_limits.MAX_SUB_REVISIONS:,} changes (a moved key is two), "
+        f"{fixed_limits.MAX_TXN_KEYS:,} existing keys",
+        f"in ms, which is at least {fixed_limits.MIN_LEASE_TTL_MS:,}",
+        f"{fixed_limits.MAX_LEASES:,} leases, each with up to {fixed_limits.MAX_KEYS_PER_LEASE:,} keys",
+        f"{fixed_limits.MAX_WATCHES:,} per node, {fixed_limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
+        f"{fixed_limits.MAX_WATCHES_PER_CONNECTION:,} per connection",
+        f"{fixed_limits.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
+        f"{fixed_limits.MAX_WATCHED_RANGES} other ranges",
+        f"{fixed_limits.MAX_GRANT_BYTES // MIB} MiB of grants, {fixed_limits.MAX_REVOCATIONS:,} revocations",
+        f"or {fixed_limits.MAX_USERS:,} users",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
 
 
-def test_each_rule_for_clients_is_explained() -> None:
+def test_every_client_rule_is_documented() -> None:
     assert set(re.findall(r"\bC\d{1,3}\b", PAGE)) == set(rules.RULES)
 
 
 # -- the examples --------------------------------------------------------------------------------
-def test_the_examples_in_hex_are_golden_vectors() -> None:
+def test_hex_examples_are_golden_vectors() -> None:
     files = (DOCS / "vectors").glob("*.json")
-    kept = {vector["frame"] for file in files for vector in json.loads(file.read_text())}
+    golden_frames = {vector["frame"] for file in files for vector in json.loads(file.read_text())}
     blocks = re.findall(r"^    [→←] ([0-9a-f]+(?:\n      [0-9a-f]+$)*)$", PAGE, re.MULTILINE)
     frames = {"".join(block.split()) for block in blocks}
     assert len(frames) == 2
-    assert frames <= kept
+    assert frames <= golden_frames

@@ -1,4 +1,4 @@
-"""What a release is made from agrees: the version, the supported Pythons, the image's pins."""
+"""The release files agree on the version, the supported Python versions and the pins."""
 
 import re
 import tomllib
@@ -18,12 +18,12 @@ PROJECT = PYPROJECT["project"]
 
 
 def _find(pattern: str, file: str) -> list[str]:
-    found = re.findall(pattern, (ROOT / file).read_text(), re.MULTILINE)
-    assert found, f"{file} has no {pattern}"
-    return found
+    matches = re.findall(pattern, (ROOT / file).read_text(), re.MULTILINE)
+    assert matches, f"{file} has no {pattern}"
+    return matches
 
 
-def test_the_package_has_the_version_that_the_programs_tell() -> None:
+def test_pyproject_version_matches_package() -> None:
     assert PROJECT["version"] == __version__
 
 
@@ -35,31 +35,33 @@ def test_ci_runs_every_supported_python() -> None:
     assert ".ci/run" in [step.get("run") for step in job["steps"]]
 
 
-def _pins(name: str) -> dict[str, str]:
+def _read_pins(name: str) -> dict[str, str]:
     return dict(_find(r"^([\w-]+)==(\S+)", f"requirements/{name}.txt"))
 
 
 @pytest.mark.parametrize("name", ["runtime", *PYPROJECT["dependency-groups"]])
 def test_every_requirement_is_pinned_to_a_matching_version(name: str) -> None:
-    pins = _pins(name)
+    pins = _read_pins(name)
     if name == "runtime":
-        needs = chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
+        requirements = chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
     else:
-        needs = (entry for entry in PYPROJECT["dependency-groups"][name] if isinstance(entry, str))
-    for need in map(Requirement, needs):
-        pin = pins.get(canonicalize_name(need.name))
-        assert pin, f"{need} has no pin: run `make pins`"
-        assert pin in need.specifier, f"{need} is pinned to {pin}: run `make pins`"
+        requirements = (
+            entry for entry in PYPROJECT["dependency-groups"][name] if isinstance(entry, str)
+        )
+    for requirement in map(Requirement, requirements):
+        pin = pins.get(canonicalize_name(requirement.name))
+        assert pin, f"{requirement} has no pin: run `make pins`"
+        assert pin in requirement.specifier, f"{requirement} is pinned to {pin}: run `make pins`"
 
 
-def test_all_images_build_on_one_precise_base() -> None:
+def test_all_images_use_the_same_pinned_base() -> None:
     files = ("compose/.env", "compose/Dockerfile", "compose/patroni/Dockerfile")
     [base] = {base for file in files for base in _find(r"^(?:ARG |DKV_)BASE_IMAGE=(.+)", file)}
     assert re.match(r"python:\d+\.\d+\.\d+-", base)
 
 
 def test_nothing_tells_users_to_install_dkv_from_pypi() -> None:
-    """dkv is not published there, so that name could install somebody else's code."""
+    """The project is not on PyPI, so that name could install somebody else's code."""
     by_name = re.compile(r"""install\s+(?:(?:-U|--upgrade|--user)\s+)?['"`]?dkv(?:\[|['"`\n])""")
     patterns = ("*.md", "docs/**/*.md", "actors/**/*.py", "cli/**/*.py", "dkv/**/*.py")
     files = [file for pattern in patterns for file in ROOT.glob(pattern)]
