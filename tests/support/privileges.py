@@ -1,7 +1,8 @@
-"""Takes root's capabilities from the tests, and from every program that they start.
+"""Drops root's capabilities for the tests and for every program that they start.
 
-Users run nodes without capabilities. With them, a node could rely on a system call that fails for
-users, and no test would notice. A test that mounts or makes a namespace uses `privileges`.
+Users run nodes without capabilities. If the tests kept them, a node could rely on a system call
+that fails in production, and no test would notice. A test that needs to mount a file system or
+create a namespace regains the capabilities temporarily with `privileges`.
 
 Linux keeps capabilities per thread. New threads and processes inherit them; see capabilities(7).
 """
@@ -13,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-# Put this before a command that must be started with privileges, such as one in `ip netns exec`.
+# A command prefix that drops the capabilities after a privileged wrapper such as `ip netns exec`.
 WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 DAC_OVERRIDE = 1 << 1
 
@@ -25,33 +26,38 @@ _PR_SET_SECUREBITS = 28
 _PR_SET_NO_NEW_PRIVS = 38
 _PR_CAP_AMBIENT = 47
 _AMBIENT_RAISE = 2
-_NOROOT = 1  # a secure bit: a program gets no capabilities just because root starts it
+# With this bit set, a program does not gain capabilities just because root executes it.
+_SECBIT_NOROOT = 1
 
 
 def capabilities(kind: str, process: int | str = "thread-self") -> int:
-    """Return a set of capabilities as bits. `kind` is a name in /proc: CapEff, CapPrm or CapInh."""
+    """Return the bit mask of a capability set. `kind` is "CapEff", "CapPrm" or "CapInh"."""
     status = Path(f"/proc/{process}/status").read_text()
     return int(status.split(f"{kind}:")[1].split()[0], 16)
 
 
 def drop_capabilities() -> None:
-    """Go on without capabilities.
+    """Drop the capabilities of the calling thread.
 
-    If the checkout belongs to another user, root keeps the one that lets it use that user's files.
+    If the checkout belongs to another user, CAP_DAC_OVERRIDE is retained to keep it accessible.
     """
     if sys.platform != "linux" or not (permitted := capabilities("CapPrm")):
         return
-    can_return = _prctl(_PR_SET_SECUREBITS, _NOROOT)
-    _set(effective=0, permitted=permitted, inheritable=0)
-    kept = permitted & DAC_OVERRIDE if _is_checkout_forbidden() else 0
-    _set(effective=kept, permitted=permitted if can_return else kept, inheritable=kept)
-    if not can_return:
+    can_regain = _prctl(_PR_SET_SECUREBITS, _SECBIT_NOROOT)
+    _set_capabilities(effective=0, permitted=permitted, inheritable=0)
+    retained_bits = permitted & DAC_OVERRIDE if _is_checkout_access_denied() else 0
+    _set_capabilities(
+        effective=retained_bits,
+        permitted=permitted if can_regain else retained_bits,
+        inheritable=retained_bits,
+    )
+    if not can_regain:
         _prctl(_PR_SET_NO_NEW_PRIVS, 1)
-    if kept:
+    if retained_bits:
         _prctl(_PR_CAP_AMBIENT, _AMBIENT_RAISE, DAC_OVERRIDE.bit_length() - 1)
 
 
-def _is_checkout_forbidden() -> bool:
+def _is_checkout_access_denied() -> bool:
     try:
         tempfile.TemporaryFile(dir=_ROOT).close()
     except OSError as error:
@@ -61,27 +67,28 @@ def _is_checkout_forbidden() -> bool:
 
 @contextmanager
 def privileges() -> Iterator[None]:
-    """Give the dropped capabilities back to this thread, and to programs that the block starts."""
+    """Restore the dropped capabilities for this thread and for programs started in the block."""
     if sys.platform != "linux":
         yield
         return
     effective, permitted, inheritable = map(capabilities, ("CapEff", "CapPrm", "CapInh"))
     secure_bits = _LIBC.prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0)
-    _set(permitted, permitted, inheritable)
-    _prctl(_PR_SET_SECUREBITS, secure_bits & ~_NOROOT)
+    _set_capabilities(permitted, permitted, inheritable)
+    _prctl(_PR_SET_SECUREBITS, secure_bits & ~_SECBIT_NOROOT)
     try:
         yield
     finally:
         _prctl(_PR_SET_SECUREBITS, secure_bits)
-        _set(effective, permitted, inheritable)
+        _set_capabilities(effective, permitted, inheritable)
 
 
-def _prctl(option: int, first: int, second: int = 0) -> bool:
-    return bool(_LIBC.prctl(option, *map(ctypes.c_ulong, (first, second, 0, 0))) == 0)
+def _prctl(option: int, arg2: int, arg3: int = 0) -> bool:
+    return bool(_LIBC.prctl(option, *map(ctypes.c_ulong, (arg2, arg3, 0, 0))) == 0)
 
 
-def _set(effective: int, permitted: int, inheritable: int) -> None:
+def _set_capabilities(effective: int, permitted: int, inheritable: int) -> None:
     sets = (effective, permitted, inheritable)
+    # capset(2) takes the low 32 bits of all three sets, followed by the high 32 bits.
     halves = [bits >> shift & 0xFFFF_FFFF for shift in (0, 32) for bits in sets]
     if _LIBC.capset((ctypes.c_uint32 * 2)(_CAPSET_VERSION, 0), (ctypes.c_uint32 * 6)(*halves)):
         raise OSError(ctypes.get_errno(), "the tests cannot change their capabilities")

@@ -1,7 +1,9 @@
-"""The seeds that a scenario runs: fixed ones, unless the environment names others.
+"""Random seeds as test parameters.
 
-DKV_SEED=71 pytest ...       only this one, which a failure has printed
-DKV_SEEDS=500 pytest ...     the first 500
+The seeds are fixed, unless an environment variable overrides them:
+
+    DKV_SEED=71 pytest ...      Run only seed 71, for example to reproduce a failure.
+    DKV_SEEDS=500 pytest ...    Run seeds 1 to 500.
 """
 
 import os
@@ -11,14 +13,17 @@ import pytest
 
 
 def seeds(count: int) -> list[Any]:
-    """Return seeds as parameters of a test.
+    """Return the seeds 1 to `count`, for `pytest.mark.parametrize`.
 
-    `make test` runs the first, `make test-system` the others up to `count`, and `make test-long`
-    those after them.
+    `make test` runs seed 1, and `make test-system` runs the rest. `make test-long` sets DKV_SEEDS
+    and runs the seeds above `count`.
     """
     if "DKV_SEED" in os.environ:
         return [int(os.environ["DKV_SEED"])]
-    others = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
+    extra_seeds = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
     slow = pytest.mark.slow
-    grows = pytest.mark.scalable
-    return [1, *(pytest.param(seed, marks=slow if seed <= count else grows) for seed in others)]
+    scalable = pytest.mark.scalable
+    return [
+        1,
+        *(pytest.param(seed, marks=slow if seed <= count else scalable) for seed in extra_seeds),
+    ]

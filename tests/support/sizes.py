@@ -1,18 +1,23 @@
-"""How many random cases a test runs under each target of `make`."""
+"""Scales the number of random test cases to the `make` target that runs them."""
 
 import os
 from typing import Any
 
 import pytest
 
-IS_LONG = bool(os.environ.get("DKV_LONG"))  # a test that reads this is marked `scalable`
+# True under `make test-long`. A test that reads this flag must be marked `scalable`.
+IS_LONG = bool(os.environ.get("DKV_LONG"))
 
 
 def seed_ranges(quick: int, slow: int, long: int) -> list[Any]:
-    """Return parameters for a test: three ranges of seeds, from 1 on, that end at these seeds.
+    """Return three consecutive ranges of seeds, for `pytest.mark.parametrize`.
 
-    `make test` runs the first, `make test-system` the second, `make test-long` the third.
-    If DKV_SEED names a seed, there is only one range, with that seed.
+    If DKV_SEED is set, the result is a single range that contains only that seed.
+
+    Args:
+        quick: The last seed that `make test` runs. The first is 1.
+        slow: The last seed that `make test-system` runs.
+        long: The last seed that `make test-long` runs.
     """
     if "DKV_SEED" in os.environ:
         seed = int(os.environ["DKV_SEED"])

@@ -42,10 +42,12 @@ def wait_until(
     return result
 
 
-async def async_wait_until(condition: Callable[[], T | None], description: str) -> T:
+async def async_wait_until(
+    condition: Callable[[], T | None], description: str, *, timeout_s: float = WAIT_TIMEOUT_S
+) -> T:
     """Like `wait_until`, but let other asyncio tasks run between the checks."""
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out after {WAIT_TIMEOUT_S:.0f} s: {description}"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s:.0f} s: {description}"
         await asyncio.sleep(0.001)
     return result

@@ -1,4 +1,7 @@
-"""An X.509 authority that is not dkv's, as cert-manager is: its certificates name no purpose."""
+"""A third-party X.509 certificate authority (CA), standing in for one such as cert-manager.
+
+Unlike the certificates that dkv issues, its certificates have no extended key usage.
+"""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,31 +15,35 @@ _PEM = serialization.Encoding.PEM
 
 
 class ExternalAuthority:
-    """Writes FOLDER/NAME.crt. With a `parent`, it is an intermediate authority."""
+    """A CA that writes its own certificate to `directory`/`name`.crt.
+
+    It is an intermediate CA if it has a `parent`, and a self-signed root otherwise.
+    """
 
     def __init__(
         self, directory: Path, name: str, parent: "ExternalAuthority | None" = None
     ) -> None:
         self._directory = directory
-        self._name = _name(name)
+        self._name = _build_x509_name(name)
         self._key = ec.generate_private_key(ec.SECP384R1())
-        own = (parent or self)._sign(name, self._key, 3_600, is_authority=True)
-        self._chain = own if parent else b""
+        certificate = (parent or self)._sign(name, self._key, 3_600, is_authority=True)
+        self._chain = certificate if parent else b""
         self.file = directory / f"{name}.crt"
-        self.file.write_bytes(own)
+        self.file.write_bytes(certificate)
 
     def issue(self, name: str, *, is_rsa: bool = False, valid_s: int = 3_600) -> tuple[Path, Path]:
-        """Return the files of a certificate with its chain, and of its key."""
+        """Issue a certificate, and return the paths of its chain file and its private key."""
         key = (
             rsa.generate_private_key(65_537, 2_048)
             if is_rsa
             else ec.generate_private_key(ec.SECP256R1())
         )
-        form = serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
-        files = self._directory / f"{name}.other.crt", self._directory / f"{name}.other.key"
-        files[0].write_bytes(self._sign(name, key, valid_s, is_authority=False) + self._chain)
-        files[1].write_bytes(key.private_bytes(_PEM, *form))
-        return files
+        cert_path = self._directory / f"{name}.other.crt"
+        cert_path.write_bytes(self._sign(name, key, valid_s, is_authority=False) + self._chain)
+        key_path = self._directory / f"{name}.other.key"
+        key_format = serialization.PrivateFormat.TraditionalOpenSSL
+        key_path.write_bytes(key.private_bytes(_PEM, key_format, serialization.NoEncryption()))
+        return cert_path, key_path
 
     def _sign(
         self,
@@ -47,9 +54,14 @@ class ExternalAuthority:
         is_authority: bool,
     ) -> bytes:
         now = datetime.now(UTC)
-        times = now - timedelta(minutes=1), now + timedelta(seconds=valid_s)
-        number = x509.random_serial_number()
-        builder = x509.CertificateBuilder(self._name, _name(name), key.public_key(), number, *times)
+        builder = x509.CertificateBuilder(
+            issuer_name=self._name,
+            subject_name=_build_x509_name(name),
+            public_key=key.public_key(),
+            serial_number=x509.random_serial_number(),
+            not_valid_before=now - timedelta(minutes=1),
+            not_valid_after=now + timedelta(seconds=valid_s),
+        )
         builder = builder.add_extension(x509.BasicConstraints(is_authority, None), critical=True)
         if not is_authority:
             hosts = x509.SubjectAlternativeName([x509.DNSName("localhost")])
@@ -57,5 +69,5 @@ class ExternalAuthority:
         return builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
 
 
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+def _build_x509_name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])

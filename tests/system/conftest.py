@@ -1,4 +1,4 @@
-"""Clusters of real processes, each in a folder of its test."""
+"""Fixtures that run dkv nodes as real processes in a temporary directory."""
 
 import signal
 from collections.abc import Iterator
@@ -12,37 +12,39 @@ from tests.support.processes.shell import Shell
 
 
 @pytest.fixture(scope="session", autouse=True)
-def signals_are_heard() -> Iterator[None]:
-    """Let programs react to Ctrl-C and to the end of a terminal.
+def reset_ignored_signals() -> Iterator[None]:
+    """Make sure that child processes do not ignore SIGINT and SIGHUP.
 
-    They inherit ignored signals: a shell's background job ignores the first, `nohup` the second.
+    Children inherit ignored signals. A shell ignores SIGINT for background jobs, and `nohup`
+    ignores SIGHUP.
     """
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # handled here means default there
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    # Installing any handler is enough, because exec resets handled signals to their default.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
     yield
-    signal.signal(signal.SIGINT, before)
+    signal.signal(signal.SIGINT, previous_handler)
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Three secured nodes that serve clients."""
-    with Cluster(tmp_path / "cluster") as started:
-        started.start()
-        started.wait_serving()
-        yield started
+    """A running three-node cluster that requires certificates."""
+    with Cluster(tmp_path / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        yield cluster
 
 
 @pytest.fixture
 def single(tmp_path: Path) -> Iterator[Cluster]:
-    """One secured node that is not started yet."""
-    with Cluster(tmp_path / "cluster", size=1) as made:
-        yield made
+    """A single-node cluster that requires certificates. The test must start it."""
+    with Cluster(tmp_path / "cluster", size=1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def node(single: Cluster) -> Cluster:
-    """One secured node that serves clients."""
+    """A running single-node cluster that requires certificates."""
     single.start()
     single.wait_serving()
     return single
@@ -50,20 +52,20 @@ def node(single: Cluster) -> Cluster:
 
 @pytest.fixture(scope="module")
 def insecure_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One node without security that serves clients."""
-    with Cluster(tmp_path_factory.mktemp("node"), size=1, secure=False) as started:
-        started.start()
-        started.wait_serving()
-        yield started
+    """A running single-node cluster with `--insecure`, shared by the tests of a module."""
+    with Cluster(tmp_path_factory.mktemp("node"), size=1, secure=False) as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        yield cluster
 
 
 @pytest.fixture
 def shell(insecure_node: Cluster, tmp_path: Path) -> Shell:
-    """A shell whose commands go to that node."""
+    """A shell whose `dkvctl` commands connect to `insecure_node`."""
     return Shell(tmp_path, "--insecure", "--endpoint", insecure_node.endpoints()[0])
 
 
 @pytest.fixture
 def programs(insecure_node: Cluster) -> Programs:
-    """User programs that are connected to that node."""
+    """A runner for client programs that connect to `insecure_node`."""
     return Programs(insecure_node)

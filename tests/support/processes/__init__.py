@@ -1,0 +1,1 @@
+"""Helpers for tests and benchmarks that run dkv as real processes."""

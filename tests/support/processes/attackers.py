@@ -1,12 +1,10 @@
-"""Attackers at a node's ports: guests, thieves of a node's key, and other protocols.
+"""Low-level clients for sending hostile input to the client port and the peer port of a node.
 
-They use raw sockets and frames made by hand. Everything waits for an event, with a limit that only
-a failure reaches.
+They use raw sockets and hand-built frames, so they bypass all checks of the client library.
 """
 
 import itertools
 import socket
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -30,8 +28,9 @@ from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-NO_SESSION = 0, 0, 0  # session, first and lowest sequence
-_VERDICTS = (
+# The header of a request without a session: session id, first and lowest sequence number.
+NO_SESSION = 0, 0, 0
+_HANDSHAKE_EVENTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -39,26 +38,27 @@ _VERDICTS = (
 )
 
 
-def read_key_pair(cluster: Cluster, who: str) -> CurvePair:
-    """A key pair from the cluster's folder of certificates."""
+def read_key_pair(cluster: Cluster, name: str) -> CurvePair:
+    """Load the CURVE key pair `name` from the cluster's certificate directory."""
     return derive_curve_pair(
-        read_secret(cluster.directory / "certs" / f"{who}.key", CURVE_KEY_KIND)
+        read_secret(cluster.directory / "certs" / f"{name}.key", CURVE_KEY_KIND)
     )
 
 
-def read_certificate_file(cluster: Cluster, who: str) -> bytes:
-    return (cluster.directory / "certs" / f"{who}.cert").read_bytes()
+def read_certificate_file(cluster: Cluster, name: str) -> bytes:
+    """Return the contents of the certificate `name` in the cluster's certificate directory."""
+    return (cluster.directory / "certs" / f"{name}.cert").read_bytes()
 
 
 class Dealer:
-    """A DEALER socket with its own context. `options` are set before it connects."""
+    """A ZeroMQ DEALER socket with its own context. `options` are set before it connects."""
 
     def __init__(self, port: int, options: Iterable[tuple[int, Any]] = ()) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self._context.socket(zmq.DEALER)
         for option, value in ((zmq.LINGER, 0), (zmq.HANDSHAKE_IVL, 1_000), *options):
             self.socket.set(option, value)
-        self._monitor = self.socket.get_monitor_socket(_VERDICTS | zmq.EVENT_DISCONNECTED)
+        self._monitor = self.socket.get_monitor_socket(_HANDSHAKE_EVENTS | zmq.EVENT_DISCONNECTED)
         self.socket.connect(f"tcp://127.0.0.1:{port}")
 
     def __enter__(self) -> "Dealer":
@@ -75,7 +75,7 @@ class Dealer:
         self._context.destroy(0)
 
     def next_event(self) -> int:
-        """Wait for the next handshake or the end of a connection."""
+        """Wait for a handshake result or a disconnect, and return its `zmq.EVENT_*` constant."""
         assert self._monitor.poll(int(WAIT_TIMEOUT_S * 1_000)), "nothing happened to the connection"
         return int(recv_monitor_message(self._monitor)["event"])
 
@@ -101,7 +101,7 @@ class Dealer:
 
 
 def curve_options(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
-    """The socket options of a Curve client."""
+    """Return the socket options of a CURVE client."""
     return [
         (zmq.CURVE_PUBLICKEY, z85.encode(pair.public)),
         (zmq.CURVE_SECRETKEY, z85.encode(pair.secret)),
@@ -111,7 +111,15 @@ def curve_options(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
 
 # -- at the client port --------------------------------------------------------------------------
 class ProtocolClient(Dealer):
-    """Speaks the client protocol by hand, with a key pair of the cluster (`who`) or another one."""
+    """A connection to the client port that speaks the wire protocol (docs/protocol.md) directly.
+
+    Args:
+        cluster: The cluster to connect to.
+        node: The name of the node to connect to.
+        principal: The name of the certificate to present. Default: stay unauthenticated.
+        pair: The CURVE key pair. Default: the principal's, or a newly generated pair.
+        options: Additional ZeroMQ socket options.
+    """
 
     def __init__(
         self,
@@ -125,7 +133,7 @@ class ProtocolClient(Dealer):
         keys = curve_options(pair, read_key_pair(cluster, "server").public)
         super().__init__(cluster.client_ports[node], [*keys, *options])
         self._ids = itertools.count(1)
-        self._heard: deque[Reply] = deque()
+        self._replies: deque[Reply] = deque()
         if principal:
             assert reply_code(self.present(read_certificate_file(cluster, principal))) == "ok"
 
@@ -139,42 +147,48 @@ class ProtocolClient(Dealer):
         self, *ops: RawOp, sequences: tuple[int, int, int] = NO_SESSION, ttl_ms: int = 0
     ) -> int:
         """Send a message with these operations, and return its id."""
-        number = next(self._ids)
-        self.send_frames(pack_message(number, ops, *sequences, ttl_ms or DEFAULT_REQUEST_TTL_MS))
-        return number
+        message_id = next(self._ids)
+        self.send_frames(
+            pack_message(message_id, ops, *sequences, ttl_ms or DEFAULT_REQUEST_TTL_MS)
+        )
+        return message_id
 
     def receive(self) -> Reply:
-        """The next reply."""
-        while not self._heard:
+        """Wait for the next reply."""
+        while not self._replies:
             assert self.socket.poll(int(WAIT_TIMEOUT_S * 1_000)), "no reply"
-            self._heard += read_replies(self.socket.recv())
-        return self._heard.popleft()
+            self._replies += read_replies(self.socket.recv())
+        return self._replies.popleft()
 
     def has_reply(self) -> bool:
-        """Whether a reply is there."""
-        return bool(self._heard or self.socket.poll(0))
+        """Whether `receive` would return without waiting."""
+        return bool(self._replies or self.socket.poll(0))
 
     def request(
         self, name: str, /, sequences: tuple[int, int, int] = NO_SESSION, **arguments: Any
     ) -> Reply:
         """Send one operation and return its reply. Any other reply is an error."""
-        number = self.send(operation(name, **arguments), sequences=sequences)
+        message_id = self.send(operation(name, **arguments), sequences=sequences)
         reply = self.receive()
-        assert reply.id == number
+        assert reply.id == message_id
         return reply
 
-    def present(self, text: bytes) -> Reply:
-        return self.request("present", certificate=text)
+    def present(self, certificate: bytes) -> Reply:
+        """Authenticate by presenting the certificate for this connection's key."""
+        return self.request("present", certificate=certificate)
 
 
 def reply_code(reply: Reply) -> str:
-    """The code of the reply's first error, else "ok"."""
+    """Return the code of the reply's first error, or "ok" if there is no error."""
     return str(reply.errors[0]["code"]) if reply.errors else "ok"
 
 
 # -- at the peer port ----------------------------------------------------------------------------
 class PeerImpersonator(Dealer):
-    """Has a member's key, and sends any letters to another member. `envelope` is a true one."""
+    """A connection to the peer port of `target` that uses the stolen key of the node `name`.
+
+    `envelope` is the header for outgoing frames, which identifies the cluster and the sender.
+    """
 
     def __init__(self, cluster: Cluster, name: str, target: str, envelope: Envelope) -> None:
         keys = curve_options(read_key_pair(cluster, name), read_key_pair(cluster, target).public)
@@ -184,96 +198,97 @@ class PeerImpersonator(Dealer):
     def __enter__(self) -> "PeerImpersonator":
         return self
 
-    def send(self, *letters: Any, **changes: Any) -> None:
-        self.send_frames(encode_frame(replace(self.envelope, **changes), letters))
+    def send(self, *messages: Any, **overrides: Any) -> None:
+        """Send messages in one frame. `overrides` replace fields of the envelope."""
+        self.send_frames(encode_frame(replace(self.envelope, **overrides), messages))
 
     def send_frames(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
 
 
 def capture_envelope(cluster: Cluster, name: str) -> Envelope:
-    """The envelope of the leader's letters to `name`.
+    """Capture the header of a frame that the leader sends to the node `name`.
 
-    The node is stopped, a socket of the test takes its port and receives a letter, and the node is
-    started again. The disk and boot id of `name` are 0 in this envelope, because the leader does
-    not know them.
+    This stops the node, listens on its peer port for one frame, and restarts the node.
     """
     assert cluster.stop(name) == {name: 0}
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    port = context.socket(zmq.ROUTER)
-    port.set(zmq.CURVE_SERVER, 1)
-    port.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(cluster, name).secret))
-    port.bind(f"tcp://127.0.0.1:{cluster.peer_ports[name]}")
-    assert port.poll(int(WAIT_TIMEOUT_S * 1_000)), "nobody writes to it"
-    envelope, _letters = decode_frame(port.recv_multipart()[-1])
+    listener = context.socket(zmq.ROUTER)
+    listener.set(zmq.CURVE_SERVER, 1)
+    listener.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(cluster, name).secret))
+    listener.bind(f"tcp://127.0.0.1:{cluster.peer_ports[name]}")
+    assert listener.poll(int(WAIT_TIMEOUT_S * 1_000)), "no peer sent a frame"
+    envelope, _messages = decode_frame(listener.recv_multipart()[-1])
     context.destroy(0)
     cluster.start(name)
     cluster.wait_serving(name)
     return envelope
 
 
-def forge_envelope(cluster: Cluster, name: str, overheard: Envelope) -> Envelope:
-    """The envelope that `name` itself would write now."""
+def forge_envelope(cluster: Cluster, name: str, template: Envelope) -> Envelope:
+    """Return the header that the running node `name` would send, based on a captured header."""
     with cluster.client(name) as kv:
-        facts = kv.status()["consensus"]
+        status = kv.status()["consensus"]
     return replace(
-        overheard,
+        template,
         name=name,
-        disk_id=facts["disk"],
-        boot_id=facts["boot"],
+        disk_id=status["disk"],
+        boot_id=status["boot"],
         to_disk_id=0,
         to_boot_id=0,
     )
 
 
-# -- other protocols than ZeroMQ -------------------------------------------------------------------
+# -- plain TCP ----------------- -------------------------------------------------------------------
 def greeting(mechanism: bytes, version: bytes = b"\3\1") -> bytes:
-    """The first 64 bytes of a ZMTP 3 connection."""
+    """Return the 64 bytes that open a connection in ZMTP 3, ZeroMQ's wire protocol."""
     return b"\xff" + bytes(8) + b"\x7f" + version + mechanism.ljust(20, b"\0") + bytes(32)
 
 
 @contextmanager
 def tcp_connections(ports: Iterable[int], count: int = 1) -> Iterator[list[socket.socket]]:
-    """Bare TCP connections, `count` to each port."""
-    opened = [
+    """Open `count` plain TCP connections to each port."""
+    connections = [
         socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)
         for port in ports
         for _ in range(count)
     ]
     try:
-        yield opened
+        yield connections
     finally:
-        for plug in opened:
-            plug.close()
+        for connection in connections:
+            connection.close()
 
 
-def send_all(plug: socket.socket, data: bytes) -> None:
+def send_all(connection: socket.socket, data: bytes) -> None:
     """Send as much as the other side accepts before it closes the connection."""
     try:
-        plug.sendall(data)
+        connection.sendall(data)
     except OSError:
         return
 
 
-def wait_until_closed(plug: socket.socket, trickle: bytes = b"") -> int:
-    """Wait until the other side closes. Returns how many bytes it sent before.
+def wait_until_closed(connection: socket.socket, trickle: bytes = b"") -> int:
+    """Wait until the server closes the connection, and return how many bytes the server sent.
 
-    Meanwhile `trickle` is sent again and again, one byte at a time.
+    While waiting, send `trickle` slowly, one byte at a time and repeatedly.
     """
-    said = 0
-    give_up = time.monotonic() + WAIT_TIMEOUT_S
-    plug.settimeout(0.1)
-    for byte in itertools.cycle(trickle or (None,)):
-        assert time.monotonic() < give_up, f"still open after {WAIT_TIMEOUT_S:.0f} s"
+    bytes_received = 0
+    outgoing_bytes = itertools.cycle(trickle)
+    connection.settimeout(0.1)
+
+    def is_closed() -> bool:
+        nonlocal bytes_received
         try:
-            if byte is not None:
-                plug.sendall(bytes((byte,)))
-            data = plug.recv(4_096)
+            if trickle:
+                connection.sendall(bytes([next(outgoing_bytes)]))
+            data = connection.recv(4_096)
         except TimeoutError:
-            continue
+            return False
         except OSError:
-            return said
-        if not data:
-            return said
-        said += len(data)
-    raise AssertionError
+            return True
+        bytes_received += len(data)
+        return not data
+
+    wait_until(is_closed, "the server closes the connection", interval_s=0)
+    return bytes_received

@@ -1,7 +1,4 @@
-"""Real nodes for tests and measurements: processes, ports and certificates, in one folder.
-
-Closing a cluster ends every process that it started.
-"""
+"""A cluster of real node processes for tests and benchmarks."""
 
 import os
 import signal
@@ -16,17 +13,22 @@ from typing import Any, Self
 
 from dkv.client import AsyncClient, Client
 from dkv.errors import DkvError
+from dkv.security.certificate import Certificate
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.issuing.authority import Authority, create_authority
 from dkv.security.issuing.writing import create_file, generate_curve_pair, write_secret
 from tests.support.processes.ports import free_ports
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-_NODE = "dkv_cli.node.main"
+_NODE_MODULE = "dkv_cli.node.main"
 
 
 def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
-    """Make an authority, a server pair, a pair per node, and clients admin, writer and reader."""
+    """Create a certificate authority (CA) and all certificates that a test cluster needs.
+
+    These are the server certificate, a certificate for each node in `names`, and the client
+    certificates "admin", "writer" and "reader". The file "trust" is dkv's CA bundle.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     authority = create_authority(directory / "authority.key", None)
     now_s = int(time.time())
@@ -40,7 +42,10 @@ def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
     return authority
 
 
-def issue(authority: Authority, directory: Path, name: str, role: str, days: int = 10) -> Any:
+def issue(
+    authority: Authority, directory: Path, name: str, role: str, days: int = 10
+) -> Certificate:
+    """Generate a key and a certificate, and write them to `name`.key and `name`.cert."""
     pair = generate_curve_pair()
     certificate = authority.certify(name, pair.public, role, time.time_ns() // 1_000_000, days)
     write_secret(directory / f"{name}.key", CURVE_KEY_KIND, pair.secret, None)
@@ -49,7 +54,18 @@ def issue(authority: Authority, directory: Path, name: str, role: str, days: int
 
 
 class Cluster:
-    """`size` nodes n1, n2, … under `directory`, not started yet."""
+    """`size` nodes named n1, n2, ..., which run once `start` is called.
+
+    Leaving the `with` block kills all nodes. Methods that take `*names` default to all nodes.
+
+    Attributes:
+        directory: Holds the certificates, the data directories and the log output.
+        secure: Whether the nodes require certificates.
+        processes: The processes that were started and not yet reaped, by node name.
+        options: Additional command-line options for every node.
+        joined: The nodes that start with `--join` instead of `--initial-cluster`.
+        ulimit: Arguments for the shell's `ulimit`, such as "-n 256", applied to each node.
+    """
 
     def __init__(
         self, directory: Path, size: int = 3, *, secure: bool = True, options: Iterable[str] = ()
@@ -63,9 +79,9 @@ class Cluster:
         self.client_ports = dict(zip(self.names, ports[size:], strict=True))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.options = list(options)
-        self.joined: set[str] = set()  # nodes that were added later
+        self.joined: set[str] = set()
         self.wait_timeout_s = WAIT_TIMEOUT_S
-        self.ulimit = ""  # what to type after `ulimit` before a node starts
+        self.ulimit = ""
         if secure:
             self.authority = make_certificates(directory / "certs", self.names)
 
@@ -79,22 +95,24 @@ class Cluster:
         _trace: TracebackType | None,
     ) -> None:
         for name, process in list(self.processes.items()):
-            if process.poll() is not None:  # pytest shows this if the test has failed
+            # pytest shows this output only if the test fails.
+            if process.poll() is not None:
                 print(
-                    f"{name} had ended with {process.returncode}:\n{self.read_log(name)[-2_000:]}"
+                    f"{name} had exited with {process.returncode}:\n{self.read_log(name)[-2_000:]}"
                 )
             self.kill(name)
 
     # -- processes -------------------------------------------------------------------------------
-    def flags(self, name: str, **changes: str) -> list[str]:
+    def flags(self, name: str, **overrides: str) -> list[str]:
+        """Return a node's command-line options. `data_dir="x"` overrides `--data-dir`, and so on."""
         certs = self.directory / "certs"
         options = {
             "name": name,
             "data-dir": str(self.data_dir(name)),
             "listen-peer-address": f"{self.hosts[name]}:{self.peer_ports[name]}",
             "listen-client-address": f"{self.hosts[name]}:{self.client_ports[name]}",
-            "initial-cluster": self._pairs(self.peer_ports),
-            "advertise-nodes": self._pairs(self.client_ports),
+            "initial-cluster": self._format_addresses(self.peer_ports),
+            "advertise-nodes": self._format_addresses(self.client_ports),
         }
         if self.secure:
             options |= {
@@ -109,15 +127,12 @@ class Cluster:
             others = [n for n in self.client_ports if n != name and n in self.processes]
             options |= {"initial-cluster": "", "advertise-nodes": ""}
             options["join"] = ",".join(self.endpoints(*others))
-        options |= {key.replace("_", "-"): value for key, value in changes.items()}
+        options |= {key.replace("_", "-"): value for key, value in overrides.items()}
         insecure = [] if self.secure else ["--insecure"]
         return [*(f"--{k}={v}" for k, v in options.items()), *insecure, *self.options]
 
     def prepare_join(self, name: str) -> None:
-        """Prepare a node that is no member yet and not started.
-
-        A known name gets an empty disk again.
-        """
+        """Make the node start with `--join`. A new node also gets ports and a certificate."""
         if name not in self.names:
             self.names.append(name)
             self.hosts[name] = "127.0.0.1"
@@ -137,22 +152,23 @@ class Cluster:
 
     def node_command(self, name: str) -> list[str]:
         """Return the command that runs `dkv` for this node."""
-        return [sys.executable, "-m", _NODE]
+        return [sys.executable, "-m", _NODE_MODULE]
 
     def launcher(self, name: str) -> list[str]:
-        """The command to which the options of a node are appended."""
+        """Return `node_command`, preceded by any wrapper commands."""
         server = self.node_command(name)
-        limited = ["sh", "-c", f'ulimit {self.ulimit}; exec "$@"', "sh"] if self.ulimit else []
-        return [*limited, *server]
+        wrapper = ["sh", "-c", f'ulimit {self.ulimit}; exec "$@"', "sh"] if self.ulimit else []
+        return [*wrapper, *server]
 
-    def start(self, *names: str, **changes: str) -> None:
+    def start(self, *names: str, **overrides: str) -> None:
+        """Start nodes without waiting for them. `overrides` are passed to `flags`."""
         for name in names or self.names:
-            with self.log_path(name).open("ab") as lines:
+            with self.log_path(name).open("ab") as log_file:
                 self.processes[name] = subprocess.Popen(
-                    [*self.launcher(name), *self.flags(name, **changes)],
+                    [*self.launcher(name), *self.flags(name, **overrides)],
                     stdin=subprocess.DEVNULL,
-                    stdout=lines,
-                    stderr=lines,
+                    stdout=log_file,
+                    stderr=log_file,
                     env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
                 )
 
@@ -162,13 +178,13 @@ class Cluster:
         process.wait()
 
     def stop(self, *names: str) -> dict[str, int]:
-        """Stop nodes with SIGTERM. Returns their exit codes."""
+        """Stop nodes with SIGTERM, and return their exit codes."""
         for name in names or self.names:
             self.processes[name].terminate()
         return {name: self.wait(name) for name in names or self.names}
 
     def wait(self, name: str) -> int:
-        """Wait until a node has ended by itself. Returns its exit code."""
+        """Wait for a node to exit, and return its exit code."""
         code = self.processes[name].wait(self.wait_timeout_s)
         del self.processes[name]
         return code
@@ -179,13 +195,14 @@ class Cluster:
     def resume(self, name: str) -> None:
         self.processes[name].send_signal(signal.SIGCONT)
 
-    def signal(self, name: str, number: int) -> None:
-        self.processes[name].send_signal(number)
+    def signal(self, name: str, signal_number: int) -> None:
+        self.processes[name].send_signal(signal_number)
 
     def log_path(self, name: str) -> Path:
         return self.directory / f"{name}.out"
 
     def read_log(self, name: str) -> str:
+        """Return the node's standard output and standard error, across all restarts."""
         return self.log_path(name).read_text()
 
     # -- clients ---------------------------------------------------------------------------------
@@ -202,10 +219,7 @@ class Cluster:
         return [f"{self.hosts[name]}:{self.client_ports[name]}" for name in names or self.names]
 
     def client(self, *names: str, principal: str = "admin", **options: Any) -> Client:
-        """A client that knows these nodes (default: all).
-
-        If `names` are given, it uses no others.
-        """
+        """Return a client. If `names` are given, it never connects to any other node."""
         options = {"pin": bool(names), "timeout": self.wait_timeout_s, **options}
         return Client(self.endpoints(*names), **{**self.client_options(principal), **options})
 
@@ -215,22 +229,37 @@ class Cluster:
 
     # -- waiting ---------------------------------------------------------------------------------
     def wait_serving(self, *names: str) -> None:
-        """Wait until each of these nodes answers a linearizable read."""
+        """Wait until each of these nodes serves a linearizable read."""
         for name in names or self.names:
             with self.client(name) as kv:
                 kv.count(b"\0never")
 
-    def leader(self) -> str:
-        """The leader, as a majority of the running nodes confirms it."""
-        give_up = time.monotonic() + self.wait_timeout_s
-        while time.monotonic() < give_up:
-            for name in self.processes:
-                with suppress(DkvError), self.client(name, timeout=1.0) as kv:
-                    kv.count(b"\0never")  # a leader that a majority confirms
-                    leader = str(kv.members()["leader"])
-                    if leader in self.processes:
-                        return leader
-        raise AssertionError(f"no leader within {self.wait_timeout_s:.0f} s")
+    def wait_for_log(self, name: str, text: str) -> None:
+        """Wait until the node's log output contains `text`."""
+        wait_until(
+            lambda: text in self.read_log(name),
+            f"{name} logs {text!r}",
+            timeout_s=self.wait_timeout_s,
+        )
 
-    def _pairs(self, ports: dict[str, int]) -> str:
+    def leader(self) -> str:
+        """Wait until a running node is the leader, and return its name."""
+        return wait_until(self._find_leader, "a leader is elected", timeout_s=self.wait_timeout_s)
+
+    def follower(self) -> str:
+        """Return the name of the first node that is not the leader."""
+        leader = self.leader()
+        return next(name for name in self.names if name != leader)
+
+    def _find_leader(self) -> str | None:
+        for name in self.processes:
+            with suppress(DkvError), self.client(name, timeout=1.0) as kv:
+                # A linearizable read succeeds only if a quorum confirms the leader.
+                kv.count(b"\0never")
+                leader = str(kv.members()["leader"])
+                if leader in self.processes:
+                    return leader
+        return None
+
+    def _format_addresses(self, ports: dict[str, int]) -> str:
         return ",".join(f"{name}={self.hosts[name]}:{port}" for name, port in ports.items())

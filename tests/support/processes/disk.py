@@ -1,8 +1,9 @@
-"""The disk of a node: a small file system in memory that can be filled and damaged.
+"""A small tmpfs file system for one node, which a test can fill up or corrupt.
 
-It is mounted inside an enclosure, whose end unmounts it.
+The caller must unmount it, unless the test runs in a sandbox (see `namespaces`).
 """
 
+import math
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -11,64 +12,66 @@ from random import Random
 from tests.support.processes.network import run_privileged
 
 _PAGE_BYTES = 4096
-_WRITTEN_BYTES = 80  # in a slot of the watermark file
+# The watermark file has two pages, and only the start of each page holds data.
+_WATERMARK_RECORD_BYTES = 80
 STORES = ("log.db", "state.db", "watermark")
 
 
 class Disk:
-    def __init__(self, place: Path, mib: int) -> None:
-        self.mount_point = place
-        self.data = place / "data"
-        place.mkdir(parents=True)
-        run_privileged("mount", "-t", "tmpfs", "-o", f"size={mib}m", "none", str(place))
+    """A tmpfs of `mib` MiB. `data` is the path to use as the node's data directory."""
+
+    def __init__(self, mount_point: Path, mib: int) -> None:
+        self.mount_point = mount_point
+        self.data = mount_point / "data"
+        mount_point.mkdir(parents=True)
+        run_privileged("mount", "-t", "tmpfs", "-o", f"size={mib}m", "none", str(mount_point))
 
     @property
     def size(self) -> int:
-        disk = os.statvfs(self.mount_point)
-        return disk.f_blocks * disk.f_frsize
+        stats = os.statvfs(self.mount_point)
+        return stats.f_blocks * stats.f_frsize
 
-    # -- full ------------------------------------------------------------------------------------
-    def fill(self, leave: int) -> None:
-        """Fill the disk up to `leave` bytes, while the node may write too."""
-        handle = os.open(self.mount_point / "taken", os.O_RDWR | os.O_CREAT, 0o600)
+    def fill(self, free_bytes: int) -> None:
+        """Fill the disk until at most `free_bytes` remain. The node may write concurrently."""
+        fd = os.open(self.mount_point / "taken", os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            while (room := self._room() - leave) > 0:
-                with suppress(OSError):  # the node was faster
-                    os.posix_fallocate(handle, os.fstat(handle).st_size, room)
+            while (excess_bytes := self._available_bytes() - free_bytes) > 0:
+                # The allocation fails if the node has taken some of the space in the meantime.
+                with suppress(OSError):
+                    os.posix_fallocate(fd, os.fstat(fd).st_size, excess_bytes)
         finally:
-            os.close(handle)
+            os.close(fd)
 
-    def _room(self) -> int:
-        disk = os.statvfs(self.mount_point)
-        return disk.f_bavail * disk.f_frsize
+    def _available_bytes(self) -> int:
+        stats = os.statvfs(self.mount_point)
+        return stats.f_bavail * stats.f_frsize
 
     def free(self) -> None:
+        """Undo `fill`."""
         (self.mount_point / "taken").unlink(missing_ok=True)
 
-    # -- damaged ---------------------------------------------------------------------------------
     def corrupt(self, store: str, rng: Random) -> str:
-        """Flip bits in one of a store's files, or clear a page of it.
-
-        Returns what was done, in words.
-        """
-        files = [self.data / f"{store}{end}" for end in ("", "-wal")]
+        """Flip bits or zero a page in one of `STORES` or in its WAL, and return a description."""
+        files = [self.data / f"{store}{suffix}" for suffix in ("", "-wal")]
         path = rng.choice([file for file in files if file.exists() and file.stat().st_size])
         size = path.stat().st_size
         with path.open("r+b", buffering=0) as file:
             if rng.random() < 0.25:
-                page = rng.randrange(-(-size // _PAGE_BYTES)) * _PAGE_BYTES
-                os.pwrite(file.fileno(), bytes(min(_PAGE_BYTES, size - page)), page)
-                return f"{path.name} lost its page at {page}"
+                page_offset = rng.randrange(math.ceil(size / _PAGE_BYTES)) * _PAGE_BYTES
+                os.pwrite(file.fileno(), bytes(min(_PAGE_BYTES, size - page_offset)), page_offset)
+                return f"{path.name} lost its page at {page_offset}"
             flips = rng.choice((1, 8, 64))
             for _ in range(flips):
-                self._flip(file.fileno(), size, rng)
+                self._flip_bit(file.fileno(), size, rng)
         return f"{path.name} has {flips} flipped bits"
 
     @staticmethod
-    def _flip(handle: int, size: int, rng: Random) -> None:
-        """Flip a bit anywhere. In a small file, flip one where something is written."""
-        place = rng.randrange(size)
+    def _flip_bit(fd: int, size: int, rng: Random) -> None:
+        """Flip a random bit. In the watermark file, choose among the bytes that hold data."""
+        offset = rng.randrange(size)
         if size <= 2 * _PAGE_BYTES:
-            place = place % _PAGE_BYTES % _WRITTEN_BYTES + place // _PAGE_BYTES * _PAGE_BYTES
-        [byte] = os.pread(handle, 1, place)
-        os.pwrite(handle, bytes((byte ^ 1 << rng.randrange(8),)), place)
+            offset = (
+                offset % _PAGE_BYTES % _WATERMARK_RECORD_BYTES + offset // _PAGE_BYTES * _PAGE_BYTES
+            )
+        [byte] = os.pread(fd, 1, offset)
+        os.pwrite(fd, bytes((byte ^ 1 << rng.randrange(8),)), offset)

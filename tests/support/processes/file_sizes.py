@@ -1,11 +1,11 @@
-"""The size of files that another process is writing, renaming and deleting."""
+"""Measures files that another process is writing, renaming and deleting."""
 
 from contextlib import suppress
 from pathlib import Path
 
 
 def total_file_size(directory: Path, pattern: str = "*") -> int:
-    """Return the size of all files that match. One that disappears meanwhile counts as empty."""
+    """Return the total bytes of the matching files, skipping any that are deleted concurrently."""
     size = 0
     for file in directory.glob(pattern):
         with suppress(FileNotFoundError):

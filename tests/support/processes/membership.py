@@ -1,19 +1,15 @@
-"""An operator that adds and removes members of a real cluster, named n4, n5, … in turn.
-
-It waits until a new member votes, and until the process of a removed one has ended.
-"""
+"""Membership changes on a running test cluster."""
 
 import shutil
-import time
+from contextlib import suppress
 
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
-_LOOK_S = 0.02
-_PATIENCE_S = 30.0
-_PASSING = (
+_RETRY_TIMEOUT_S = 30.0
+_TRANSIENT_ERRORS = (
     Code.TIMEOUT,
     Code.LOST,
     Code.NO_LEADER,
@@ -22,90 +18,94 @@ _PASSING = (
     Code.STOPPING,
     Code.SUCCESSOR_UNFIT,
 )
-_DONE = {"member_add": Code.ALREADY_MEMBER, "member_remove": Code.NO_SUCH_MEMBER}  # done before
+# For each operation, the error that a retry gets if an earlier attempt has succeeded.
+_ALREADY_APPLIED_ERRORS = {"member_add": Code.ALREADY_MEMBER, "member_remove": Code.NO_SUCH_MEMBER}
 
 
 class Operator:
+    """Adds and removes members, and starts and stops their processes, as an administrator would."""
+
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._given = len(cluster.names)
+        self._last_node_number = len(cluster.names)
 
     def client(self) -> Client:
-        running = [n for n in self.cluster.names if n in self.cluster.processes]
+        running_nodes = [n for n in self.cluster.names if n in self.cluster.processes]
         options = self.cluster.client_options()
-        return Client(self.cluster.endpoints(*running), timeout=10.0, **options)
+        return Client(self.cluster.endpoints(*running_nodes), timeout=10.0, **options)
 
     def members(self) -> dict[str, dict[str, object]]:
-        give_up = time.monotonic() + _PATIENCE_S
-        while True:
-            with self.client() as kv:
-                try:
-                    return {m["name"]: m for m in kv.execute("member_list")["members"]}
-                except RequestError:
-                    if time.monotonic() > give_up:
-                        raise
+        """Return the member list by name, retrying while the cluster is unavailable."""
+
+        def try_list() -> dict[str, dict[str, object]] | None:
+            with self.client() as kv, suppress(RequestError):
+                return {member["name"]: member for member in kv.execute("member_list")["members"]}
+            return None
+
+        return wait_until(try_list, "member_list succeeds", timeout_s=_RETRY_TIMEOUT_S)
 
     def leader(self) -> str:
         return next(n for n, m in self.members().items() if m["role"] == "leader")
 
     def execute(self, op: str, **fields: object) -> None:
-        """Repeat a request until it is done: an answer may be lost with a killed leader."""
-        give_up = time.monotonic() + _PATIENCE_S
-        while True:
+        """Execute an admin operation, retrying after transient errors such as a leader change."""
+
+        def try_execute() -> bool:
             with self.client() as kv:
                 try:
                     kv.execute(op, **fields)
-                    return
                 except RequestError as error:
-                    if error.code == _DONE.get(op):
-                        return
-                    if error.code not in _PASSING or time.monotonic() > give_up:
+                    if error.code in _TRANSIENT_ERRORS:
+                        return False
+                    if error.code != _ALREADY_APPLIED_ERRORS.get(op):
                         raise
-            time.sleep(_LOOK_S)
+            return True
 
-    def _await(self, name: str, *roles: str) -> None:
-        give_up = time.monotonic() + _PATIENCE_S
-        while time.monotonic() < give_up:
-            try:
-                if self.members().get(name, {}).get("role") in roles:
-                    return
-            except RequestError:
-                pass
-            time.sleep(_LOOK_S)
-        raise AssertionError(f"{name} is not {roles}: {self.members().get(name)}")
+        wait_until(try_execute, f"{op} {fields} succeeds", timeout_s=_RETRY_TIMEOUT_S)
+
+    def _wait_for_role(self, name: str, *roles: str) -> None:
+        wait_until(
+            lambda: self.members().get(name, {}).get("role") in roles,
+            f"{name} is {' or '.join(roles)}",
+            timeout_s=_RETRY_TIMEOUT_S,
+        )
 
     def add_next(self) -> str:
-        self._given += 1
-        name = f"n{self._given}"
+        """Add a voter with the next unused name (n4, n5, ...), and return that name."""
+        self._last_node_number += 1
+        name = f"n{self._last_node_number}"
         self.add(name)
         return name
 
     def add(self, name: str, *, learner: bool = False) -> None:
-        """Invite and start a node, and wait until it votes, or until it is a learner."""
+        """Add a member, start its process, and wait until it has the requested role."""
         self.execute("member_add", name=name, learner=learner)
         self.cluster.prepare_join(name)
         self.cluster.start(name)
-        self._await(name, *(("learner",) if learner else ("voter", "leader")))
+        self._wait_for_role(name, *(("learner",) if learner else ("voter", "leader")))
 
     def remove(self, name: str) -> None:
-        """Remove a member, and wait until its process knows that, if it ran. One that has served
-        ends by itself; one that has not waits for an invitation, and is killed."""
+        """Remove a member and, if it is running, wait until it has learned of its removal.
+
+        A node that has served clients then exits. A node that has not served yet waits to be added
+        again, so it is killed.
+        """
         cluster = self.cluster
         self.execute("member_remove", name=name)
         if name in cluster.processes:
             process = cluster.processes[name]
 
-            def knows() -> bool:
+            def has_noticed_removal() -> bool:
                 return process.poll() is not None or f"{name} was removed;" in cluster.read_log(
                     name
                 )
 
-            wait_until(knows, f"{name} knows that it was removed")
+            wait_until(has_noticed_removal, f"{name} knows that it was removed")
             assert process.poll() in (None, ExitCode.REMOVED), cluster.read_log(name)[-500:]
             cluster.kill(name)
 
     def replace(self, name: str) -> None:
-        """Delete a member's disk, and let the node join again under its name."""
+        """Delete a member's data directory, and add the node again under the same name."""
         if name in self.cluster.processes:
             self.cluster.kill(name)
         shutil.rmtree(self.cluster.data_dir(name))
@@ -113,4 +113,5 @@ class Operator:
         self.add(name)
 
     def transfer(self, name: str = "") -> None:
+        """Transfer leadership to `name`, or by default to a voter that the leader chooses."""
         self.execute("leader_transfer", name=name)

@@ -1,7 +1,8 @@
-"""An enclosure for a run: its own namespaces of network, mounts and processes.
+"""Runs a module in a sandbox: its own Linux network, mount and PID namespaces.
 
-When the first process in it ends for whatever reason (a failure, Ctrl-C, kill -9), the kernel ends
-all others and removes mounts and network. So nothing is left behind, and two runs never meet.
+When the sandbox's first process exits, even through SIGKILL, the kernel kills all other processes
+and removes the mounts and network devices. So a test leaves nothing behind, and concurrent tests
+cannot interfere with each other.
 """
 
 import os
@@ -27,26 +28,30 @@ _UNSHARE = (
 
 
 def sandbox_skip_reason() -> str:
-    """What is missing for an enclosure, in words; empty if nothing is."""
+    """Return why this machine cannot create a sandbox, or an empty string if it can."""
     if os.geteuid() != 0:
-        return "real chaos needs root: namespaces, mounts and iptables"
-    missing = [tool for tool in _TOOLS if shutil.which(tool) is None]
-    if missing:
-        return f"real chaos needs {', '.join(missing)} (packages iproute2, iptables, util-linux)"
-    return "" if _can_enter() else "real chaos needs namespaces, which this container denies"
+        return "the sandbox needs root: namespaces, mounts and iptables"
+    missing_tools = [tool for tool in _TOOLS if shutil.which(tool) is None]
+    if missing_tools:
+        return f"the sandbox needs {', '.join(missing_tools)} (packages iproute2, iptables, util-linux)"
+    return (
+        "" if _can_create_sandbox() else "the sandbox needs namespaces, which this container denies"
+    )
 
 
-def _can_enter() -> bool:
-    """Try it with a bridge and a firewall rule: a container may allow one and not the other."""
+def _can_create_sandbox() -> bool:
+    """Try both a bridge and a firewall rule, because a container may allow only one of them."""
     script = "ip link add chaos0 type bridge && iptables -w -A INPUT -s 10.77.0.9 -j DROP"
     with privileges():
         return subprocess.run([*_UNSHARE, "sh", "-c", script], capture_output=True).returncode == 0
 
 
-def run_in_sandbox(module: str, *words: str, **how: Any) -> subprocess.CompletedProcess[Any]:
-    """Run a module of this project in an enclosure. `how` goes to `subprocess.run`.
+def run_in_sandbox(module: str, *args: str, **run_options: Any) -> subprocess.CompletedProcess[Any]:
+    """Run `python -m module` in a new sandbox. `run_options` are passed to `subprocess.run`.
 
-    The module has root's capabilities. It must start its nodes without them.
+    The module runs with root's capabilities, and must drop them for the nodes that it starts.
     """
     with privileges():
-        return subprocess.run([*_UNSHARE, sys.executable, "-m", module, *words], check=False, **how)
+        return subprocess.run(
+            [*_UNSHARE, sys.executable, "-m", module, *args], check=False, **run_options
+        )

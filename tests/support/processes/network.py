@@ -1,6 +1,6 @@
-"""The network of a chaos run: one namespace per node, all on one bridge, where the clients are too.
+"""A virtual network in which tests can create partitions.
 
-Firewall rules are made only in the namespaces of the nodes.
+Each node has its own network namespace and firewall rules. A bridge connects the namespaces.
 """
 
 import subprocess
@@ -9,62 +9,65 @@ from pathlib import Path
 
 from tests.support.privileges import privileges
 
-CLIENTS = "10.77.0.1"  # the bridge: where the clients are
+# Clients run outside the nodes' namespaces, so their packets come from the bridge's address.
+_BRIDGE_ADDRESS = "10.77.0.1"
 
 
-def run_privileged(*words: str) -> None:
+def run_privileged(*command: str) -> None:
     """Run a command with root's capabilities. Raises `OSError` if it fails."""
     with privileges():
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise OSError(f"{' '.join(words)}: {done.stderr.strip()}")
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise OSError(f"{' '.join(command)}: {result.stderr.strip()}")
 
 
 class Network:
-    """Create it once, inside an enclosure."""
+    """The network of the nodes `names`. Create at most one per sandbox (see `namespaces`)."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self.addresses = {name: f"10.77.0.{10 + i}" for i, name in enumerate(names, 1)}
-        self._cut: set[str] = set()
+        self._nodes_with_rules: set[str] = set()
         Path("/run/netns").mkdir(parents=True, exist_ok=True)
         run_privileged("mount", "-t", "tmpfs", "none", "/run/netns")
         run_privileged("ip", "link", "set", "lo", "up")
         run_privileged("ip", "link", "add", "bridge0", "type", "bridge")
-        run_privileged("ip", "address", "add", f"{CLIENTS}/24", "dev", "bridge0")
+        run_privileged("ip", "address", "add", f"{_BRIDGE_ADDRESS}/24", "dev", "bridge0")
         run_privileged("ip", "link", "set", "bridge0", "up")
         for name, address in self.addresses.items():
-            self._join(name, address)
+            self._attach_node(name, address)
 
     @staticmethod
-    def _join(name: str, address: str) -> None:
+    def _attach_node(name: str, address: str) -> None:
         run_privileged("ip", "netns", "add", name)
-        outer = f"to-{name}"
+        bridge_port = f"to-{name}"
         run_privileged(
-            "ip", "link", "add", outer, "type", "veth", "peer", "name", "eth0", "netns", name
+            "ip", "link", "add", bridge_port, "type", "veth", "peer", "name", "eth0", "netns", name
         )
-        run_privileged("ip", "link", "set", outer, "master", "bridge0", "up")
+        run_privileged("ip", "link", "set", bridge_port, "master", "bridge0", "up")
         run_privileged("ip", "-n", name, "address", "add", f"{address}/24", "dev", "eth0")
         run_privileged("ip", "-n", name, "link", "set", "eth0", "up")
         run_privileged("ip", "-n", name, "link", "set", "lo", "up")
 
     def launcher(self, name: str) -> list[str]:
+        """Return the command prefix that runs a program in the node's namespace."""
         return ["ip", "netns", "exec", name]
 
     # -- cutting connections ---------------------------------------------------------------------
-    def drop_incoming(self, name: str, to: str) -> None:
-        """Drop all packets that `to` (a node, or `clients`) sends to `name`."""
-        source = self.addresses.get(to, CLIENTS)
+    def drop_incoming(self, name: str, sender: str) -> None:
+        """Drop all packets from `sender` (a node name or "clients") to the node `name`."""
+        source = self.addresses.get(sender, _BRIDGE_ADDRESS)
         run_privileged(
             *self.launcher(name), "iptables", "-w", "-A", "INPUT", "-s", source, "-j", "DROP"
         )
-        self._cut.add(name)
+        self._nodes_with_rules.add(name)
 
-    def cut(self, one: str, two: str) -> None:
+    def cut(self, node_a: str, node_b: str) -> None:
         """Drop all packets between two nodes."""
-        self.drop_incoming(one, two)
-        self.drop_incoming(two, one)
+        self.drop_incoming(node_a, node_b)
+        self.drop_incoming(node_b, node_a)
 
     def heal(self) -> None:
-        for name in sorted(self._cut):
+        """Remove all partitions."""
+        for name in sorted(self._nodes_with_rules):
             run_privileged(*self.launcher(name), "iptables", "-w", "-F", "INPUT")
-        self._cut.clear()
+        self._nodes_with_rules.clear()

@@ -1,8 +1,9 @@
-"""Ports for the programs that tests start.
+"""Allocates TCP ports without collisions between concurrent test processes.
 
-A program binds its port up to seconds after the test has chosen it, and again after each restart.
-Meanwhile the port looks free to the tests in other processes. So a process first claims a block of
-ports, by holding the UDP port at its beginning, and then hands out each port of it only once.
+A node binds its port some time after the test has chosen it, and releases it during a restart. In
+those intervals the port looks free to other test processes. Each process therefore reserves a block
+of ports, using the UDP port with the block's first number as a lock, and hands out each port of the
+block only once.
 """
 
 import atexit
@@ -13,38 +14,39 @@ from functools import cache
 from itertools import islice
 from random import SystemRandom
 
-_BLOCK = 100
-# The kernel gives the ports from 32,768 on to outgoing connections.
-_FIRST_PORTS = range(10_000, 32_000, _BLOCK)
+_BLOCK_SIZE = 100
+# Stay below the kernel's ephemeral port range, which starts at 32,768.
+_BLOCK_STARTS = range(10_000, 32_000, _BLOCK_SIZE)
 
 
 def free_ports(count: int) -> list[int]:
     """Return consecutive free TCP ports. No other call gets them while this process runs."""
-    assert count <= _BLOCK
+    assert count <= _BLOCK_SIZE
     while True:
-        ports = list(islice(_own_ports(os.getpid()), count))
+        ports = list(islice(_reserve_ports(os.getpid()), count))
         assert len(ports) == count, "other tests have claimed all ports"
         if ports == list(range(ports[0], ports[0] + count)):
             return ports
 
 
 @cache
-def _own_ports(_process: int) -> Iterator[int]:
-    for first in SystemRandom().sample(_FIRST_PORTS, len(_FIRST_PORTS)):
-        claim = socket.socket(type=socket.SOCK_DGRAM)
-        atexit.register(claim.close)
-        if _binds(claim, first):
-            yield from filter(_is_free, range(first, first + _BLOCK))
+def _reserve_ports(_pid: int) -> Iterator[int]:
+    """Yield unused ports. The cache key `_pid` makes a forked child reserve its own blocks."""
+    for block_start in SystemRandom().sample(_BLOCK_STARTS, len(_BLOCK_STARTS)):
+        lock_socket = socket.socket(type=socket.SOCK_DGRAM)
+        atexit.register(lock_socket.close)
+        if _try_bind(lock_socket, block_start):
+            yield from filter(_is_free, range(block_start, block_start + _BLOCK_SIZE))
 
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        return _binds(probe, port)
+        return _try_bind(probe, port)
 
 
-def _binds(unbound: socket.socket, port: int) -> bool:
+def _try_bind(sock: socket.socket, port: int) -> bool:
     try:
-        unbound.bind(("127.0.0.1", port))
+        sock.bind(("127.0.0.1", port))
     except OSError:
         return False
     return True

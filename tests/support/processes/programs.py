@@ -1,9 +1,13 @@
-"""Runs programs of users as processes of their own, with a time limit.
+"""Runs Python snippets that use the client library, each in its own process.
 
-A program is Python text. It may use `client(**options)` and `async_client(**options)` for one node
-without security, `ENDPOINT`, `NODE` (the pid of the node), and `resource_counts()`: how many descriptors and
-threads the program has. `resources_return_to(before)` waits until `resource_counts()` is that again.
-`pause_node()` sends SIGSTOP, and waits until every thread of the node has stopped.
+Besides common standard modules and everything in `dkv.client`, a snippet can use:
+
+* `ENDPOINT` and `NODE`: the address and the process id of an insecure node.
+* `client(**options)` and `async_client(**options)`: create a client for that node.
+* `resource_counts()`: return the number of open file descriptors and of threads.
+* `resources_return_to(counts)`: wait for those numbers, and return whether they were reached.
+* `pause_node()`: send SIGSTOP, and wait until every thread of the node has stopped.
+* `outcome(function, ...)`: call a function, and return its `DkvError` as text, or "done".
 """
 
 import os
@@ -13,24 +17,26 @@ from pathlib import Path
 
 from tests.support.processes.cluster import Cluster
 
-_BEFORE = """
+_PRELUDE = """
 import asyncio, atexit, gc, os, signal, sys, threading, time, warnings
-warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # at a fork, from 3.12 on
+# Python 3.12 and later warn when a multi-threaded process forks.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 from dkv.client import *
 from dkv.errors import DkvError
-ENDPOINT, NODE = os.environ["ENDPOINT"], int(os.environ["NODE"])
+ENDPOINT = os.environ["ENDPOINT"]
+NODE = int(os.environ["NODE"])
 def client(**options):
     return Client(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
 def async_client(**options):
     return AsyncClient(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
 def resource_counts():
     return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
-def resources_return_to(before):
-    give_up = time.monotonic() + 15
-    while resource_counts() != before and time.monotonic() < give_up:
+def resources_return_to(counts):
+    deadline = time.monotonic() + 15
+    while resource_counts() != counts and time.monotonic() < deadline:
         gc.collect()
         time.sleep(0.01)
-    return resource_counts() == before
+    return resource_counts() == counts
 def pause_node():
     os.kill(NODE, signal.SIGSTOP)
     for thread in os.listdir(f"/proc/{NODE}/task"):
@@ -52,24 +58,30 @@ _ROOT = Path(__file__).parents[3]
 
 
 class Programs:
+    """Runs snippets against a single-node cluster."""
+
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def run(
-        self, text: str, *options: str, before_imports: str = "", timeout_s: float = 60.0
+        self, source: str, *options: str, before_imports: str = "", timeout_s: float = 60.0
     ) -> list[str]:
-        """Run a program. `first` runs before anything is imported.
+        """Run a snippet, check that it exits with 0 and an empty stderr, and return its output.
 
-        Returns the lines that it prints. It must exit with 0 and print no error.
+        Args:
+            source: The Python code.
+            *options: Options for the interpreter.
+            before_imports: Code to run before anything is imported.
+            timeout_s: Seconds after which the process is killed and the test fails.
         """
         (endpoint,) = self._cluster.endpoints()
-        node = str(self._cluster.processes["n1"].pid)
-        done = subprocess.run(
-            [sys.executable, *options, "-c", before_imports + _BEFORE + text],
-            env={**os.environ, "ENDPOINT": endpoint, "NODE": node, "PYTHONPATH": str(_ROOT)},
+        node_pid = str(self._cluster.processes["n1"].pid)
+        result = subprocess.run(
+            [sys.executable, *options, "-c", before_imports + _PRELUDE + source],
+            env={**os.environ, "ENDPOINT": endpoint, "NODE": node_pid, "PYTHONPATH": str(_ROOT)},
             capture_output=True,
             text=True,
             timeout=timeout_s,
         )
-        assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
-        return done.stdout.splitlines()
+        assert (result.returncode, result.stderr) == (0, ""), result.stdout + result.stderr
+        return result.stdout.splitlines()

@@ -1,4 +1,4 @@
-"""Real nodes that run the code of an earlier commit, beside nodes of this one."""
+"""Runs nodes from an earlier commit next to current nodes, for compatibility tests."""
 
 import subprocess
 import sys
@@ -11,8 +11,13 @@ COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
 class MixedVersionCluster(Cluster):
-    """A cluster in which the nodes `old` run the code in `earlier`, until that is None. Each node
-    starts with the `variables` (NAME=VALUE) in its environment."""
+    """A cluster in which some nodes run another version. Changes apply at a node's next start.
+
+    Attributes:
+        old_source: The source tree of the other version. If None, all nodes run the current code.
+        old_nodes: The names of the nodes that run from `old_source`.
+        variables: Environment variables for every node, as NAME=VALUE.
+    """
 
     old_source: Path | None = None
     old_nodes = frozenset[str]()
@@ -45,11 +50,11 @@ def has_commit(commit: str) -> bool:
         return False
 
 
-def extract_commit(commit: str, directory: Path, *more: str) -> Path:
-    """Extract the source of a commit, and the paths `more`, into a new folder."""
+def extract_commit(commit: str, directory: Path, *extra_paths: str) -> Path:
+    """Extract the packages and `extra_paths` of a commit into a new directory, and return it."""
     directory.mkdir()
     archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "cli", *more],
+        ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "cli", *extra_paths],
         check=True,
         capture_output=True,
     )

@@ -1,6 +1,6 @@
-"""`dkv` and `dkvctl` as a person types them: the installed programs, in a folder of the test.
+"""Runs the installed `dkv` and `dkvctl` executables, as a user's shell would.
 
-The environment has no variables of dkv, except those that a test sets.
+Inherited DKV* environment variables are removed, so that they cannot affect a test.
 """
 
 import os
@@ -15,7 +15,7 @@ CommandResult = subprocess.CompletedProcess[bytes]
 
 
 class Shell:
-    """Runs commands. `options` are inserted before each command of `dkvctl`."""
+    """Runs commands in `directory`. `options` are global options for every `ctl` call."""
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
@@ -24,28 +24,31 @@ class Shell:
         self.environment["XDG_CONFIG_HOME"] = str(directory / "config")
 
     def start(
-        self, program: str, *words: str, env: dict[str, str] | None = None, **how: Any
+        self, program: str, *args: str, env: dict[str, str] | None = None, **popen_options: Any
     ) -> subprocess.Popen[bytes]:
-        command = [str(Path(sys.executable).with_name(program)), *words]
+        command = [str(Path(sys.executable).with_name(program)), *args]
         streams = {
             "stdin": subprocess.DEVNULL,
             "stdout": subprocess.PIPE,
             "stderr": subprocess.PIPE,
         }
         return subprocess.Popen(
-            command, cwd=self.directory, env=self.environment | (env or {}), **(streams | how)
+            command,
+            cwd=self.directory,
+            env=self.environment | (env or {}),
+            **(streams | popen_options),
         )
 
     def run(
-        self, program: str, *words: str, input_data: bytes | None = None, **how: Any
+        self, program: str, *args: str, input_data: bytes | None = None, **popen_options: Any
     ) -> CommandResult:
-        """Run a program to its end. `given` is its standard input, through a pipe."""
+        """Run a program to completion, piping `input_data` to its standard input."""
         if input_data is not None:
-            how["stdin"] = subprocess.PIPE
-        with self.start(program, *words, **how) as process:
-            out, err = process.communicate(input_data, timeout=2 * WAIT_TIMEOUT_S)
-        assert b"Traceback" not in (err or b""), err.decode()
-        return CommandResult(words, process.returncode, out, err)
+            popen_options["stdin"] = subprocess.PIPE
+        with self.start(program, *args, **popen_options) as process:
+            stdout, stderr = process.communicate(input_data, timeout=2 * WAIT_TIMEOUT_S)
+        assert b"Traceback" not in (stderr or b""), stderr.decode()
+        return CommandResult(args, process.returncode, stdout, stderr)
 
-    def ctl(self, *words: str, **how: Any) -> CommandResult:
-        return self.run("dkvctl", *self.options, *words, **how)
+    def ctl(self, *args: str, **popen_options: Any) -> CommandResult:
+        return self.run("dkvctl", *self.options, *args, **popen_options)

@@ -1,4 +1,4 @@
-"""A reader who types the commands of a page, and compares what they print with the page."""
+"""Runs the commands of a documentation page and compares their output with the page."""
 
 import re
 import shlex
@@ -8,13 +8,18 @@ from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 
 DOCS = Path(__file__).parents[3] / "docs"
-# A command with its continued lines, and the output that follows it.
+# Matches a "$ command" with its continuation lines, and the output that follows it.
 STEP = re.compile(r"^\$ ((?:.*\\\n)*.*\n)((?:[^$].*\n)*)", re.MULTILINE)
 
 
 class Terminal(ExitStack):
-    """Saves the page's Python programs in `directory`. `steps` are the commands that are not typed
-    yet, each with the lines that the page shows after it."""
+    """A terminal session that follows a page in docs/.
+
+    The page's Python examples are saved in `directory`, under the file name in their first comment.
+
+    Attributes:
+        steps: The remaining commands, each with its expected output lines.
+    """
 
     def __init__(self, page: str, directory: Path, environment: dict[str, str]) -> None:
         super().__init__()
@@ -22,9 +27,9 @@ class Terminal(ExitStack):
         for program in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
             (directory / program.split()[1]).write_text(program)
         self.steps = [
-            (command.strip(), shown.splitlines())
+            (command.strip(), expected_output.splitlines())
             for block in re.findall(r"```console\n(.*?)```", text, re.DOTALL)
-            for command, shown in STEP.findall(block)
+            for command, expected_output in STEP.findall(block)
         ]
         self._directory = directory
         self._environment = {k: v for k, v in environment.items() if not k.startswith("DKV")} | {
@@ -32,25 +37,29 @@ class Terminal(ExitStack):
             "DKVCTL_TIMEOUT": "60",
         }
 
-    def run_until(self, beginning: str | None = None) -> None:
-        """Type the commands before the one that begins so, or all that are left."""
-        while self.steps and not (beginning and self.steps[0][0].startswith(beginning)):
-            command, shown = self.steps.pop(0)
+    def run_until(self, prefix: str | None = None) -> None:
+        """Run the remaining commands, stopping before the first that starts with `prefix`."""
+        while self.steps:
+            command, expected_output = self.steps[0]
+            if prefix and command.startswith(prefix):
+                return
+            del self.steps[0]
             process = self._start(["sh", "-ec", command])
-            printed = process.communicate()[0].splitlines()
-            assert bool(process.returncode) == "".join(shown).startswith("Error"), printed
-            assert printed == shown or not shown, command
+            output, _ = process.communicate()
+            assert bool(process.returncode) == "".join(expected_output).startswith("Error"), output
+            if expected_output:
+                assert output.splitlines() == expected_output, command
 
     def leave_running(self) -> Popen[str]:
-        """Type the next command, which does not end, and read the lines that the page shows."""
-        command, shown = self.steps.pop(0)
+        """Start the next command in the background, and check its first lines of output."""
+        command, expected_output = self.steps.pop(0)
         process = self._start(shlex.split(command))
-        assert [process.stdout.readline().rstrip() for _ in shown] == shown
+        assert [process.stdout.readline().rstrip() for _ in expected_output] == expected_output
         return process
 
-    def _start(self, words: list[str]) -> Popen[str]:
+    def _start(self, args: list[str]) -> Popen[str]:
         process = Popen(
-            words, cwd=self._directory, env=self._environment, stdout=PIPE, stderr=STDOUT, text=True
+            args, cwd=self._directory, env=self._environment, stdout=PIPE, stderr=STDOUT, text=True
         )
         self.callback(self.enter_context(process).kill)
         return process

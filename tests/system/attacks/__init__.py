@@ -1,4 +1,1 @@
-"""Attacks on real nodes: by strangers, former members, thieves of a key, and careless operators.
-
-docs/security.md says what each of them can do.
-"""
+"""Attacks on real nodes, and operator mistakes. docs/security.md describes the threat model."""

@@ -1,19 +1,17 @@
-"""Careless operators who open, delete, move or damage the files of a running node."""
+"""An operator opens, deletes, moves or corrupts the files in a node's data directory."""
 
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from dkv.errors import ExitCode, RequestError
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import wait_until
 
-_LOOK = """
+_OPEN_DATABASES_SCRIPT = """
 import sqlite3, sys
 for path in sys.argv[1:]:
     try:
@@ -26,32 +24,34 @@ for path in sys.argv[1:]:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Cluster]:
-    """One node without certificates that serves clients."""
-    with Cluster(tmp_path, size=1, secure=False) as made:
-        made.start()
-        made.wait_serving()
-        yield made
+    """A running single-node cluster with `--insecure`."""
+    with Cluster(tmp_path, size=1, secure=False) as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        yield cluster
 
 
-def keys_of(cluster: Cluster) -> list[bytes]:
+def list_keys(cluster: Cluster) -> list[bytes]:
     with cluster.client() as kv:
         return [item.key for item in kv.list(b"")]
 
 
-def test_opening_the_databases_is_refused_and_loses_nothing(node: Cluster) -> None:
-    """Once this deleted the WAL, and with it every write that was acknowledged later."""
+def test_other_process_cannot_open_databases(node: Cluster) -> None:
+    """Otherwise it would delete the WAL on closing, and later acknowledged writes would be lost."""
     files = [node.data_dir("n1") / name for name in ("log.db", "state.db", "local_settings.db")]
     with node.client() as kv:
         kv.put(b"before", b"v")
-        look = subprocess.run([sys.executable, "-c", _LOOK, *files], capture_output=True, text=True)
-        assert look.stdout.splitlines() == ["database is locked"] * 3
+        result = subprocess.run(
+            [sys.executable, "-c", _OPEN_DATABASES_SCRIPT, *files], capture_output=True, text=True
+        )
+        assert result.stdout.splitlines() == ["database is locked"] * 3
         kv.put(b"later", b"v")
     node.kill("n1")
     node.start()
-    assert keys_of(node) == [b"before", b"later"]
+    assert list_keys(node) == [b"before", b"later"]
 
 
-def _delete_what_seems_temporary(directory: Path) -> None:
+def _delete_auxiliary_files(directory: Path) -> None:
     for name in ("log.db-wal", "state.db-wal", "lock", "watermark"):
         (directory / name).unlink()
 
@@ -65,44 +65,42 @@ def _rename_back(directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("harm", "mend", "is_idle"),
+    ("tamper", "repair", "is_idle"),
     [
-        (_delete_what_seems_temporary, lambda _directory: None, False),
+        (_delete_auxiliary_files, lambda _directory: None, False),
         (_rename, _rename_back, True),
     ],
     ids=["WALs, lock and watermark deleted", "directory renamed"],
 )
-def test_a_node_whose_files_are_taken_away_stops_and_loses_nothing(
-    node: Cluster, harm: Callable[[Path], None], mend: Callable[[Path], None], is_idle: bool
+def test_node_exits_without_data_loss_when_its_files_disappear(
+    node: Cluster, tamper: Callable[[Path], None], repair: Callable[[Path], None], is_idle: bool
 ) -> None:
     directory = node.data_dir("n1")
-    acknowledged = []
+    acknowledged_keys = []
     with node.client(timeout=5.0) as kv:
         for number in range(40):
             kv.put(b"%02d" % number, b"v" * 1_000)
-            acknowledged.append(b"%02d" % number)
-        harm(directory)
+            acknowledged_keys.append(b"%02d" % number)
+        tamper(directory)
         if not is_idle:
-            with suppress(RequestError):
-                kv.put(b"99", b"more than the disk will hold")
-                raise AssertionError("acknowledged after the files were gone")
+            with pytest.raises(RequestError):
+                kv.put(b"99", b"must not be acknowledged")
     assert node.wait("n1") == ExitCode.FILES_CHANGED
     assert "while the node ran" in node.read_log("n1").splitlines()[-1]
-    mend(directory)
+    repair(directory)
     node.start()
-    assert [key for key in keys_of(node) if key != b"99"] == acknowledged
+    assert [key for key in list_keys(node) if key != b"99"] == acknowledged_keys
 
 
-def test_a_damaged_file_of_local_settings_is_set_aside(node: Cluster) -> None:
+def test_corrupt_local_settings_file_is_renamed_at_startup(node: Cluster) -> None:
     node.stop("n1")
     path = node.data_dir("n1") / "local_settings.db"
     content = bytearray(path.read_bytes())
-    content[4096] ^= 1  # the kind of the second page
+    # This byte is the page type of the second SQLite page.
+    content[4096] ^= 1
     path.write_bytes(content)
     node.start()
     node.wait_serving()
-    wait_until(
-        lambda: "is called local_settings.db.damaged now" in node.read_log("n1"), "it is logged"
-    )
+    node.wait_for_log("n1", "is called local_settings.db.damaged now")
     node.signal("n1", signal.SIGTERM)
     assert node.wait("n1") == 0

@@ -1,7 +1,6 @@
-"""The stolen key of a removed node is worthless.
+"""An attacker with the key of a removed or stopped member sends forged peer messages.
 
-The thief also has the old data directory, and so knows everything that a member knows of the
-cluster.
+The attacker also has that member's data directory, and so knows the ids that peers check.
 """
 
 import shutil
@@ -40,124 +39,153 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.waiting import wait_until
 
-FAR = 2**40
-REASONS = ("peer_was_removed", "peer_disk_unknown", "peer_has_our_name")
+# Larger than any index or timestamp that the cluster has reached.
+FAR_FUTURE = 2**40
+DROP_COUNTERS = ("peer_was_removed", "peer_disk_unknown", "peer_has_our_name")
 
 
-def envelope_of(data: Path) -> Envelope:
-    """The envelope that the node of this directory would write, with the boot id of another run."""
-    with closing(SqliteLogStore(data / "log.db")) as log_store:
-        hard = log_store.hard_state()
-        assert hard is not None
-        rows = list(log_store.entries(1, FAR))
-        config = hard.configuration()
-        for entry in rows:
+def forge_envelope_from_disk(data_dir: Path) -> Envelope:
+    """Return the frame header that the owner of this data directory would send after a restart."""
+    with closing(SqliteLogStore(data_dir / "log.db")) as log_store:
+        hard_state = log_store.hard_state()
+        assert hard_state is not None
+        entries = list(log_store.entries(1, FAR_FUTURE))
+        config = hard_state.configuration()
+        for entry in entries:
             config = apply_entry(entry, config) if entry.kind in CONFIGURATION_KINDS else config
-        founding, _limits = read_genesis(rows[0])
-    cluster = founding.cluster_id()
+        bootstrap, _limits = read_genesis(entries[0])
+    cluster_id = bootstrap.cluster_id()
     return Envelope(
-        cluster,
-        hard.genesis_checksum,
-        hard.name,
-        hard.disk_id,
-        777,
-        0,
-        0,
-        config.initial_config_checksum,
+        cluster_id=cluster_id,
+        genesis_checksum=hard_state.genesis_checksum,
+        name=hard_state.name,
+        disk_id=hard_state.disk_id,
+        boot_id=777,
+        to_disk_id=0,
+        to_boot_id=0,
+        bootstrap_checksum=config.initial_config_checksum,
     )
 
 
-def lies(term: int) -> Iterator[Any]:
-    """Letters that would end nodes, move the leadership or write, if a node believed them."""
+def forge_messages(term: int) -> Iterator[Any]:
+    """Yield messages that would write data, change the leader or stop a node if it accepted them."""
     put = msgpack.packb({"op": "put", "key": b"k", "value": b"forged"})
-    yield Propose(1, 5_000, FAR, True, (msgpack.packb(("admin", 0, 0, 0, b"", put)),))
+    yield Propose(
+        batch=1,
+        ttl_ms=5_000,
+        round=FAR_FUTURE,
+        needs_space=True,
+        requests=(msgpack.packb(("admin", 0, 0, 0, b"", put)),),
+    )
     remove = AdminRequest("member_remove", {"name": "n1", "force": True}, "admin")
-    yield AdminCall(1, 5_000, FAR, admin_requests.pack_request(remove))
-    yield RequestVote(term + 1, FAR, term + 1, True)
-    yield Heartbeat(term + 1, 1, 0, FAR, 0)
-    yield Hello(FAR, (DiskMember(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),))
-    yield DiskReplaced(True)
-    yield Removed(FAR)
+    yield AdminCall(
+        batch=1, ttl_ms=5_000, round=FAR_FUTURE, request=admin_requests.pack_request(remove)
+    )
+    yield RequestVote(term=term + 1, last_index=FAR_FUTURE, last_term=term + 1, transfer=True)
+    yield Heartbeat(
+        term=term + 1, round=1, commit_index=0, match_index=FAR_FUTURE, min_match_index=0
+    )
+    yield Hello(FAR_FUTURE, (DiskMember(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),))
+    yield DiskReplaced(is_bootstrapped=True)
+    yield Removed(index=FAR_FUTURE)
 
 
-def lie(cluster: Cluster, name: str, envelope: Envelope, *disks: int) -> None:
-    """Send all lies to all three nodes, and check that they go on as before."""
+def assert_forgeries_are_dropped(
+    cluster: Cluster, name: str, envelope: Envelope, *disk_ids: int
+) -> None:
+    """Send the forged messages to every node, and check that they are dropped without effect."""
     nodes = ("n1", "n2", "n3")
 
-    def facts(node: str) -> dict[str, Any]:
+    def read_status(node: str) -> dict[str, Any]:
         with cluster.client(node) as kv:
             return dict(kv.status()["consensus"])
 
-    def dropped(node: str) -> int:
-        counters = facts(node)["counters"]
-        return sum(counters.get(reason, 0) for reason in REASONS)
+    def count_dropped(node: str) -> int:
+        counters = read_status(node)["counters"]
+        return sum(counters.get(reason, 0) for reason in DROP_COUNTERS)
 
-    before = {node: facts(node) for node in nodes}
+    before = {node: read_status(node) for node in nodes}
     for node in nodes:
-        expected = dropped(node)
-        with PeerImpersonator(cluster, name, node, envelope) as thief:
-            for msg in lies(before[node]["term"]):
-                for disk in disks:
-                    thief.send(msg, disk_id=disk)
-                    expected += 1
-            all_are_dropped = partial(lambda node, count: dropped(node) >= count, node, expected)
-            wait_until(all_are_dropped, f"{node} has dropped every lie")
-    now = {node: facts(node) for node in nodes}
-    for what in ("term", "leader", "members"):
-        assert [f[what] for f in now.values()] == [f[what] for f in before.values()]
+        expected_drops = count_dropped(node)
+        with PeerImpersonator(cluster, name, node, envelope) as attacker:
+            for msg in forge_messages(before[node]["term"]):
+                for disk_id in disk_ids:
+                    attacker.send(msg, disk_id=disk_id)
+                    expected_drops += 1
+            all_are_dropped = partial(
+                lambda node, count: count_dropped(node) >= count, node, expected_drops
+            )
+            wait_until(all_are_dropped, f"{node} has dropped every forged message")
+    after = {node: read_status(node) for node in nodes}
+    for field in ("term", "leader", "members"):
+        assert [status[field] for status in after.values()] == [
+            status[field] for status in before.values()
+        ]
     with cluster.client(*nodes) as kv:
         item = kv.get(b"k")
         assert item is not None
-        assert item.value == b"true"
+        assert item.value == b"original"
     assert all(cluster.processes[node].poll() is None for node in nodes)
 
 
-def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
+def test_key_of_removed_member_is_rejected(cluster: Cluster) -> None:
     """The operator has removed the member, deleted its certificate, and sent SIGHUP."""
     operator = Operator(cluster)
     with cluster.client() as kv:
-        kv.put(b"k", b"true")
-    gone = operator.add_next()
-    cluster.wait_serving(gone)  # so it will end, and leave its files where they are
-    operator.remove(gone)
-    shutil.copy(cluster.directory / "certs" / f"{gone}.cert", cluster.directory)
-    (cluster.directory / "certs" / f"{gone}.cert").unlink()
+        kv.put(b"k", b"original")
+    removed_node = operator.add_next()
+    # A node that has served exits when it is removed, and leaves its data directory intact.
+    cluster.wait_serving(removed_node)
+    operator.remove(removed_node)
+    shutil.copy(cluster.directory / "certs" / f"{removed_node}.cert", cluster.directory)
+    (cluster.directory / "certs" / f"{removed_node}.cert").unlink()
     for process in cluster.processes.values():
         process.send_signal(signal.SIGHUP)
-    envelope = envelope_of(cluster.data_dir(gone))
-    lie(cluster, gone, envelope, envelope.disk_id, 424_242)
+    envelope = forge_envelope_from_disk(cluster.data_dir(removed_node))
+    assert_forgeries_are_dropped(cluster, removed_node, envelope, envelope.disk_id, 424_242)
     certs = cluster.directory / "certs"
-    files = {"cert": cluster.directory / f"{gone}.cert", "key": certs / f"{gone}.key"}
+    files = {
+        "cert": cluster.directory / f"{removed_node}.cert",
+        "key": certs / f"{removed_node}.key",
+    }
     with (
         Client(cluster.endpoints("n1"), role="node", cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
-        pytest.raises(RequestError) as refused,
+        pytest.raises(RequestError) as exc_info,
     ):
         kv.execute("introduce")
-    assert refused.value.code is Code.NOT_INVITED
+    assert exc_info.value.code is Code.NOT_INVITED
 
 
-def test_an_address_that_only_one_member_claims_is_not_saved(cluster: Cluster) -> None:
-    """A member's key was stolen, and a node that hears no leader believes the thief.
+def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None:
+    """A node without a leader uses the addresses that any peer reports, but only in memory.
 
-    If it saved the address, it would believe it after a restart too, even if that member was
-    removed long ago.
+    A persisted forged address would survive restarts, even long after the compromised member was
+    removed.
     """
     cluster.stop("n2")
     cluster.stop("n3")
-    envelope = envelope_of(cluster.data_dir("n2"))
-    disk = envelope_of(cluster.data_dir("n3")).disk_id
-    elsewhere = "127.0.0.1:1"
+    envelope = forge_envelope_from_disk(cluster.data_dir("n2"))
+    disk_id = forge_envelope_from_disk(cluster.data_dir("n3")).disk_id
+    forged_address = "127.0.0.1:1"
 
-    def facts(part: str) -> dict[str, Any]:
+    def read_status(section: str) -> dict[str, Any]:
         with cluster.client("n1") as kv:
-            return dict(kv.status()[part])
+            return dict(kv.status()[section])
 
-    wait_until(lambda: not facts("consensus")["leader"], "n1 leads no more")
-    with PeerImpersonator(cluster, "n2", "n1", envelope) as thief:
-        thief.send(Hello(FAR, (DiskMember(disk, MemberAddress("n3", elsewhere, b"k" * 32, "")),)))
-        wait_until(lambda: elsewhere in str(facts("node")["unreachable"]), "n1 believes it")
+    wait_until(lambda: not read_status("consensus")["leader"], "n1 has no leader")
+    with PeerImpersonator(cluster, "n2", "n1", envelope) as attacker:
+        attacker.send(
+            Hello(
+                FAR_FUTURE,
+                (DiskMember(disk_id, MemberAddress("n3", forged_address, b"k" * 32, "")),),
+            )
+        )
+        wait_until(
+            lambda: forged_address in str(read_status("node")["unreachable"]),
+            "n1 tries the forged address",
+        )
     cluster.stop("n1")
     local_settings = LocalSettings(cluster.data_dir("n1") / "local_settings.db", warn=pytest.fail)
-    noted = {name: port for name, (_host, port) in local_settings.get("members").items()}
+    saved_ports = {name: port for name, (_host, port) in local_settings.get("members").items()}
     local_settings.close()
-    assert noted == cluster.peer_ports
+    assert saved_ports == cluster.peer_ports

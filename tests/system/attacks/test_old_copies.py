@@ -1,5 +1,8 @@
-"""A data directory that was put back from an old copy: its node ends, also if all others
-have restarted meanwhile."""
+"""A node whose data directory was replaced by an older copy must not rejoin the cluster.
+
+It has lost entries that it acknowledged. Its peers detect that even after a restart, because they
+persist each member's acknowledged index in their watermark file.
+"""
 
 import shutil
 from contextlib import closing
@@ -10,16 +13,16 @@ from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
 
-def acknowledged(cluster: Cluster, name: str, disk: int) -> int:
-    """The index up to which the watermark of `name` says that `disk` has the log."""
+def read_acknowledged_index(cluster: Cluster, name: str, disk_id: int) -> int:
+    """Return the log index that the node `name` has recorded for the peer with `disk_id`."""
     with closing(FileWatermarkStore(cluster.data_dir(name) / "watermark")) as file:
         watermark = file.read()
     assert watermark is not None
-    return dict(watermark.acknowledged).get(disk, 0)
+    return dict(watermark.acknowledged).get(disk_id, 0)
 
 
-def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> None:
-    name = next(n for n in cluster.names if n != cluster.leader())
+def test_rolled_back_node_exits_and_cluster_keeps_serving(cluster: Cluster) -> None:
+    name = cluster.follower()
     copy = cluster.directory / "copy"
     cluster.stop(name)
     shutil.copytree(cluster.data_dir(name), copy)
@@ -29,20 +32,24 @@ def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> No
         status = kv.status()["consensus"]
         for number in range(20):
             kv.put(b"%d" % number, b"v")
-    cluster.wait_serving(name)  # so it has all entries
-    others = [n for n in cluster.names if n != name]
+    # A linearizable read ensures that the node has all entries.
+    cluster.wait_serving(name)
+    peers = [n for n in cluster.names if n != name]
     wait_until(
-        lambda: all(acknowledged(cluster, n, status["disk"]) > status["last"] for n in others),
-        "the others have written down that it has more than the copy",
+        lambda: all(
+            read_acknowledged_index(cluster, n, status["disk"]) > status["last"] for n in peers
+        ),
+        "the peers record an index beyond the end of the copy",
     )
     cluster.kill(name)
     shutil.rmtree(cluster.data_dir(name))
     shutil.copytree(copy, cluster.data_dir(name))
-    for other in others:
-        cluster.kill(other)
-    cluster.start(*others)
-    cluster.wait_serving(*others)
-    for _ in range(2):  # a second start fails too
+    for peer in peers:
+        cluster.kill(peer)
+    cluster.start(*peers)
+    cluster.wait_serving(*peers)
+    # The second start must fail like the first.
+    for _ in range(2):
         cluster.start(name)
         assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     assert "this disk lost entries it had acknowledged" in cluster.read_log(name)

@@ -1,4 +1,4 @@
-"""A member's key was replaced because somebody had seen it. The old one opens nothing any more."""
+"""After a member's key has been rotated, the old key can no longer act for that member."""
 
 import signal
 from typing import Any
@@ -16,40 +16,49 @@ from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import wait_until
 
 
-def members(cluster: Cluster) -> dict[str, Any]:
+def list_members(cluster: Cluster) -> dict[str, Any]:
     with cluster.client() as kv:
         return {m["name"]: m for m in kv.execute("member_list")["members"]}
 
 
-def test_a_replaced_key_does_not_take_the_members_place_back(cluster: Cluster) -> None:
-    """As security.md says: new pair, SIGHUP to its node, then to the others. The thief has the old
-    pair, and reads the id of the disk as any client may."""
-    name = next(n for n in cluster.names if n != cluster.leader())
-    stolen = read_key_pair(cluster, name)
-    text = read_certificate_file(cluster, name)
+def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
+    """The key is rotated as docs/security.md describes.
+
+    The attacker has the old key and certificate, and the member's disk id, which any client can
+    read from the member list.
+    """
+    name = cluster.follower()
+    stolen_pair = read_key_pair(cluster, name)
+    stolen_certificate = read_certificate_file(cluster, name)
     certs = cluster.directory / "certs"
-    for old in (certs / f"{name}.cert", certs / f"{name}.key"):
-        old.rename(cluster.directory / old.name)
+    for path in (certs / f"{name}.cert", certs / f"{name}.key"):
+        path.rename(cluster.directory / path.name)
     issue(cluster.authority, certs, name, "node")
-    before = members(cluster)[name]
+    member = list_members(cluster)[name]
     for node in (name, *(n for n in cluster.names if n != name)):
         cluster.signal(node, signal.SIGHUP)
 
-    place = {"peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
-    with ProtocolClient(cluster, cluster.leader(), pair=stolen) as thief:
-        assert reply_code(thief.present(text)) == "ok"
+    forged_addresses = {"peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
+    with ProtocolClient(cluster, cluster.leader(), pair=stolen_pair) as attacker:
+        assert reply_code(attacker.present(stolen_certificate)) == "ok"
 
-        def is_refused() -> bool:  # once the node has stated its new key to the leader
-            own = {what: before[what] for what in place}
-            answer = thief.request(
-                "join", name=name, disk=before["disk"], level=CURRENT_RELEASE.level, **own
+        # The old key works until the member has reported its new key to the leader. Polling with
+        # the real addresses keeps those early requests harmless.
+        def is_refused() -> bool:
+            real_addresses = {field: member[field] for field in forged_addresses}
+            reply = attacker.request(
+                "join",
+                name=name,
+                disk=member["disk"],
+                level=CURRENT_RELEASE.level,
+                **real_addresses,
             )
-            return reply_code(answer) == "certificate_refused"
+            return reply_code(reply) == "certificate_refused"
 
         wait_until(is_refused, "the old key is refused")
-        answer = thief.request(
-            "join", name=name, disk=before["disk"], level=CURRENT_RELEASE.level, **place
+        reply = attacker.request(
+            "join", name=name, disk=member["disk"], level=CURRENT_RELEASE.level, **forged_addresses
         )
-        assert reply_code(answer) == "certificate_refused", z85.encode(stolen.public)
+        assert reply_code(reply) == "certificate_refused", z85.encode(stolen_pair.public)
     cluster.wait_serving()
-    assert members(cluster)[name]["peer_address"] == before["peer_address"]
+    assert list_members(cluster)[name]["peer_address"] == member["peer_address"]

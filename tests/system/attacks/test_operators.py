@@ -1,4 +1,4 @@
-"""Impatient operators, who repeat a command, type it too early, or put it into a loop."""
+"""Membership commands are safe to repeat, to interrupt and to run from a script."""
 
 import shutil
 import signal
@@ -8,91 +8,95 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
+from dkv.formatting.json_values import JsonObject
 from dkv_cli.exit_codes import Exit
+from tests.support.processes.admin_shell import AdminShell
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.system.membership.test_member_commands import AdminShell
 
 
 def lose_disk(cluster: Cluster, name: str) -> None:
-    """The node's machine dies, and its disk with it."""
+    """Kill the node and delete its data directory."""
     cluster.kill(name)
     shutil.rmtree(cluster.data_dir(name))
 
 
-def follower(cluster: Cluster) -> str:
-    leader = cluster.leader()
-    return next(n for n in cluster.names if n != leader)
-
-
-def test_the_command_that_replaces_a_lost_disk_works_at_any_time_and_repeatedly(
+def test_member_replace_can_be_interrupted_and_repeated(
     cluster: Cluster,
 ) -> None:
     admin = AdminShell(cluster)
-    name = follower(cluster)
-    replace = ("member", "replace", name)
+    name = cluster.follower()
+    replace_args = ("member", "replace", name)
     lose_disk(cluster, name)
-    first = subprocess.Popen(admin.command(*replace), stderr=subprocess.PIPE, text=True)
-    assert first.stderr is not None
-    assert "start it with an empty" in first.stderr.readline()
-    first.send_signal(signal.SIGINT)
-    first.communicate()
-    assert admin.type(*replace, "--wait", "0")[0] == Exit.DONE
+    first_attempt = subprocess.Popen(
+        admin.command(*replace_args), stderr=subprocess.PIPE, text=True
+    )
+    assert first_attempt.stderr is not None
+    assert "start it with an empty" in first_attempt.stderr.readline()
+    first_attempt.send_signal(signal.SIGINT)
+    first_attempt.communicate()
+    assert admin.run(*replace_args, "--wait", "0").code == Exit.DONE
 
     cluster.prepare_join(name)
     cluster.start(name)
-    code, _out, said = admin.type(*replace)
-    assert (code, admin.roles()[name]) == (Exit.DONE, "voter"), said
+    code, _, stderr = admin.run(*replace_args)
+    assert (code, admin.roles()[name]) == (Exit.DONE, "voter"), stderr
 
-    for down in (False, True):  # done before: nothing is given up, even if the node is down
-        if down:
+    # Repeating the completed command must not evict the new node, even while that node is down.
+    for is_down in (False, True):
+        if is_down:
             cluster.kill(name)
-        code, _out, said = admin.type(*replace, "--wait", "0")
-        assert code == Exit.DONE, said
+        code, _, stderr = admin.run(*replace_args, "--wait", "0")
+        assert code == Exit.DONE, stderr
     cluster.start(name)
-    wait_until(lambda: admin.type("health")[0] == Exit.DONE, "all members are well")
+    wait_until(lambda: admin.run("health").code == Exit.DONE, "all members are healthy")
     assert set(admin.roles().values()) == {"leader", "voter"}
     assert len(admin.roles()) == 3
 
 
-@pytest.mark.long  # megabytes are copied
-def test_health_reports_a_problem_until_the_new_disk_votes(tmp_path: Path) -> None:
-    """A loop may replace disk after disk, and go on when `health` ends with 0."""
+@pytest.mark.long  # It transfers a 20 MB snapshot.
+def test_health_fails_until_replacement_is_voter(tmp_path: Path) -> None:
+    """A script that replaces one node after another relies on `health` to know when to continue."""
     with Cluster(tmp_path, options=["--log-keep-entries=16"]) as cluster:
         cluster.start()
         cluster.wait_serving()
-        with cluster.client() as kv, kv.pipeline() as many:
+        with cluster.client() as kv, kv.pipeline() as pipeline:
             for key in range(20_000):
-                many.put(b"%05d" % key, bytes(1_000))
+                pipeline.put(b"%05d" % key, bytes(1_000))
         admin = AdminShell(cluster)
-        name = follower(cluster)
+        name = cluster.follower()
         lose_disk(cluster, name)
-        wait_until(lambda: admin.type("health")[0] == Exit.UNHEALTHY, "it is missed")
-        assert admin.type("member", "replace", name, name, "--wait", "0")[0] == Exit.DONE
+        wait_until(
+            lambda: admin.run("health").code == Exit.UNHEALTHY, "health reports the lost node"
+        )
+        assert admin.run("member", "replace", name, name, "--wait", "0").code == Exit.DONE
         cluster.prepare_join(name)
         cluster.start(name)
-        code = Exit.UNHEALTHY
-        while code != Exit.DONE:
-            code, found, said = admin.type("health")
-        assert found["voters"] == 3, said
+
+        def read_report_if_healthy() -> JsonObject | None:
+            result = admin.run("health")
+            return result.json if result.code == Exit.DONE else None
+
+        report = wait_until(read_report_if_healthy, "health succeeds", timeout_s=120)
+        assert report["voters"] == 3, report
 
 
-def test_every_membership_change_can_be_repeated(cluster: Cluster) -> None:
+def test_membership_commands_are_idempotent(cluster: Cluster) -> None:
     admin = AdminShell(cluster)
-    assert admin.with_newcomer("n4", "member", "add", "n4")[0] == Exit.DONE
-    gone = follower(cluster)
-    for words in (
+    assert admin.run_and_start_node("n4", "member", "add", "n4").code == Exit.DONE
+    removed_node = cluster.follower()
+    for args in (
         ("member", "add", "n4"),
         ("member", "promote", "n4"),
-        ("member", "replace", gone, "n4"),
-        ("member", "replace", gone, "n4"),
-        ("member", "remove", gone),
+        ("member", "replace", removed_node, "n4"),
+        ("member", "replace", removed_node, "n4"),
+        ("member", "remove", removed_node),
         ("leader", "transfer", "n4"),
         ("leader", "transfer", "n4"),
     ):
-        code, _out, said = admin.type(*words)
-        assert code == Exit.DONE, (words, said)
-        if gone in words and gone in cluster.processes:
-            # Until it ends it takes requests, and no leader answers them.
-            assert cluster.wait(gone) == ExitCode.REMOVED
+        code, _, stderr = admin.run(*args)
+        assert code == Exit.DONE, (args, stderr)
+        if removed_node in args and removed_node in cluster.processes:
+            # Until the removed node exits, it accepts requests that no leader will handle.
+            assert cluster.wait(removed_node) == ExitCode.REMOVED
     assert len(admin.roles()) == 3

@@ -1,4 +1,8 @@
-"""Strangers at the ports: anyone who can reach them, with a key but without a certificate."""
+"""Attacks by anyone who can reach the client port but has no certificate.
+
+Any CURVE key completes the handshake. A client authenticates afterwards, by presenting its
+certificate in a request.
+"""
 
 import ctypes
 import select
@@ -30,47 +34,51 @@ from tests.support.processes.attackers import (
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-_ROUTERS = 12  # more than a node has
-_GROUP = 50  # handshakes at a time
+# An upper bound on the number of ROUTER sockets in a node.
+_MAX_ROUTER_SOCKETS = 12
+_HANDSHAKE_BATCH_SIZE = 50
 _REQUEST = pack_message(1, (("members",),))
 
 
-class Crowd:
-    """Strangers that connect to a node and stay, each with its own key."""
+class UnauthenticatedClients:
+    """Unauthenticated ZeroMQ connections that stay open, each with its own key."""
 
     def __init__(self, node: Cluster) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 4_000)
         self._port = node.client_ports["n1"]
-        self._server = read_key_pair(node, "server").public
+        self._server_key = read_key_pair(node, "server").public
         self._sockets: list[zmq.Socket[bytes]] = []
 
     def connect(self, count: int) -> None:
-        """Add `count` strangers at once. Does not wait for the node."""
+        """Open `count` connections without waiting for their handshakes."""
         self._sockets += [self._connect() for _ in range(count)]
 
     def connect_and_wait(self, count: int) -> None:
-        """Add `count` strangers in groups, and wait until the node has answered each.
+        """Open `count` connections in batches, and wait for a reply on each.
 
-        The node's count of connections includes unfinished handshakes, and a new client's
-        handshake waits for those (docs/security.md, Firewall).
+        The node's connection count is not enough to wait for. It includes unfinished handshakes,
+        which would delay the handshake of a new client (docs/security.md, Firewall).
         """
-        for _ in range(count // _GROUP):
-            self.connect(_GROUP)
-            group = self._sockets[-_GROUP:]
-            for dealer in group:
+        for _ in range(count // _HANDSHAKE_BATCH_SIZE):
+            self.connect(_HANDSHAKE_BATCH_SIZE)
+            batch = self._sockets[-_HANDSHAKE_BATCH_SIZE:]
+            for dealer in batch:
                 dealer.send(_REQUEST)
-            assert all(dealer.poll(int(WAIT_TIMEOUT_S * 1_000)) for dealer in group)
+            assert all(dealer.poll(int(WAIT_TIMEOUT_S * 1_000)) for dealer in batch)
 
     def _connect(self) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
-        few = [(zmq.LINGER, 0), (zmq.SNDHWM, 2), (zmq.RCVHWM, 2)]
-        for option, value in (*few, *curve_options(generate_curve_pair(), self._server)):
+        small_queues = [(zmq.LINGER, 0), (zmq.SNDHWM, 2), (zmq.RCVHWM, 2)]
+        for option, value in (
+            *small_queues,
+            *curve_options(generate_curve_pair(), self._server_key),
+        ):
             dealer.set(option, value)
         dealer.connect(f"tcp://127.0.0.1:{self._port}")
         return dealer
 
-    def talk(self) -> None:
+    def send_requests(self) -> None:
         for dealer in self._sockets:
             with suppress(zmq.Again):
                 dealer.send(_REQUEST, zmq.NOBLOCK)
@@ -79,170 +87,182 @@ class Crowd:
         self._context.destroy(0)
 
 
-def _has_ended(plug: socket.socket) -> bool:
-    """Whether the other side has closed, and did not only greet."""
+def _is_closed(connection: socket.socket) -> bool:
+    """Whether a readable socket was closed by the node, as opposed to holding its greeting."""
     try:
-        return not plug.recv(100)
+        return not connection.recv(100)
     except OSError:
         return True
 
 
-class Plugs(threading.Thread):
-    """Bare TCP connections to a port, which send nothing.
+class TcpFlood(threading.Thread):
+    """Keeps `count` idle TCP connections open to a port.
 
-    Each one that the node closes is soon replaced, at up to 200 per second.
+    Connections that the node closes are replaced, at up to 200 per second.
     """
 
     def __init__(self, port: int, count: int) -> None:
         super().__init__(daemon=True)
         self._port = port
         self._count = count
-        self._is_over = threading.Event()
+        self._stop_event = threading.Event()
         self.start()
 
     def run(self) -> None:
-        held: list[socket.socket] = []
-        while not self._is_over.wait(0.005):
-            spoken, _, _ = select.select(held, [], [], 0)
-            for each in filter(_has_ended, spoken):
-                held.remove(each)
-                each.close()
+        connections: list[socket.socket] = []
+        while not self._stop_event.wait(0.005):
+            readable, _, _ = select.select(connections, [], [], 0)
+            for connection in filter(_is_closed, readable):
+                connections.remove(connection)
+                connection.close()
             with suppress(OSError):
-                if len(held) < self._count:
-                    held.append(socket.create_connection(("127.0.0.1", self._port), 1.0))
-        for each in held:
-            each.close()
+                if len(connections) < self._count:
+                    connections.append(socket.create_connection(("127.0.0.1", self._port), 1.0))
+        for connection in connections:
+            connection.close()
 
     def close(self) -> None:
-        self._is_over.set()
+        self._stop_event.set()
         self.join()
 
 
-# -- whose connection it is ------------------------------------------------------------------------
-def test_an_answer_is_never_delivered_to_another_key(node: Cluster) -> None:
-    """An admin waits for news of the log and leaves.
-
-    A stranger then takes the id that it had chosen.
-    """
-    chosen = [(zmq.ROUTING_ID, b"app-1")]
-    with ProtocolClient(node, "n1", "admin", options=chosen) as admin:
+# -- routing ids ----------------------------------------------------------------------------------
+def test_reply_is_not_delivered_to_another_key(node: Cluster) -> None:
+    """An admin disconnects during a long poll, and an attacker reuses the admin's routing id."""
+    same_routing_id = [(zmq.ROUTING_ID, b"app-1")]
+    with ProtocolClient(node, "n1", "admin", options=same_routing_id) as admin:
         admin.send(operation("tail", wait_ms=8_000), ttl_ms=10_000)
         assert reply_code(admin.request("members")) == "ok"
-    with ProtocolClient(node, "n1", options=chosen) as stranger, node.client() as kv:
-        assert reply_code(stranger.request("members")) == "certificate_needed"
+    with ProtocolClient(node, "n1", options=same_routing_id) as attacker, node.client() as kv:
+        assert reply_code(attacker.request("members")) == "certificate_needed"
         kv.put(b"secret", b"v")
-        assert not stranger.socket.poll(1_000)
+        assert not attacker.socket.poll(1_000)
 
 
-def _next_ids(after: int) -> Iterator[bytes]:
-    """The ids that a process's first ROUTERs give to connections if rand() is not seeded."""
+def _predict_routing_ids(after: int) -> Iterator[bytes]:
+    """Yield the routing id that each ROUTER would assign after `after` connections.
+
+    libzmq counts up from a value of rand(), which is predictable unless it has been seeded.
+    """
     libc = ctypes.CDLL(None)
     libc.srand(1)
-    for _ in range(_ROUTERS):
+    for _ in range(_MAX_ROUTER_SOCKETS):
         low = libc.rand()
         high = libc.rand()
         yield b"\0" + struct.pack(">I", ((high << 31 | low) + after) & 0xFFFFFFFF)
 
 
-def test_a_stranger_with_the_next_routing_id_harms_no_client(node: Cluster) -> None:
-    """libzmq assumes that its next id is free, and once ended the process if it was not."""
-    with ExitStack() as held:
-        for each in _next_ids(after=12):
-            stranger = held.enter_context(
-                ProtocolClient(node, "n1", options=[(zmq.ROUTING_ID, each)])
+def test_claiming_next_routing_id_does_not_affect_other_clients(node: Cluster) -> None:
+    """If the next routing id that libzmq generates is already taken, it aborts the process."""
+    with ExitStack() as stack:
+        for routing_id in _predict_routing_ids(after=12):
+            attacker = stack.enter_context(
+                ProtocolClient(node, "n1", options=[(zmq.ROUTING_ID, routing_id)])
             )
-            assert reply_code(stranger.request("members")) == "certificate_needed"
-        for _ in range(12 + _ROUTERS):
+            assert reply_code(attacker.request("members")) == "certificate_needed"
+        for _ in range(12 + _MAX_ROUTER_SOCKETS):
             with node.client() as kv:
                 assert kv.count() == 0
 
 
-def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
-    """This would happen with a libzmq that ignores the id in the answer of the ZAP handler."""
+def test_connection_with_self_chosen_routing_id_is_closed() -> None:
+    """Simulate a libzmq that ignores the routing id that the authentication handler assigns."""
 
-    class Late(ZapHandler):
-        def _draw_id(self, _domain: bytes) -> bytes:
+    class HandlerWithoutRoutingIds(ZapHandler):
+        def _generate_id_property(self, _domain: bytes) -> bytes:
             return b""
 
     context: Context = zmq.Context(io_threads=2)
     keys = KeyPair(*zmq.curve_keypair())
     counters = Counters()
-    handler = Late(context, {}, insecure=False)
+    handler = HandlerWithoutRoutingIds(context, {}, insecure=False)
     handler.start()
     connections = handler.connections[CLIENT_DOMAIN]
-    here = Address("127.0.0.1", 0)
-    more = counters, connections, UnsentResponses()
-    port = ClientPort(context, here, CLIENT_DOMAIN, lambda: keys, 1_000, *more)
-    stranger = KeyPair(*zmq.curve_keypair())
+    address = Address("127.0.0.1", 0)
+    port = ClientPort(
+        context,
+        address,
+        CLIENT_DOMAIN,
+        lambda: keys,
+        1_000,
+        counters,
+        connections,
+        UnsentResponses(),
+    )
+    attacker = KeyPair(*zmq.curve_keypair())
     options = [
-        (zmq.CURVE_PUBLICKEY, stranger.public),
-        (zmq.CURVE_SECRETKEY, stranger.secret),
+        (zmq.CURVE_PUBLICKEY, attacker.public),
+        (zmq.CURVE_SECRETKEY, attacker.secret),
         (zmq.CURVE_SERVERKEY, keys.public),
         (zmq.ROUTING_ID, b"app-1"),
     ]
-    number = int(port.socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
-    with closing(port), Dealer(number, options) as dealer:
+    port_number = int(port.socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+    with closing(port), Dealer(port_number, options) as dealer:
         assert dealer.handshake_succeeds()
         dealer.socket.send(b"hello")
         assert port.socket.poll(5_000)
         assert port.drain(Budget(10, 1_000)) == []
         dealer.wait_for_disconnect()
-    wait_until(lambda: counters.get("messages_under_a_foreign_id"), "it was counted")
-    ending = threading.Thread(target=context.term, daemon=True)
-    ending.start()
-    ending.join(1.0)
+    wait_until(lambda: counters.get("messages_under_a_foreign_id"), "the message is counted")
+    shutdown_thread = threading.Thread(target=context.term, daemon=True)
+    shutdown_thread.start()
+    shutdown_thread.join(1.0)
 
 
-# -- many strangers --------------------------------------------------------------------------------
-def test_many_talking_strangers_keep_no_new_client_out(node: Cluster) -> None:
-    with node.client() as kv, closing(Crowd(node)) as crowd:
-        crowd.connect_and_wait(1_100)
-        wait_until(lambda: kv.status()["node"]["connections"]["clients"] > 1_100, "they are there")
+# -- connection floods ----------------------------------------------------------------------------
+def test_active_unauthenticated_connections_do_not_block_new_clients(node: Cluster) -> None:
+    with node.client() as kv, closing(UnauthenticatedClients(node)) as attackers:
+        attackers.connect_and_wait(1_100)
+        wait_until(
+            lambda: kv.status()["node"]["connections"]["clients"] > 1_100, "all are connected"
+        )
         for role in ("reader", "writer"):
             for _ in range(3):
-                crowd.talk()
-            with node.client(principal=role) as newcomer:
-                assert newcomer.count() == 0
+                attackers.send_requests()
+            with node.client(principal=role) as new_client:
+                assert new_client.count() == 0
 
 
-def test_a_stranger_that_goes_on_talking_is_disconnected(node: Cluster) -> None:
-    """So its messages cannot fill the memory. No other client notices."""
-    with ProtocolClient(node, "n1") as stranger, node.client() as kv:
-        assert stranger.handshake_succeeds()
+def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> None:
+    """This bounds the memory that the messages can take. Other clients are unaffected."""
+    with ProtocolClient(node, "n1") as attacker, node.client() as kv:
+        assert attacker.handshake_succeeds()
         for _ in range(2 * MAX_UNAUTHENTICATED_MESSAGES):
-            stranger.send_frames(b"noise")
-        stranger.wait_for_disconnect()
+            attacker.send_frames(b"noise")
+        attacker.wait_for_disconnect()
         kv.put(b"k", b"v")
         assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
 
 
-def test_two_thousand_strangers_delay_no_client(single: Cluster) -> None:
-    """The node has the usual soft limit of open files of a shell."""
+def test_idle_unauthenticated_connections_do_not_block_new_clients(single: Cluster) -> None:
+    """The node starts with the common soft limit of 1,024 open files."""
     single.ulimit = "-S -n 1024"
     single.start()
     single.wait_serving()
-    with single.client() as kv, closing(Crowd(single)) as crowd:
-        crowd.connect_and_wait(2_000)
-        wait_until(lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "they are there")
-        with single.client(principal="writer", timeout=2.0) as newcomer:
-            newcomer.put(b"k", b"v")
+    with single.client() as kv, closing(UnauthenticatedClients(single)) as attackers:
+        attackers.connect_and_wait(2_000)
+        wait_until(
+            lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "all are connected"
+        )
+        with single.client(principal="writer", timeout=2.0) as new_client:
+            new_client.put(b"k", b"v")
 
 
-def test_strangers_cannot_use_up_a_nodes_file_descriptors(single: Cluster) -> None:
-    """There are more strangers than the node may open files, and they are there before it starts.
+def test_unauthenticated_connections_cannot_exhaust_file_descriptors(single: Cluster) -> None:
+    """More connections than the node may open files are already waiting when it starts.
 
-    The first ones give way to a client, clients with a certificate stay, and the node says that it
-    is full.
+    The node evicts unauthenticated connections to admit a new client, keeps authenticated
+    connections, and logs a warning.
     """
     single.ulimit = "-n 256"
-    with closing(Crowd(single)) as crowd, single.client() as kv:
-        crowd.connect(400)
+    with closing(UnauthenticatedClients(single)) as attackers, single.client() as kv:
+        attackers.connect(400)
         single.start()
-        wait_until(lambda: kv.status()["node"]["connections"]["full"], "some are turned away")
-        with single.client(principal="writer") as newcomer:
-            newcomer.put(b"k", b"v")
+        wait_until(lambda: kv.status()["node"]["connections"]["full"], "the limit is reached")
+        with single.client(principal="writer") as new_client:
+            new_client.put(b"k", b"v")
         assert kv.get(b"k") is not None
-    wait_until(lambda: "warning connections_full: " in single.read_log("n1"), "it says so")
+    single.wait_for_log("n1", "warning connections_full: ")
     assert single.stop("n1") == {"n1": 0}
 
 
@@ -250,19 +270,16 @@ def _is_full(connections: dict[str, int]) -> bool:
     return connections["clients"] > connections["clients_max"]
 
 
-def test_constant_reconnecting_keeps_no_client_out(single: Cluster) -> None:
-    """The connections take every place without a handshake.
-
-    The node still starts and serves others, at once.
-    """
+def test_reconnect_flood_does_not_block_new_clients(single: Cluster) -> None:
+    """The flood takes every connection slot without ever completing a handshake."""
     single.ulimit = "-n 256"
-    names = [f"newcomer-{number}" for number in range(10)]
+    names = [f"client-{number}" for number in range(10)]
     for name in names:
         issue(single.authority, single.directory / "certs", name, "writer")
-    with closing(Plugs(single.client_ports["n1"], 400)), single.client() as kv:
+    with closing(TcpFlood(single.client_ports["n1"], 400)), single.client() as kv:
         single.start()
         kv.put(b"k", b"v")
-        wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "they take every place")
+        wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "all slots are taken")
         for name in names:
-            with single.client(principal=name, timeout=3.0) as newcomer:
-                newcomer.put(b"k", b"v")
+            with single.client(principal=name, timeout=3.0) as new_client:
+                new_client.put(b"k", b"v")

@@ -1,8 +1,7 @@
-"""Small requests with large replies: how much memory one connection can make a node use."""
+"""Small requests with large replies must not exhaust a node's memory."""
 
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,16 +11,19 @@ from dkv.limits import MIB
 from dkv.protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.memory import MemoryMonitor
 from tests.support.waiting import wait_until
 
-_ALLOWED_MIB = 64
-_REPLIES = 300  # of a MiB each
-_TAILS = 1_000  # of 256 KiB: keys, for they show no values
+_MAX_GROWTH_MIB = 64
+# Each reply holds a value of 1 MiB.
+_REQUEST_COUNT = 300
+# `tail` returns log entries without their values, so its replies only reach 256 KiB.
+_TAIL_REQUEST_COUNT = 1_000
 _TTL_MS = 2_000
-# A node ends such a connection after some seconds. Sends after that must not block.
-_TAKES_NOTHING = ((zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0))
+# The node disconnects a client that does not read. SNDHWM=0 keeps later sends from blocking.
+_TINY_RECEIVE_BUFFERS = ((zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0))
 _GET = operation("get", key=b"big")
-_UNREAD: dict[str, dict[str, Any]] = {
+_ARGUMENTS_BY_OP: dict[str, dict[str, Any]] = {
     "get": {"key": b"big"},
     "list": {},
     "snapshot": {},
@@ -30,67 +32,53 @@ _UNREAD: dict[str, dict[str, Any]] = {
 
 
 class Node:
-    """One node with a large value, and its memory. `last` is the entry before many long keys."""
+    """The node under attack. The log entries after `index_before_long_keys` have long keys."""
 
-    def __init__(self, cluster: Cluster, last: int) -> None:
+    def __init__(self, cluster: Cluster, index_before_long_keys: int) -> None:
         self.cluster = cluster
-        self.last = last
-        self._status = Path(f"/proc/{cluster.processes['n1'].pid}/status")
-        self._normal = self._kib("VmRSS")
-
-    def _kib(self, field: str) -> int:
-        lines = self._status.read_text().splitlines()
-        return next(int(line.split()[1]) for line in lines if line.startswith(field))
-
-    @property
-    def growth_mib(self) -> int:
-        """The highest memory use so far, beyond that before the first attack."""
-        return (self._kib("VmHWM") - self._normal) // 1_024
+        self.index_before_long_keys = index_before_long_keys
+        self.memory = MemoryMonitor(cluster.processes["n1"].pid)
 
     def wait_idle(self) -> None:
-        """Wait until every request has its answer or is past its deadline.
-
-        Others are served meanwhile.
-        """
+        """Wait until every request, except for the status request, has completed or expired."""
         with self.cluster.client() as kv:
-            wait_until(lambda: kv.status()["gateway"]["in_flight"] <= 1, "nothing is under way")
+            wait_until(lambda: kv.status()["gateway"]["in_flight"] <= 1, "the node is idle")
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """All attacks share this node, so what one of them leaves behind counts for the next."""
+    """A node that all tests share, so that memory leaks accumulate and are detected."""
     with Cluster(tmp_path_factory.mktemp("unread"), size=1) as cluster:
         cluster.start()
         with cluster.client() as kv:
             kv.put(b"big", bytes(MIB))
             kv.get(b"big")
-            last = kv.tail()["last"]
+            index_before_long_keys = kv.tail()["last"]
             for number in range(70):
                 kv.put(b"%04d" % number * 1_000, b"")
-        yield Node(cluster, last)
+        yield Node(cluster, index_before_long_keys)
 
 
-@pytest.mark.parametrize("op", _UNREAD)
-def test_unread_replies_do_not_fill_the_memory(node: Node, op: str) -> None:
-    fields = {"after": node.last} if op == "tail" else _UNREAD[op]
-    with ProtocolClient(node.cluster, "n1", "admin", options=_TAKES_NOTHING) as caller:
-        for _ in range(_TAILS if op == "tail" else _REPLIES):
-            caller.send(operation(op, **fields), ttl_ms=_TTL_MS)
-            time.sleep(0.005)  # a node looks at few tails at a time
+@pytest.mark.parametrize("op", _ARGUMENTS_BY_OP)
+def test_unread_replies_use_bounded_memory(node: Node, op: str) -> None:
+    fields = {"after": node.index_before_long_keys} if op == "tail" else _ARGUMENTS_BY_OP[op]
+    with ProtocolClient(node.cluster, "n1", "admin", options=_TINY_RECEIVE_BUFFERS) as client:
+        for _ in range(_TAIL_REQUEST_COUNT if op == "tail" else _REQUEST_COUNT):
+            client.send(operation(op, **fields), ttl_ms=_TTL_MS)
+            # Pace the requests, because a node only handles a few `tail` requests at a time.
+            time.sleep(0.005)
         node.wait_idle()
-        assert node.growth_mib < _ALLOWED_MIB
+        assert node.memory.peak_growth_mib < _MAX_GROWTH_MIB
 
 
 @pytest.mark.parametrize("per_message", [1, 100])
-def test_many_large_replies_at_once_are_sent_without_filling_the_memory(
-    node: Node, per_message: int
-) -> None:
-    with ProtocolClient(node.cluster, "n1", "reader") as caller:
-        for _ in range(_REPLIES // per_message):
-            caller.send(*[_GET] * per_message, ttl_ms=60_000)
-        heard = 0
-        while heard < _REPLIES:
-            results = caller.receive().results
+def test_burst_of_large_replies_uses_bounded_memory(node: Node, per_message: int) -> None:
+    with ProtocolClient(node.cluster, "n1", "reader") as client:
+        for _ in range(_REQUEST_COUNT // per_message):
+            client.send(*[_GET] * per_message, ttl_ms=60_000)
+        result_count = 0
+        while result_count < _REQUEST_COUNT:
+            results = client.receive().results
             assert [len(value) for value, *_rest in results] == [MIB] * len(results)
-            heard += len(results)
-        assert node.growth_mib < _ALLOWED_MIB
+            result_count += len(results)
+        assert node.memory.peak_growth_mib < _MAX_GROWTH_MIB

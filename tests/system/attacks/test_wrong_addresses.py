@@ -1,4 +1,4 @@
-"""Mistakes that give a member a wrong address for a while. Nothing of them is left afterwards."""
+"""A cluster recovers after a member has temporarily advertised a wrong address."""
 
 import shutil
 
@@ -10,31 +10,34 @@ from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
 
-def test_a_mistyped_address_is_forgotten_when_the_node_is_started_with_the_right_one(
+def test_restart_with_correct_address_replaces_mistyped_address(
     cluster: Cluster,
 ) -> None:
-    """n1 runs all the time, and is needed for a majority."""
+    """Node n1 learns the wrong address of n2, and must reach n2 again to form a quorum."""
     cluster.stop("n3")
     cluster.stop("n2")
-    right = cluster.peer_ports["n2"]
-    listens = f"127.0.0.1:{right}"
+    correct_port = cluster.peer_ports["n2"]
+    listen_address = f"127.0.0.1:{correct_port}"
     (cluster.peer_ports["n2"],) = free_ports(1)
-    cluster.start("n2", listen_peer_address=listens)
+    cluster.start("n2", listen_peer_address=listen_address)
     with cluster.client("n1") as kv:
-        known = f"127.0.0.1:{cluster.peer_ports['n2']}"
-        wait_until(lambda: known in str(kv.status()["node"]["unreachable"]), "n1 believes it")
+        wrong_address = f"127.0.0.1:{cluster.peer_ports['n2']}"
+        wait_until(
+            lambda: wrong_address in str(kv.status()["node"]["unreachable"]),
+            "n1 tries the wrong address",
+        )
     cluster.stop("n2")
-    cluster.peer_ports["n2"] = right
+    cluster.peer_ports["n2"] = correct_port
     cluster.start("n2")
     cluster.wait_serving("n1", "n2")
 
 
-@pytest.mark.parametrize("lacks_nothing", [False, True])
-def test_a_copy_that_was_started_beside_a_node_does_not_keep_it_out(
-    cluster: Cluster, lacks_nothing: bool
+@pytest.mark.parametrize("is_copy_up_to_date", [False, True])
+def test_clone_of_running_node_does_not_displace_original(
+    cluster: Cluster, is_copy_up_to_date: bool
 ) -> None:
-    """The copy ends, at the latest when it misses a write. The original goes on."""
-    name = next(n for n in cluster.names if n != cluster.leader())
+    """A process started on a copy of the data directory exits once it has missed a write."""
+    name = cluster.follower()
     cluster.stop(name)
     copy = cluster.directory / "copy"
     shutil.copytree(cluster.data_dir(name), copy)
@@ -47,20 +50,24 @@ def test_a_copy_that_was_started_beside_a_node_does_not_keep_it_out(
             for number in range(20):
                 kv.put(b"%d" % number, b"v")
 
-    if not lacks_nothing:
+    if not is_copy_up_to_date:
         write()
     cluster.wait_serving(name)
     original = cluster.processes.pop(name)
-    ports = cluster.peer_ports[name], cluster.client_ports[name]
+    original_ports = cluster.peer_ports[name], cluster.client_ports[name]
     cluster.peer_ports[name], cluster.client_ports[name] = free_ports(2)
     cluster.start(name, data_dir=str(copy))
-    if lacks_nothing:
-        wait_until(lambda: " leader: " in cluster.read_log(name).split(str(copy))[-1], "it runs")
+    if is_copy_up_to_date:
+        wait_until(
+            lambda: " leader: " in cluster.read_log(name).split(str(copy))[-1],
+            "the clone finds the leader",
+        )
         write()
     assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     cluster.processes[name] = original
-    cluster.peer_ports[name], cluster.client_ports[name] = ports
+    cluster.peer_ports[name], cluster.client_ports[name] = original_ports
     with cluster.client() as kv:
         kv.put(b"k", b"v")
-    cluster.wait_serving(name)  # it answers only what the leader confirms
+    # A linearizable read proves that the leader reaches the original node again.
+    cluster.wait_serving(name)
     assert original.poll() is None

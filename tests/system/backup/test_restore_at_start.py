@@ -8,14 +8,14 @@ from pathlib import Path
 from dkv.messages.entries import genesis
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import read_seed
+from tests.support.processes.uniform_cluster import INITIAL_MEMBERS, UniformCluster
 from tests.support.sample_backup import until_option
-from tests.system.membership.test_shared_configuration import INITIAL_MEMBERS, Alike
 
 # The node options that `dkv restore` also accepts.
 _RESTORE_FLAGS = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
 
 
-class Pods(Alike):
+class Pods(UniformCluster):
     """Nodes that stop bootstrapping from an empty data directory once a backup exists."""
 
     backup = b""
@@ -71,7 +71,7 @@ def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) ->
             pods.wipe(name)
             pods.boot(until, name)
             pods.wait_unready(name, f"dkvctl member replace {name}")
-            pods.change("member_replace", name)
+            pods.run_admin_op("member_replace", name)
             pods.wait_voting(name)
             assert pods.keys(name) == [b"k", b"later"]
 
@@ -102,6 +102,6 @@ def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) 
             )
             log.replace(1, (first_entry,))
             log.commit()
-        pods.change("member_add", "4")
+        pods.run_admin_op("member_add", "4")
         pods.start("4")
         pods.wait_voting("4")

@@ -1,14 +1,14 @@
-"""Chaos tests: real processes are killed, paused, cut off, or damaged, and every answer is checked.
+"""Chaos tests: inject faults into real processes, and verify every response that clients get.
 
     python -m tests.system.chaos --runs 5 --seconds 30 --seed 1
 
-enclosure  namespaces for everything in a run; the kernel removes them when the run ends
-network    nodes in network namespaces on one bridge; cutting connections
-disk       a small file system per node; filling and damaging it
-lab        a cluster made of these
-load       clients, and the history of their answers
-faults     what is done to the cluster
-settling   looks into the log for writes whose outcome is unknown
-verdict    what must be true at the end
-run        one run, from its seed
+Modules:
+    launcher: Starts a run in its own Linux namespaces.
+    run: Performs one run and reports its result.
+    cluster: A cluster in which each node has its own network namespace and file system.
+    load: The client workload.
+    history: The format in which the workload records operations.
+    faults: Kills, pauses and partitions nodes, and fills and corrupts their disks.
+    reconciliation: Compares the history with the Raft log.
+    verification: The checks at the end of a run.
 """

@@ -1,4 +1,4 @@
-"""`python -m tests.system.chaos`: starts runs from the command line, each in its own enclosure."""
+"""Runs chaos tests from the command line: `python -m tests.system.chaos`."""
 
 import argparse
 import signal
@@ -8,45 +8,48 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.processes.namespaces import sandbox_skip_reason
-from tests.system.chaos.enclosed import draw_seed, run_enclosed
-from tests.system.chaos.faults import KINDS
+from tests.system.chaos.enclosed import generate_seed, launch_run
+from tests.system.chaos.faults import FAULT_KINDS
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.system.chaos", description=__doc__)
-    parser.add_argument("--runs", type=int, default=len(KINDS))
+    parser.add_argument("--runs", type=int, default=len(FAULT_KINDS))
     parser.add_argument("--seconds", type=float, default=30.0)
-    parser.add_argument("--seed", type=int, help="of the first run; the next has the next")
+    parser.add_argument("--seed", type=int, help="seed of the first run; later runs count up")
     parser.add_argument(
-        "--kind", choices=(*KINDS, "mix"), action="append", help="default: each in turn"
+        "--kind", choices=(*FAULT_KINDS, "mix"), action="append", help="default: each in turn"
     )
-    given = parser.parse_args()
-    missing = sandbox_skip_reason()
-    if missing:
-        print(missing, file=sys.stderr)
+    args = parser.parse_args()
+    skip_reason = sandbox_skip_reason()
+    if skip_reason:
+        print(skip_reason, file=sys.stderr)
         return 2
-    kinds = given.kind or KINDS
-    first = draw_seed() if given.seed is None else given.seed
-    keep = Path(tempfile.mkdtemp(prefix="dkv-chaos-"))
-    failed = 0
+    kinds = args.kind or FAULT_KINDS
+    first_seed = generate_seed() if args.seed is None else args.seed
+    artifacts_directory = Path(tempfile.mkdtemp(prefix="dkv-chaos-"))
+    failure_count = 0
     try:
-        for number in range(given.runs):
-            seed = first + number
-            kind = kinds[seed % len(kinds)]  # so that a seed alone names a run again
-            failed += run_enclosed(kind, seed, given.seconds, keep / f"{kind}-{seed}") != 0
-        print(f"{given.runs} runs from seed {first}, {failed} failed")
+        for number in range(args.runs):
+            seed = first_seed + number
+            # Deriving the kind of fault from the seed makes the seed sufficient to repeat a run.
+            kind = kinds[seed % len(kinds)]
+            failure_count += (
+                launch_run(kind, seed, args.seconds, artifacts_directory / f"{kind}-{seed}") != 0
+            )
+        print(f"{args.runs} runs from seed {first_seed}, {failure_count} failed")
     finally:
-        if not failed:
-            keep.rmdir()
-    return 1 if failed else 0
+        if not failure_count:
+            artifacts_directory.rmdir()
+    return 1 if failure_count else 0
 
 
-def _terminated(_number: int, _frame: Any) -> None:
+def _handle_sigterm(_signal_number: int, _frame: Any) -> None:
     raise KeyboardInterrupt
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, _terminated)
+    signal.signal(signal.SIGTERM, _handle_sigterm)
     try:
         sys.exit(main())
     except KeyboardInterrupt:

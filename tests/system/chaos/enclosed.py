@@ -1,7 +1,4 @@
-"""Runs one chaos run as a process in its own enclosure, with a time limit.
-
-The folder of a run is kept only after a failure.
-"""
+"""Launches a chaos run as a subprocess in its own Linux namespaces, with a timeout."""
 
 import os
 import shutil
@@ -10,27 +7,29 @@ from pathlib import Path
 
 from tests.support.processes.namespaces import run_in_sandbox
 
-OVERHEAD_S = 240  # start, verdict, and a machine that has other work
-OUT_OF_TIME = 124
+# Time for startup and verification, with a margin for a busy machine.
+OVERHEAD_S = 240
+# The exit code that timeout(1) uses.
+TIMEOUT_EXIT_CODE = 124
 
 
-def run_enclosed(kind: str, seed: int, seconds: float, directory: Path) -> int:
-    """Run it. Returns the exit code. The output goes where this process writes."""
-    words = ("tests.system.chaos.run", kind, str(seed), str(seconds), str(directory))
+def launch_run(kind: str, seed: int, seconds: float, directory: Path) -> int:
+    """Perform one run and return its exit code. `directory` is deleted unless the run fails."""
+    args = ("tests.system.chaos.run", kind, str(seed), str(seconds), str(directory))
     try:
-        code = run_in_sandbox(*words, timeout=seconds + OVERHEAD_S).returncode
+        code = run_in_sandbox(*args, timeout=seconds + OVERHEAD_S).returncode
     except subprocess.TimeoutExpired:
-        code = OUT_OF_TIME
+        code = TIMEOUT_EXIT_CODE
     except KeyboardInterrupt:
         shutil.rmtree(directory, ignore_errors=True)
         raise
     if code:
-        ending = f"exit {code}; histories, lines and data of the nodes: {directory}"
-        print(f"  {kind}, seed {seed}: {ending}", flush=True)
+        message = f"exit {code}; histories, logs and data of the nodes: {directory}"
+        print(f"  {kind}, seed {seed}: {message}", flush=True)
     else:
         shutil.rmtree(directory)
     return code
 
 
-def draw_seed() -> int:
+def generate_seed() -> int:
     return int.from_bytes(os.urandom(3))

@@ -1,7 +1,7 @@
-"""The faults of a chaos run: killed, paused, cut-off and damaged nodes, drawn from a seed.
+"""Injects random faults into a chaos cluster, one at a time.
 
-Every second fault hits the leader. A fault comes only while enough operations are acknowledged,
-because it would prove nothing otherwise.
+About half of the faults target the leader. Each fault waits until the workload has reached a
+minimum throughput, because a fault in an idle cluster would prove little.
 """
 
 import asyncio
@@ -9,230 +9,254 @@ from collections.abc import Awaitable, Callable
 from random import Random
 
 from tests.support.processes.disk import STORES
-from tests.system.chaos.lab import Lab
+from tests.system.chaos.cluster import ChaosCluster
 from tests.system.chaos.load import Load, now_us
 
-KINDS = ("kill", "pause", "partition", "disk", "corruption")
-_MIXED = ("kill", "pause", "partition", "disk")
+FAULT_KINDS = ("kill", "pause", "partition", "disk", "corruption")
+_MIXED_KINDS = ("kill", "pause", "partition", "disk")
 
 
-class Faults:
-    """Injects faults.
+class FaultInjector:
+    """Injects faults for `seconds`. Each fault method returns a description of what it did.
 
-    `told` has a sentence for each, `rates` the acknowledged operations per second before it.
+    Attributes:
+        timeline: A line for each completed fault.
+        rates: The acknowledged operations per second before each fault.
     """
 
-    def __init__(self, lab: Lab, load: Load, rng: Random, seconds: float) -> None:
-        self._lab = lab
+    def __init__(self, cluster: ChaosCluster, load: Load, rng: Random, seconds: float) -> None:
+        self._cluster = cluster
         self._load = load
         self._rng = rng
-        self._end = asyncio.get_running_loop().time() + seconds
-        self._began = now_us()
-        self._led = ""  # the leader before the fault
-        self.told: list[str] = []
+        self._deadline_s = asyncio.get_running_loop().time() + seconds
+        self._start_us = now_us()
+        self._leader_before_fault = ""
+        self.timeline: list[str] = []
         self.rates: list[int] = []
-        self._do: dict[str, Callable[[], Awaitable[str]]] = {
+        self._fault_methods: dict[str, Callable[[], Awaitable[str]]] = {
             "kill": self._kill,
             "pause": self._pause,
             "partition": self._partition,
-            "disk": self._fill,
-            "corruption": self._damage,
+            "disk": self._fill_disks,
+            "corruption": self._corrupt,
         }
 
     async def run(self, kind: str) -> None:
-        while not self.rates or self._left() > 0:
-            rate = await self._load.flows()
+        while not self.rates or self._remaining_s() > 0:
+            rate = await self._load.wait_for_throughput()
             self.rates.append(rate)
-            begun = now_us()
-            which = self._rng.choice(_MIXED) if kind == "mix" else kind
-            words = await self._do[which]()
-            await self._settle()
-            await self._load.flows()
-            self._tell(begun, rate, words)
-        await self._start_damaged_again()
+            fault_start_us = now_us()
+            fault_kind = self._rng.choice(_MIXED_KINDS) if kind == "mix" else kind
+            description = await self._fault_methods[fault_kind]()
+            await self._recover()
+            await self._load.wait_for_throughput()
+            self._record_fault(fault_start_us, rate, description)
+        await self._restart_corrupted_nodes()
 
     # -- time ------------------------------------------------------------------------------------
-    def _left(self) -> float:
-        return self._end - asyncio.get_running_loop().time()
+    def _remaining_s(self) -> float:
+        return self._deadline_s - asyncio.get_running_loop().time()
 
-    async def _hold(self, least_s: float, most_s: float) -> float:
-        """Let a fault last for a while.
+    async def _sleep_randomly(self, min_s: float, max_s: float) -> float:
+        """Sleep for a random duration, and return it in seconds.
 
-        Returns the seconds. Half of the remaining time is left for more faults.
+        Unless `min_s` requires more, at most half of the remaining time is used, so that further
+        faults can follow.
         """
-        longest = max(least_s, min(most_s, self._left() / 2))
-        span = self._rng.uniform(least_s, longest)
-        await asyncio.sleep(span)
-        return span
+        limit_s = max(min_s, min(max_s, self._remaining_s() / 2))
+        duration_s = self._rng.uniform(min_s, limit_s)
+        await asyncio.sleep(duration_s)
+        return duration_s
 
-    async def _settle(self) -> None:
-        """Start the nodes that a full disk has ended. An ending of any other node is a failure."""
-        for name in self._lab.account():
-            self._lab.start(name)
+    async def _recover(self) -> None:
+        """Restart the nodes that exited because of a full disk, and pause before the next fault."""
+        for name in self._cluster.check_exits():
+            self._cluster.start(name)
         await asyncio.sleep(self._rng.uniform(0.2, 0.8))
 
-    def _tell(self, begun: int, rate: int, words: str) -> None:
-        silence = self._load.longest_silence(begun) / 1e6
-        at = (begun - self._began) / 1e6
-        led = f" (led by {self._led})" if self._led else ""
-        self._led = ""
-        self.told.append(f"{at:6.1f} s, {rate:4d}/s{led}: {words}; no write for {silence:.2f} s")
+    def _record_fault(self, fault_start_us: int, rate: int, description: str) -> None:
+        write_gap_s = self._load.longest_write_gap_us(fault_start_us) / 1e6
+        offset_s = (fault_start_us - self._start_us) / 1e6
+        leader_note = f" (led by {self._leader_before_fault})" if self._leader_before_fault else ""
+        self._leader_before_fault = ""
+        self.timeline.append(
+            f"{offset_s:6.1f} s, {rate:4d}/s{leader_note}: {description}; no write for {write_gap_s:.2f} s"
+        )
 
     # -- victims ---------------------------------------------------------------------------------
-    async def _victim(self) -> str:
-        """A node for the next fault: every second time the leader."""
-        self._led = leader = await asyncio.to_thread(self._lab.leader)
+    async def _choose_victim(self) -> str:
+        """Choose the leader with probability 1/2, and otherwise a follower."""
+        leader = await asyncio.to_thread(self._cluster.leader)
+        self._leader_before_fault = leader
         if self._rng.random() < 0.5:
             return leader
-        return self._rng.choice([n for n in self._lab.processes if n != leader] or [leader])
+        return self._rng.choice([n for n in self._cluster.processes if n != leader] or [leader])
 
     # -- kinds -----------------------------------------------------------------------------------
     async def _kill(self) -> str:
         """Kill one, two or all nodes at once with SIGKILL."""
         rng = self._rng
-        up = sorted(self._lab.processes)
-        victims = [await self._victim()]
-        more = rng.choice((0, 0, 0, 1, len(up)))
-        victims += rng.sample([n for n in up if n not in victims], min(more, len(up) - 1))
+        running_nodes = sorted(self._cluster.processes)
+        victims = [await self._choose_victim()]
+        extra_count = rng.choice((0, 0, 0, 1, len(running_nodes)))
+        victims += rng.sample(
+            [n for n in running_nodes if n not in victims], min(extra_count, len(running_nodes) - 1)
+        )
         for name in victims:
-            self._lab.kill(name)
-        span = await self._hold(0.0, 3.0)
-        self._lab.start(*victims)
-        return f"{' '.join(victims)} killed, started after {span:.1f} s"
+            self._cluster.kill(name)
+        duration_s = await self._sleep_randomly(0.0, 3.0)
+        self._cluster.start(*victims)
+        return f"{' '.join(victims)} killed, started after {duration_s:.1f} s"
 
     async def _pause(self) -> str:
-        """Stop a node with SIGSTOP and continue it with SIGCONT.
-
-        Its clock goes on, and it notices nothing.
-        """
-        victims = [await self._victim()]
+        """Freeze one or two nodes with SIGSTOP, and resume them with SIGCONT."""
+        victims = [await self._choose_victim()]
         if self._rng.random() < 0.2:
-            victims.append(self._rng.choice([n for n in self._lab.processes if n not in victims]))
+            victims.append(
+                self._rng.choice([n for n in self._cluster.processes if n not in victims])
+            )
         for name in victims:
-            self._lab.pause(name)
-        span = await self._hold(0.1, 10.0)
+            self._cluster.pause(name)
+        duration_s = await self._sleep_randomly(0.1, 10.0)
         for name in victims:
-            self._lab.resume(name)
-        return f"{' '.join(victims)} paused for {span:.1f} s"
+            self._cluster.resume(name)
+        return f"{' '.join(victims)} paused for {duration_s:.1f} s"
 
     async def _partition(self) -> str:
-        styles = (*[self._isolate] * 3, self._one_way, self._bridge, self._ring)
-        style = self._rng.choice(styles)
-        words = style(await self._victim())
-        span = await self._hold(0.3, 6.0)
-        self._lab.network.heal()
-        return f"{words} for {span:.1f} s"
+        partition_methods = (
+            *[self._isolate] * 3,
+            self._partition_one_way,
+            self._partition_with_bridge,
+            self._partition_into_ring,
+        )
+        partition = self._rng.choice(partition_methods)
+        description = partition(await self._choose_victim())
+        duration_s = await self._sleep_randomly(0.3, 6.0)
+        self._cluster.network.heal()
+        return f"{description} for {duration_s:.1f} s"
 
-    def _others(self, name: str) -> list[str]:
-        return [other for other in self._lab.names if other != name]
+    def _list_peers(self, name: str) -> list[str]:
+        return [other for other in self._cluster.names if other != name]
 
     def _isolate(self, name: str) -> str:
         """Cut a node off from the others. Clients may still reach it."""
-        for other in self._others(name):
-            self._lab.network.cut(name, other)
+        for other in self._list_peers(name):
+            self._cluster.network.cut(name, other)
         if self._rng.random() < 0.3:
-            self._lab.network.drop_incoming(name, "clients")
-            return f"{name} alone, deaf to clients too,"
-        return f"{name} alone"
+            self._cluster.network.drop_incoming(name, "clients")
+            return f"{name} isolated from peers and clients"
+        return f"{name} isolated from peers"
 
-    def _one_way(self, name: str) -> str:
-        hears = self._rng.random() < 0.5
-        for other in self._others(name):
-            self._lab.network.drop_incoming(*((other, name) if hears else (name, other)))
-        return f"{name} {'not heard' if hears else 'deaf'}"
+    def _partition_one_way(self, name: str) -> str:
+        """Drop either the outgoing or the incoming peer traffic of a node."""
+        drop_outgoing = self._rng.random() < 0.5
+        for other in self._list_peers(name):
+            if drop_outgoing:
+                self._cluster.network.drop_incoming(other, sender=name)
+            else:
+                self._cluster.network.drop_incoming(name, sender=other)
+        return f"{name} cannot {'send' if drop_outgoing else 'receive'}"
 
-    def _bridge(self, name: str) -> str:
+    def _partition_with_bridge(self, name: str) -> str:
         """Split the others into two halves that cannot reach each other.
 
         Only this node reaches both.
         """
-        rest = self._others(name)
-        self._rng.shuffle(rest)
-        half = len(rest) // 2
-        for one in rest[:half]:
-            for two in rest[half:]:
-                self._lab.network.cut(one, two)
-        return f"{' '.join(rest[:half])} from {' '.join(rest[half:])}, {name} sees both,"
+        peers = self._list_peers(name)
+        self._rng.shuffle(peers)
+        half = len(peers) // 2
+        for node_a in peers[:half]:
+            for node_b in peers[half:]:
+                self._cluster.network.cut(node_a, node_b)
+        return f"{' '.join(peers[:half])} from {' '.join(peers[half:])}, {name} sees both,"
 
-    def _ring(self, _name: str) -> str:
-        """Let each node hear two neighbours only: with five nodes, no two hear the same majority.
+    def _partition_into_ring(self, _name: str) -> str:
+        """Connect each of five nodes only to two neighbours, so each sees a different majority.
 
-        With three nodes, each does not hear one other.
+        With three nodes, each node instead drops the packets of one other node.
         """
-        names = list(self._lab.names)
+        names = list(self._cluster.names)
         self._rng.shuffle(names)
         for i, name in enumerate(names):
             if len(names) > 3:
                 for j in range(2, len(names) - 1):
-                    self._lab.network.drop_incoming(name, names[(i + j) % len(names)])
+                    self._cluster.network.drop_incoming(name, names[(i + j) % len(names)])
             else:
-                self._lab.network.drop_incoming(name, names[(i + 1) % 3])
+                self._cluster.network.drop_incoming(name, names[(i + 1) % 3])
         return f"a ring of {' '.join(names)}"
 
-    async def _fill(self) -> str:
-        """Fill one disk or two: completely, or so that space is only low or critical."""
-        victims = [await self._victim()]
+    async def _fill_disks(self) -> str:
+        """Fill one or two disks, either completely or enough to trigger a low-space threshold."""
+        victims = [await self._choose_victim()]
         if self._rng.random() < 0.3:
-            victims.append(self._rng.choice(self._others(victims[0])))
-        disks = [self._lab.disks[name] for name in victims]
-        leave = self._rng.choice((0, 4096, disks[0].size // 120, disks[0].size // 30))
-        self._lab.filled.update(victims)
+            victims.append(self._rng.choice(self._list_peers(victims[0])))
+        disks = [self._cluster.disks[name] for name in victims]
+        free_bytes = self._rng.choice((0, 4096, disks[0].size // 120, disks[0].size // 30))
+        self._cluster.filled_disks.update(victims)
         for disk in disks:
-            disk.fill(leave)
-        span = await self._hold(0.5, 4.0)
+            disk.fill(free_bytes)
+        duration_s = await self._sleep_randomly(0.5, 4.0)
         for disk in disks:
             disk.free()
-        ended = self._lab.account()
-        self._lab.start(*ended) if ended else None
-        words = f", which ended {' '.join(ended)}" if ended else ""
-        return f"disk of {' '.join(victims)} full but {leave} bytes for {span:.1f} s{words}"
+        exited_nodes = self._cluster.check_exits()
+        if exited_nodes:
+            self._cluster.start(*exited_nodes)
+        description = f", which stopped {' '.join(exited_nodes)}" if exited_nodes else ""
+        return f"disk of {' '.join(victims)} had {free_bytes} bytes free for {duration_s:.1f} s{description}"
 
-    async def _damage(self) -> str:
-        """Damage one store of a node, of at most two nodes per run, so that a majority stays sound.
+    async def _corrupt(self) -> str:
+        """Corrupt a file of a node, or sometimes kill an intact node instead.
 
-        In between, sound nodes are killed.
+        At most two of the five nodes are corrupted per run, so that a majority stays intact.
         """
-        lab = self._lab
+        cluster = self._cluster
         rng = self._rng
-        able = [n for n in sorted(lab.processes) if n in lab.damaged or len(lab.damaged) < 2]
-        name = rng.choice(able) if able else ""
-        if not name or (lab.damaged and rng.random() < 0.5):
-            return await self._kill_sound()
-        running = rng.random() < 0.5
-        if not running:
-            lab.kill(name)
-        store = lab.damaged.setdefault(name, rng.choice(STORES))
-        done = lab.disks[name].corrupt(store, rng)
-        words = f"{name}, {'running' if running else 'killed'}: {done}"
-        if not running:
-            lab.start(name)
-        await self._hold(1.0, 4.0)
-        return f"{words}; {await self._again(name, restart=running)}"
+        candidates = [
+            n
+            for n in sorted(cluster.processes)
+            if n in cluster.corrupted_files or len(cluster.corrupted_files) < 2
+        ]
+        name = rng.choice(candidates) if candidates else ""
+        if not name or (cluster.corrupted_files and rng.random() < 0.5):
+            return await self._kill_intact_node()
+        is_running = rng.random() < 0.5
+        if not is_running:
+            cluster.kill(name)
+        store = cluster.corrupted_files.setdefault(name, rng.choice(STORES))
+        corruption = cluster.disks[name].corrupt(store, rng)
+        description = f"{name}, {'running' if is_running else 'killed'}: {corruption}"
+        if not is_running:
+            cluster.start(name)
+        await self._sleep_randomly(1.0, 4.0)
+        return f"{description}; {await self._check_corrupted_node(name, restart=is_running)}"
 
-    async def _again(self, name: str, *, restart: bool) -> str:
-        """Restart a damaged node that went on running, every second time.
+    async def _check_corrupted_node(self, name: str, *, restart: bool) -> str:
+        """Describe whether a corrupted node still runs, or why it exited.
 
-        Returns how it ended, if it did.
+        With `restart`, a node that still runs is first restarted with probability 1/2.
         """
-        self._lab.account()
-        if restart and name in self._lab.processes and self._rng.random() < 0.5:
-            self._lab.kill(name)
-            self._lab.start(name)
-            await self._hold(1.0, 3.0)
-            self._lab.account()
-        return self._lab.out.get(name, "it runs")
+        self._cluster.check_exits()
+        if restart and name in self._cluster.processes and self._rng.random() < 0.5:
+            self._cluster.kill(name)
+            self._cluster.start(name)
+            await self._sleep_randomly(1.0, 3.0)
+            self._cluster.check_exits()
+        return self._cluster.failed_nodes.get(name, "still running")
 
-    async def _start_damaged_again(self) -> None:
-        """Restart the damaged nodes that still run, so that each checks its files once more."""
-        again = [name for name in self._lab.damaged if name in self._lab.processes]
-        for name in again:
-            self._lab.kill(name)
-        self._lab.account()
-        self._lab.start(*again) if again else None
+    async def _restart_corrupted_nodes(self) -> None:
+        """Restart the corrupted nodes that still run, so that their startup checks run again."""
+        names = [name for name in self._cluster.corrupted_files if name in self._cluster.processes]
+        for name in names:
+            self._cluster.kill(name)
+        self._cluster.check_exits()
+        if names:
+            self._cluster.start(*names)
 
-    async def _kill_sound(self) -> str:
-        name = self._rng.choice([n for n in self._lab.names if n not in self._lab.damaged])
-        self._lab.kill(name)
-        span = await self._hold(0.0, 2.0)
-        self._lab.start(name)
-        return f"{name} killed, started after {span:.1f} s"
+    async def _kill_intact_node(self) -> str:
+        name = self._rng.choice(
+            [n for n in self._cluster.names if n not in self._cluster.corrupted_files]
+        )
+        self._cluster.kill(name)
+        duration_s = await self._sleep_randomly(0.0, 2.0)
+        self._cluster.start(name)
+        return f"{name} killed, started after {duration_s:.1f} s"

@@ -1,7 +1,4 @@
-"""A cluster in which each node has its own network and disk, so that faults can hit one node alone.
-
-It knows with which exit codes a node may have ended.
-"""
+"""A cluster in which each node has its own network namespace and file system."""
 
 from pathlib import Path
 
@@ -12,25 +9,31 @@ from tests.support.processes.disk import Disk
 from tests.support.processes.network import Network
 
 DISK_MIB = 192
-CLIENTS = 5
+CLIENT_COUNT = 5
 
 
-class Lab(Cluster):
-    """`out` has the nodes that had to stop for good, with their last log line."""
+class ChaosCluster(Cluster):
+    """A cluster that tracks injected disk faults, to distinguish expected exits from crashes.
+
+    Attributes:
+        corrupted_files: The name of the corrupted file, by node.
+        failed_nodes: The nodes that exited permanently because of corruption, with the reason.
+        filled_disks: The nodes whose disk has been filled, and which may exit once because of that.
+    """
 
     def __init__(self, directory: Path, size: int) -> None:
         super().__init__(directory, size, options=["--log-keep-all"])
-        self.wait_timeout_s = 60.0  # the machine may have other work
+        # Allow for a busy machine.
+        self.wait_timeout_s = 60.0
         self.network = Network(self.names)
         self.hosts = self.network.addresses
         self.disks = {name: Disk(directory / "disks" / name, DISK_MIB) for name in self.names}
-        self.damaged: dict[str, str] = {}  # node → its store whose files were damaged
-        self.out: dict[str, str] = {}
-        self.filled: set[str] = set()  # nodes whose disk was full since their last start
-        self._found_dead: dict[str, int] = {}
-        for number in range(
-            1, CLIENTS + 1
-        ):  # one name per client: the log tells which client wrote
+        self.corrupted_files: dict[str, str] = {}
+        self.failed_nodes: dict[str, str] = {}
+        self.filled_disks: set[str] = set()
+        self._unchecked_exits: dict[str, int] = {}
+        # Each client has its own certificate, so that the Raft log records which client wrote.
+        for number in range(1, CLIENT_COUNT + 1):
             issue(self.authority, directory / "certs", f"c{number}", "writer")
 
     def data_dir(self, name: str) -> Path:
@@ -40,48 +43,52 @@ class Lab(Cluster):
         return [*self.network.launcher(name), *WITHOUT_CAPABILITIES, *super().launcher(name)]
 
     @property
-    def sound(self) -> list[str]:
-        """The nodes that must serve at the end."""
-        return [name for name in self.names if name not in self.out]
+    def surviving_nodes(self) -> list[str]:
+        """The nodes that must serve requests at the end of the run."""
+        return [name for name in self.names if name not in self.failed_nodes]
 
-    def last_line(self, name: str) -> str:
+    def last_log_line(self, name: str) -> str:
         lines = self.read_log(name).strip().splitlines()
         return lines[-1] if lines else ""
 
     def kill(self, name: str) -> None:
-        """Kill a node. If it had ended by itself before, that still counts as an ending."""
+        """Kill a node. If it has already exited, remember its exit code for `check_exits`."""
         code = self.processes[name].poll()
         if code is not None:
-            self._found_dead[name] = code
+            self._unchecked_exits[name] = code
         super().kill(name)
 
-    def ended(self) -> dict[str, int]:
-        """The nodes that have ended by themselves since the last call, with their exit codes."""
-        codes = {name: process.poll() for name, process in self.processes.items()}
-        found = {name: code for name, code in codes.items() if code is not None}
-        for name in found:
+    def _collect_exits(self) -> dict[str, int]:
+        """Return the exit codes of the nodes that exited on their own since the last call."""
+        poll_results = {name: process.poll() for name, process in self.processes.items()}
+        exit_codes = {name: code for name, code in poll_results.items() if code is not None}
+        for name in exit_codes:
             del self.processes[name]
-        found |= self._found_dead
-        self._found_dead = {}
-        return found
+        exit_codes |= self._unchecked_exits
+        self._unchecked_exits = {}
+        return exit_codes
 
-    def account(self) -> list[str]:
-        """Check the endings of nodes. Returns those that a full disk has ended, to be started.
+    def check_exits(self) -> list[str]:
+        """Check why nodes have exited, and return the nodes to restart after a full disk.
 
-        Such a node may end seconds after the disk was freed. An ending without a known reason
-        raises `Unexpected`.
+        Such a node may exit several seconds after its disk space was freed.
+
+        Raises:
+            ChaosError: No injected fault explains an exit.
         """
-        to_start = []
-        for name, code in self.ended().items():
-            if name in self.damaged and code in (ExitCode.STORAGE_FAULT, ExitCode.DIVERGED):
-                self.out[name] = f"{ExitCode(code).name.lower()}: {self.last_line(name)}"
-            elif name in self.filled and code == ExitCode.DISK_UNWRITABLE:
-                self.filled.discard(name)
-                to_start.append(name)
+        nodes_to_restart = []
+        for name, code in self._collect_exits().items():
+            if name in self.corrupted_files and code in (ExitCode.STORAGE_FAULT, ExitCode.DIVERGED):
+                self.failed_nodes[name] = (
+                    f"{ExitCode(code).name.lower()}: {self.last_log_line(name)}"
+                )
+            elif name in self.filled_disks and code == ExitCode.DISK_UNWRITABLE:
+                self.filled_disks.discard(name)
+                nodes_to_restart.append(name)
             else:
-                raise Unexpected(f"{name} ended with {code}: {self.last_line(name)}")
-        return to_start
+                raise ChaosError(f"{name} exited with {code}: {self.last_log_line(name)}")
+        return nodes_to_restart
 
 
-class Unexpected(AssertionError):
-    """A violation that no fault excuses."""
+class ChaosError(AssertionError):
+    """The cluster behaved in a way that the injected faults do not explain."""

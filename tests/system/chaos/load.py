@@ -1,31 +1,28 @@
-"""The load of a chaos run: clients that read and write a few keys, and their history.
-
-The lines of the history have the format of `dkv.linearizability.operation`, with times in
-microseconds. Every value is unique.
-"""
+"""The workload of a chaos run: clients that read and write a few keys and record a history."""
 
 import asyncio
 import time
 from collections import deque
 from itertools import pairwise
 from random import Random
-from typing import Any
 
 from dkv.client import AsyncClient, ConditionFailed, Rejected, Uncertain, Written
-from tests.system.chaos.lab import CLIENTS, Lab, Unexpected
+from tests.support.waiting import async_wait_until
+from tests.system.chaos.cluster import CLIENT_COUNT, ChaosCluster
+from tests.system.chaos.history import HistoryEntry
 
-KEYS = 25
-WORKERS = 6  # per client
-READERS = (
-    2  # of these, only read: writers wait at a node that is cut off, while it might answer reads
-)
+KEY_COUNT = 25
+WORKERS_PER_CLIENT = 6
+# Some workers only read. Writers block at a partitioned node, and would miss its stale reads.
+READERS_PER_CLIENT = 2
 TIMEOUT_S = 2.5
-RATE_MIN = 200  # acknowledged operations per second; below that a fault proves nothing
-_PACE_S = 0.045  # between the beginnings of two operations of a worker
-_WINDOW_US = 1_000_000
-_MIXTURE = ("get", "put", "cap", "delete"), (30, 33, 26, 11)
-
-Line = dict[str, Any]
+# The throughput that is required before each fault, in acknowledged operations per second.
+MIN_RATE = 200
+_OPERATION_INTERVAL_S = 0.045
+_RATE_WINDOW_US = 1_000_000
+# "cap" is compare-and-put: a put that is conditional on the key's revision.
+_OPERATIONS = ("get", "put", "cap", "delete")
+_OPERATION_WEIGHTS = (30, 33, 26, 11)
 
 
 def now_us() -> int:
@@ -33,30 +30,39 @@ def now_us() -> int:
 
 
 class Load:
-    """Clients c1 and c2 know all nodes. Each further client is pinned to a single node."""
+    """Runs the clients. Clients c1 and c2 use all nodes; the others are each pinned to one node.
 
-    def __init__(self, lab: Lab, rng: Random) -> None:
-        self._lab = lab
+    Attributes:
+        history: Acknowledged operations, and writes with an unknown outcome.
+        rejections: Operations that were definitely not applied.
+    """
+
+    def __init__(self, cluster: ChaosCluster, rng: Random) -> None:
+        self._cluster = cluster
         self._rng = rng
-        self.history: list[Line] = []
-        self.refused: list[Line] = []  # writes that definitely did not happen
-        self._done: deque[int] = deque()  # when the last operations were acknowledged
-        self._seen: dict[str, int] = {}  # key → its revision as a client saw it last
-        self._values = 0
+        self.history: list[HistoryEntry] = []
+        self.rejections: list[HistoryEntry] = []
+        self._ack_times_us: deque[int] = deque()
+        self._last_seen_revisions: dict[str, int] = {}
+        self._value_counter = 0
         self._running = True
         self._clients: list[AsyncClient] = []
         self._tasks: list[asyncio.Task[None]] = []
 
     # -- start and stop --------------------------------------------------------------------------
     async def start(self) -> None:
-        pins = self._rng.sample(self._lab.names, 3)
-        for number in range(1, CLIENTS + 1):
-            pinned = pins[number - 3 : number - 2] if number > 2 else []
-            client = self._lab.async_client(*pinned, principal=f"c{number}", timeout=TIMEOUT_S)
+        pinned_nodes = self._rng.sample(self._cluster.names, 3)
+        for number in range(1, CLIENT_COUNT + 1):
+            nodes = pinned_nodes[number - 3 : number - 2] if number > 2 else []
+            client = self._cluster.async_client(*nodes, principal=f"c{number}", timeout=TIMEOUT_S)
             self._clients.append(client)
-            for worker in range(WORKERS):
-                who = number * 100 + worker
-                self._tasks.append(asyncio.create_task(self._work(client, who, worker < READERS)))
+            for worker in range(WORKERS_PER_CLIENT):
+                worker_id = number * 100 + worker
+                self._tasks.append(
+                    asyncio.create_task(
+                        self._run_worker(client, worker_id, worker < READERS_PER_CLIENT)
+                    )
+                )
 
     async def stop(self) -> None:
         self._running = False
@@ -70,93 +76,97 @@ class Load:
     # -- rates -----------------------------------------------------------------------------------
     def rate(self) -> int:
         """The number of operations acknowledged in the last second."""
-        since = now_us() - _WINDOW_US
-        while self._done and self._done[0] < since:
-            self._done.popleft()
-        return len(self._done)
+        since = now_us() - _RATE_WINDOW_US
+        while self._ack_times_us and self._ack_times_us[0] < since:
+            self._ack_times_us.popleft()
+        return len(self._ack_times_us)
 
-    async def flows(self, wait_timeout_s: float = 60.0) -> int:
-        """Wait until enough operations per second are acknowledged. Returns their number."""
-        give_up = time.monotonic() + wait_timeout_s
-        while (rate := self.rate()) < RATE_MIN:
+    async def wait_for_throughput(self, wait_timeout_s: float = 60.0) -> int:
+        """Wait until the throughput reaches `MIN_RATE`, and return the throughput."""
+
+        def poll_rate() -> int | None:
             for task in self._tasks:
                 if task.done():
+                    # Propagate the exception of a crashed worker.
                     task.result()
-            if time.monotonic() > give_up:
-                raise Unexpected(
-                    f"only {rate} operations a second are acknowledged, for {wait_timeout_s:.0f} s; a "
-                    f"fault under less than {RATE_MIN} would prove nothing"
-                )
-            await asyncio.sleep(0.05)
-        return rate
+            rate = self.rate()
+            return rate if rate >= MIN_RATE else None
 
-    def longest_silence(self, since_us: int) -> int:
+        return await async_wait_until(
+            poll_rate, f"{MIN_RATE} operations per second", timeout_s=wait_timeout_s
+        )
+
+    def longest_write_gap_us(self, since_us: int) -> int:
         """The longest time since `since_us` without an acknowledged write, in microseconds."""
-        ends = [
-            line["ret"]
-            for line in reversed(self.history)
-            if line["op"] != "get" and line["ret"] is not None and line["ret"] >= since_us
+        ack_times = [
+            entry["ret"]
+            for entry in reversed(self.history)
+            if entry["op"] != "get" and entry["ret"] is not None and entry["ret"] >= since_us
         ]
-        moments = sorted((since_us, *ends, now_us()))
-        return max(later - before for before, later in pairwise(moments))
+        times = sorted((since_us, *ack_times, now_us()))
+        return max(later - before for before, later in pairwise(times))
 
     # -- an operation ----------------------------------------------------------------------------
-    async def _work(self, client: AsyncClient, who: int, only_reads: bool) -> None:
-        await asyncio.sleep(self._rng.random() * _PACE_S)
+    async def _run_worker(self, client: AsyncClient, worker_id: int, only_reads: bool) -> None:
+        await asyncio.sleep(self._rng.random() * _OPERATION_INTERVAL_S)
         while self._running:
-            began = time.monotonic()
-            [op] = ("get",) if only_reads else self._rng.choices(*_MIXTURE)
-            key = f"k{self._rng.randrange(KEYS)}"
-            if await self._record(client, who, op, key):
-                self._done.append(now_us())
-            await asyncio.sleep(max(_PACE_S - (time.monotonic() - began), 0))
+            start_s = time.monotonic()
+            [op] = ("get",) if only_reads else self._rng.choices(_OPERATIONS, _OPERATION_WEIGHTS)
+            key = f"k{self._rng.randrange(KEY_COUNT)}"
+            if await self._execute(client, worker_id, op, key):
+                self._ack_times_us.append(now_us())
+            await asyncio.sleep(max(_OPERATION_INTERVAL_S - (time.monotonic() - start_s), 0))
 
-    async def _record(self, client: AsyncClient, who: int, op: str, key: str) -> bool:
-        line: Line = {"client": who, "op": op, "key": key, "ok": True}
+    async def _execute(self, client: AsyncClient, worker_id: int, op: str, key: str) -> bool:
+        """Execute and record one operation. Return whether it was acknowledged."""
+        entry: HistoryEntry = {"client": worker_id, "op": op, "key": key, "ok": True}
         if op in ("put", "cap"):
-            self._values += 1
-            line["value"] = f"{who}-{self._values}"
+            self._value_counter += 1
+            entry["value"] = f"{worker_id}-{self._value_counter}"
         if op == "cap":
-            line["expected"] = self._seen.get(key, 0)
-        line["call"] = now_us()
+            entry["expected"] = self._last_seen_revisions.get(key, 0)
+        entry["call"] = now_us()
         try:
-            await getattr(self, f"_{op}")(client, line)
-        except ConditionFailed as failed:
-            line |= {"ok": False, "revision": failed.key_revision}
-            self._seen[key] = failed.key_revision
+            await getattr(self, f"_{op}")(client, entry)
+        except ConditionFailed as error:
+            entry |= {"ok": False, "revision": error.key_revision}
+            self._last_seen_revisions[key] = error.key_revision
         except (Rejected, Uncertain) as error:
-            self._without_answer(line, error)
+            self._record_failure(entry, error)
             return False
-        line["ret"] = now_us()
-        self.history.append(line)
+        entry["ret"] = now_us()
+        self.history.append(entry)
         return True
 
-    def _without_answer(self, line: Line, error: Rejected | Uncertain) -> None:
-        line |= {"ret": None, "code": error.code.name.lower()}
+    def _record_failure(self, entry: HistoryEntry, error: Rejected | Uncertain) -> None:
+        """Record a failure. A read with an unknown outcome has no effect, and is omitted."""
+        entry |= {"ret": None, "code": error.code.name.lower()}
         if isinstance(error, Rejected):
-            self.refused.append(line)
-        elif line["op"] != "get":
-            self.history.append(line)
+            self.rejections.append(entry)
+        elif entry["op"] != "get":
+            self.history.append(entry)
 
-    async def _get(self, client: AsyncClient, line: Line) -> None:
-        item = await client.get(line["key"])
-        line["out"] = item.value.decode() if item and item.value is not None else None
-        line["revision"] = item.key_revision if item else 0
-        self._seen[line["key"]] = line["revision"]
+    async def _get(self, client: AsyncClient, entry: HistoryEntry) -> None:
+        item = await client.get(entry["key"])
+        entry["out"] = item.value.decode() if item and item.value is not None else None
+        entry["revision"] = item.key_revision if item else 0
+        self._last_seen_revisions[entry["key"]] = entry["revision"]
 
-    async def _put(self, client: AsyncClient, line: Line) -> None:
-        self._written(line, await client.put(line["key"], line["value"]))
+    async def _put(self, client: AsyncClient, entry: HistoryEntry) -> None:
+        self._record_write(entry, await client.put(entry["key"], entry["value"]))
 
-    async def _cap(self, client: AsyncClient, line: Line) -> None:
-        self._written(line, await client.put(line["key"], line["value"], expected=line["expected"]))
+    async def _cap(self, client: AsyncClient, entry: HistoryEntry) -> None:
+        self._record_write(
+            entry, await client.put(entry["key"], entry["value"], expected=entry["expected"])
+        )
 
-    def _written(self, line: Line, done: Written) -> None:
-        line |= {"revision": done.key_revision, "store": done.revision}
-        self._seen[line["key"]] = done.key_revision
+    def _record_write(self, entry: HistoryEntry, result: Written) -> None:
+        entry |= {"revision": result.key_revision, "store": result.revision}
+        self._last_seen_revisions[entry["key"]] = result.key_revision
 
-    async def _delete(self, client: AsyncClient, line: Line) -> None:
-        revision = await client.execute("delete", line["key"].encode())
-        line["found"] = revision > 0
+    async def _delete(self, client: AsyncClient, entry: HistoryEntry) -> None:
+        revision = await client.execute("delete", entry["key"].encode())
+        entry["found"] = revision > 0
         if revision:
-            line["revision"] = revision
-        self._seen[line["key"]] = 0
+            entry["revision"] = revision
+        self._last_seen_revisions[entry["key"]] = 0

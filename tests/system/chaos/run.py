@@ -1,4 +1,4 @@
-"""One chaos run, from its seed: a cluster, a load, faults, a verdict, and a record of a failure."""
+"""Performs one chaos run: starts a cluster and a workload, injects faults, and verifies."""
 
 import asyncio
 import json
@@ -6,128 +6,138 @@ import shutil
 import sys
 import time
 import traceback
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from tests.system.chaos.faults import Faults
-from tests.system.chaos.lab import Lab, Unexpected
+from tests.system.chaos.cluster import ChaosCluster, ChaosError
+from tests.system.chaos.faults import FaultInjector
 from tests.system.chaos.load import Load
-from tests.system.chaos.verdict import Verdict, judge
+from tests.system.chaos.settling import Reconciliation
+from tests.system.chaos.verdict import verify_run
 
 
-class Run(NamedTuple):
+class RunOptions(NamedTuple):
     kind: str
     seed: int
     seconds: float
 
 
-class Report(NamedTuple):
-    """The result of a run."""
+@dataclass
+class Report:
+    """The result of a run.
 
-    run: Run
-    size: int
-    told: list[str]
-    rates: list[int]
-    operations: int
-    problems: list[str]
-    summary: str
+    Attributes:
+        options: The kind of fault, the seed and the duration.
+        cluster_size: The number of nodes.
+        timeline: A line for each fault.
+        rates: The acknowledged operations per second before each fault.
+        problems: The violations that were found. The run has passed if there are none.
+        summary: Statistics about the operations.
+    """
+
+    options: RunOptions
+    cluster_size: int
+    timeline: list[str] = field(default_factory=list)
+    rates: list[int] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    summary: str = ""
 
 
-def size_of(kind: str, rng: Random) -> int:
-    """The number of nodes: five if some may stay away for good."""
+def choose_cluster_size(kind: str, rng: Random) -> int:
+    """Return the number of nodes. Corruption needs five, because two may fail permanently."""
     return {"corruption": 5, "partition": rng.choice((3, 5))}.get(kind, 3)
 
 
-def perform(run: Run, directory: Path) -> Report:
-    rng = Random(f"real chaos {run.kind} {run.seed}")
-    with Lab(directory, size_of(run.kind, rng)) as lab:
-        lab.start()
-        lab.wait_serving()
-        load = Load(lab, rng)
-        told: list[str] = []
-        rates: list[int] = []
-        problems: list[str] = []
+def perform_run(options: RunOptions, directory: Path) -> Report:
+    rng = Random(f"real chaos {options.kind} {options.seed}")
+    with ChaosCluster(directory, choose_cluster_size(options.kind, rng)) as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        load = Load(cluster, rng)
+        report = Report(options, len(cluster.names))
+        result = Reconciliation(load.history, problems=[], unknown_count=0, applied_count=0)
+        # Catch every failure, so that the evidence is saved before the file systems disappear.
         try:
-            asyncio.run(_trouble(lab, load, rng, run, (told, rates)))
-            verdict = judge(lab, load.history, load.refused)
-        except Exception as failed:  # after any failure, the facts of the run are kept
-            said = isinstance(failed, Unexpected)
-            problems.append(str(failed) if said else "".join(traceback.format_exception(failed)))
-            verdict = Verdict([], load.history, 0, 0)
-        problems += verdict.problems
-        if problems:
-            _keep(lab, load, verdict, [*told, *problems])
-        return Report(
-            run, len(lab.names), told, rates, len(load.history), problems, _sum(load, verdict, lab)
-        )
+            asyncio.run(_run_load_with_faults(cluster, load, rng, report))
+            result = verify_run(cluster, load.history, load.rejections)
+        except ChaosError as error:
+            report.problems.append(str(error))
+        except Exception:
+            report.problems.append(traceback.format_exc())
+        report.problems += result.problems
+        if report.problems:
+            _save_artifacts(cluster, load, result, report)
+        report.summary = _summarize(load, result, cluster)
+        return report
 
 
-async def _trouble(
-    lab: Lab, load: Load, rng: Random, run: Run, notes: tuple[list[str], list[int]]
+async def _run_load_with_faults(
+    cluster: ChaosCluster, load: Load, rng: Random, report: Report
 ) -> None:
-    """Run the load, with faults as long as it flows.
-
-    Then repair everything, and wait for some more load.
-    """
+    """Inject faults while the workload runs, then wait until the throughput has recovered."""
     await load.start()
-    faults = Faults(lab, load, rng, run.seconds)
+    faults = FaultInjector(cluster, load, rng, report.options.seconds)
     try:
-        await faults.run(run.kind)
-        await load.flows()
-        for name in lab.account():
-            lab.start(name)
+        await faults.run(report.options.kind)
+        await load.wait_for_throughput()
+        for name in cluster.check_exits():
+            cluster.start(name)
     finally:
-        notes[0].extend(faults.told)
-        notes[1].extend(faults.rates)
+        report.timeline = faults.timeline
+        report.rates = faults.rates
         await load.stop()
 
 
-def _sum(load: Load, verdict: Verdict, lab: Lab) -> str:
-    acknowledged = sum(1 for line in load.history if line["ret"] is not None)
-    out = "".join(f"; {name} out, {words}" for name, words in lab.out.items())
+def _summarize(load: Load, result: Reconciliation, cluster: ChaosCluster) -> str:
+    ack_count = sum(1 for entry in load.history if entry["ret"] is not None)
+    failures = "".join(
+        f"; {name} failed, {reason}" for name, reason in cluster.failed_nodes.items()
+    )
     return (
-        f"{acknowledged} operations acknowledged, {verdict.unknown} writes unknown "
-        f"({verdict.happened} happened), {len(load.refused)} refused{out}"
+        f"{ack_count} operations acknowledged, {result.unknown_count} writes unknown "
+        f"({result.applied_count} applied), {len(load.rejections)} rejected{failures}"
     )
 
 
-def _keep(lab: Lab, load: Load, verdict: Verdict, words: list[str]) -> None:
-    """Save histories and data directories for an investigation.
-
-    The nodes' logs are there already.
-    """
-    for name, lines in (
-        ("history", load.history),
-        ("refused", load.refused),
-        ("settled", verdict.settled),
-    ):
-        text = "".join(json.dumps(line) + "\n" for line in lines)
-        (lab.directory / f"{name}.jsonl").write_text(text)
-    (lab.directory / "report.txt").write_text("\n".join(words) + "\n")
-    for name in list(lab.processes):
-        lab.kill(name)
-    for name in lab.names:
-        shutil.copytree(lab.data_dir(name), lab.directory / "data" / name)
+def _save_artifacts(
+    cluster: ChaosCluster, load: Load, result: Reconciliation, report: Report
+) -> None:
+    """Save the histories and the data directories next to the nodes' logs, for debugging."""
+    histories = {"history": load.history, "rejected": load.rejections, "reconciled": result.history}
+    for name, entries in histories.items():
+        text = "".join(json.dumps(entry) + "\n" for entry in entries)
+        (cluster.directory / f"{name}.jsonl").write_text(text)
+    (cluster.directory / "report.txt").write_text(
+        "\n".join(report.timeline + report.problems) + "\n"
+    )
+    for name in list(cluster.processes):
+        cluster.kill(name)
+    for name in cluster.names:
+        shutil.copytree(cluster.data_dir(name), cluster.directory / "data" / name)
 
 
-def tell(report: Report, took_s: float) -> None:
-    run = report.run
+def print_report(report: Report, elapsed_s: float) -> None:
+    options = report.options
     verdict = "FAILED" if report.problems else "passed"
-    print(f"{run.kind}, seed {run.seed}, {report.size} nodes, {run.seconds:g} s: {verdict}")
-    for line in report.told:
+    print(
+        f"{options.kind}, seed {options.seed}, {report.cluster_size} nodes, "
+        f"{options.seconds:g} s: {verdict}"
+    )
+    for line in report.timeline:
         print(f"  {line}")
-    least = f"{len(report.rates)} faults, before each at least {min(report.rates, default=0)}/s"
-    print(f"  {least}; {report.summary}; {took_s:.0f} s in all")
+    faults = f"{len(report.rates)} faults, before each at least {min(report.rates, default=0)}/s"
+    print(f"  {faults}; {report.summary}; {elapsed_s:.0f} s in total")
     for problem in report.problems[:10]:
         print(f"  PROBLEM {problem}")
     sys.stdout.flush()
 
 
 def main(kind: str, seed: str, seconds: str, directory: str) -> int:
-    began = time.monotonic()
-    report = perform(Run(kind, int(seed), float(seconds)), Path(directory))
-    tell(report, time.monotonic() - began)
+    start_s = time.monotonic()
+    report = perform_run(RunOptions(kind, int(seed), float(seconds)), Path(directory))
+    print_report(report, time.monotonic() - start_s)
     return 1 if report.problems else 0
 
 

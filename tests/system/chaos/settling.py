@@ -1,19 +1,20 @@
-"""Compares what clients were told with a node's log, and completes unknown outcomes.
+"""Compares the clients' history with the Raft log, and resolves unknown outcomes.
 
-It checks that
-* an acknowledged write is in the log, at the revision that the client was told, and a refused one
-is not; * no write was executed twice, and the log has none that no client asked for; * every value
-that a read returned was written at that revision.
+It checks that:
 
-A write with an unknown outcome that is not in the log never happened, and is removed from the
-history. One that is in the log gets its revision, and ends with the first read that saw it, or
-stays open. This keeps the search for an order small, as etcd does it. The order of operations is
-judged by the history checker.
+* an acknowledged write is in the log at the reported revision, and a rejected write is absent;
+* no write was applied twice, and the log has no write that no client requested;
+* every value that a read returned was written at the reported revision.
+
+A write with an unknown outcome is removed from the history if it is not in the log. Otherwise it
+gets its revision from the log, and its return time from the first read that observed it, if any.
+As in etcd's robustness tests, this shrinks the search space of the linearizability checker, which
+verifies the order of the operations afterwards.
 """
 
 from collections import Counter, defaultdict
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
@@ -21,60 +22,74 @@ from dkv.kv.version import Version
 from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact, read_genesis
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.stores import MemoryStateStore, SimDisk
-
-Line = dict[str, Any]
+from tests.system.chaos.history import HistoryEntry
 
 
 def read_log(directory: Path) -> list[Entry]:
-    """All entries of a stopped node's log. The checksum chain is verified from the first one."""
+    """Return all entries of a stopped node's Raft log, verifying their checksum chain."""
     log_store = SqliteLogStore(directory / "log.db")
     try:
         entries = list(log_store.entries(1, 2**62))
     finally:
         log_store.close()
-    before = NO_CHECKSUM
+    previous_checksum = NO_CHECKSUM
     for index, entry in enumerate(entries, 1):
         assert entry.index == index, f"entry {index} is missing from {directory}"
-        assert is_intact(entry, before), f"entry {index} of {directory} is damaged"
-        before = entry.checksum
+        assert is_intact(entry, previous_checksum), f"entry {index} of {directory} is corrupt"
+        previous_checksum = entry.checksum
     return entries
 
 
 class Replay(NamedTuple):
-    """The state that a log leads to."""
+    """The result of applying a log to an empty store.
+
+    Attributes:
+        versions: Every version of every key, in revision order. A deletion has the value None.
+        live_versions: The latest version of each key that still exists.
+    """
 
     versions: list[Version]
-    final: dict[bytes, tuple[int, bytes]]  # key → (revision, value)
+    live_versions: dict[bytes, Version]
 
 
 def replay(entries: list[Entry]) -> Replay:
     disk = SimDisk()
-    _founding, limits = read_genesis(entries[0])
+    _bootstrap, limits = read_genesis(entries[0])
     state = State(MemoryStateStore(disk, 1), limits)
     for entry in entries:
         Applier(state).apply(entry)
-    versions = [version for _row, (version, _check) in sorted(disk.versions.items())]
-    final = {}
+    versions = [version for _row, (version, _checksum) in sorted(disk.versions.items())]
+    live_versions = {}
     for version in versions:
-        final.pop(version.key, None)
+        live_versions.pop(version.key, None)
         if version.value is not None:
-            final[version.key] = (version.revision, version.value)
-    return Replay(versions, final)
+            live_versions[version.key] = version
+    return Replay(versions, live_versions)
 
 
-class Settled(NamedTuple):
-    history: list[Line]
+class Reconciliation(NamedTuple):
+    """The result of comparing a history with the log.
+
+    Attributes:
+        history: The history with unknown outcomes resolved as far as possible.
+        problems: A message for each violation.
+        unknown_count: The number of writes whose outcome the client did not learn.
+        applied_count: How many of those writes the log shows as applied, or possibly applied.
+    """
+
+    history: list[HistoryEntry]
     problems: list[str]
-    unknown: int  # writes whose outcome no client was told
-    happened: int  # how many of these happened
+    unknown_count: int
+    applied_count: int
 
 
-class _Committed:
+class _LogIndex:
     """The writes and deletions in the log, by value and by author."""
 
-    def __init__(self, versions: list[Version], history: list[Line]) -> None:
+    def __init__(self, versions: list[Version], history: list[HistoryEntry]) -> None:
         self.problems: list[str] = []
         self.by_value: dict[str, Version] = {}
+        # The revisions of deletions that no acknowledged delete explains yet, by author and key.
         self.deletions: dict[tuple[str, str], list[int]] = defaultdict(list)
         for version in versions:
             key = version.key.decode()
@@ -82,94 +97,122 @@ class _Committed:
                 self.deletions[version.author, key].append(version.revision)
             elif self.by_value.setdefault(version.value.decode(), version) is not version:
                 self.problems.append(f"{version.value!r} was written twice")
-        self.seen: dict[str, int] = {}  # value → end of the first read that returned it
-        for line in history:
-            if line["op"] == "get" and line["out"] is not None:
-                first = self.seen.get(line["out"], line["ret"])
-                self.seen[line["out"]] = min(first, line["ret"])
+        # For each value, the return time of the first read that observed it.
+        self.first_read_us: dict[str, int] = {}
+        for operation in history:
+            if operation["op"] == "get" and operation["out"] is not None:
+                earliest_us = self.first_read_us.get(operation["out"], operation["ret"])
+                self.first_read_us[operation["out"]] = min(earliest_us, operation["ret"])
 
-    def blame(self, line: Line, words: str) -> None:
-        self.problems.append(f"{words}: {line}")
+    def add_problem(self, operation: HistoryEntry, message: str) -> None:
+        self.problems.append(f"{message}: {operation}")
 
-    def at(self, line: Line) -> int | None:
-        """The revision at which this line's value was written, or None.
+    def find_revision(self, operation: HistoryEntry) -> int | None:
+        """Return the revision at which the log has the operation's value, or None.
 
-        Another key or author is a problem.
+        A mismatch of the key or the author is recorded as a problem.
         """
-        version = self.by_value.get(line["value"])
+        version = self.by_value.get(operation["value"])
         if version is None:
             return None
-        if version.key.decode() != line["key"] or version.author != author(line):
-            self.blame(line, f"the log has its value otherwise, {version}")
+        if version.key.decode() != operation["key"] or version.author != client_name(operation):
+            self.add_problem(operation, f"the log has another key or author, {version}")
         return version.revision
 
 
-def author(line: Line) -> str:
-    return f"c{line['client'] // 100}"
+def client_name(operation: HistoryEntry) -> str:
+    """Return the certificate name of the client that sent the operation."""
+    return f"c{operation['client'] // 100}"
 
 
-def settle(history: list[Line], refused: list[Line], versions: list[Version]) -> Settled:
+def reconcile(
+    history: list[HistoryEntry], rejections: list[HistoryEntry], versions: list[Version]
+) -> Reconciliation:
     """Compare the history with the log, and complete the writes with an unknown outcome."""
-    committed = _Committed(versions, history)
-    told = [_told(line, committed) for line in history if line["ret"] is not None]
-    unknown = [line for line in history if line["ret"] is None]
-    kept = [s for line in unknown if line["op"] != "delete" for s in _happened(line, committed)]
-    for line in refused:
-        if line["op"] in ("put", "cap") and committed.at(line) is not None:
-            committed.blame(line, "it was refused, and is in the log")
-    deletes = _settle_deletes([line for line in unknown if line["op"] == "delete"], committed)
-    asked = {line["value"] for line in history if line["op"] in ("put", "cap")}
-    for value in committed.by_value.keys() - asked:
-        committed.problems.append(f"nobody wrote {value!r}, and the log has it")
-    settled = sorted([*told, *kept, *deletes], key=lambda line: line["call"])
-    return Settled(settled, committed.problems, len(unknown), len(kept) + len(deletes))
+    log_index = _LogIndex(versions, history)
+    acknowledged_ops = [
+        _check_acknowledged(operation, log_index)
+        for operation in history
+        if operation["ret"] is not None
+    ]
+    unknown_ops = [operation for operation in history if operation["ret"] is None]
+    applied_puts = [
+        put
+        for operation in unknown_ops
+        if operation["op"] != "delete"
+        for put in _resolve_put(operation, log_index)
+    ]
+    for operation in rejections:
+        if operation["op"] in ("put", "cap") and log_index.find_revision(operation) is not None:
+            log_index.add_problem(operation, "a rejected write is in the log")
+    deletes = _resolve_deletes(
+        [operation for operation in unknown_ops if operation["op"] == "delete"], log_index
+    )
+    requested_values = {
+        operation["value"] for operation in history if operation["op"] in ("put", "cap")
+    }
+    for value in log_index.by_value.keys() - requested_values:
+        log_index.problems.append(f"no client wrote {value!r}, but it is in the log")
+    resolved_history = sorted(
+        [*acknowledged_ops, *applied_puts, *deletes], key=lambda operation: operation["call"]
+    )
+    return Reconciliation(
+        resolved_history, log_index.problems, len(unknown_ops), len(applied_puts) + len(deletes)
+    )
 
 
-def _told(line: Line, committed: _Committed) -> Line:
-    """Check a line whose client has an answer."""
-    if line["op"] == "get":
-        version = committed.by_value.get(line["out"]) if line["out"] is not None else None
-        if line["out"] is not None and (
-            version is None or (version.key.decode(), version.revision) != _place(line)
+def _check_acknowledged(operation: HistoryEntry, log_index: _LogIndex) -> HistoryEntry:
+    """Check an acknowledged operation against the log, and return the operation."""
+    if operation["op"] == "get":
+        version = log_index.by_value.get(operation["out"]) if operation["out"] is not None else None
+        if operation["out"] is not None and (
+            version is None
+            or (version.key.decode(), version.revision) != (operation["key"], operation["revision"])
         ):
-            committed.blame(line, "a read returned what was not written there")
-    elif line["op"] == "delete":
-        revisions = committed.deletions[author(line), line["key"]]
-        if line["found"] and line["revision"] not in revisions:
-            committed.blame(line, "an acknowledged delete is not in the log")
-        elif line["found"]:
-            revisions.remove(line["revision"])
-    elif (committed.at(line) if line["ok"] else line["revision"]) != line["revision"]:
-        committed.blame(line, "an acknowledged write is not in the log as it was told")
-    elif not line["ok"] and committed.at(line) is not None:
-        committed.blame(line, "its condition failed, and it is in the log")
-    return line
+            log_index.add_problem(operation, "a read returned what was not written there")
+    elif operation["op"] == "delete":
+        revisions = log_index.deletions[client_name(operation), operation["key"]]
+        if operation["found"] and operation["revision"] not in revisions:
+            log_index.add_problem(operation, "an acknowledged delete is not in the log")
+        elif operation["found"]:
+            revisions.remove(operation["revision"])
+    elif operation["ok"] and log_index.find_revision(operation) != operation["revision"]:
+        log_index.add_problem(operation, "an acknowledged write is not in the log at its revision")
+    elif not operation["ok"] and log_index.find_revision(operation) is not None:
+        log_index.add_problem(operation, "a write whose condition failed is in the log")
+    return operation
 
 
-def _place(line: Line) -> tuple[str, int]:
-    return line["key"], line["revision"]
+def _resolve_put(operation: HistoryEntry, log_index: _LogIndex) -> list[HistoryEntry]:
+    """Return the put with its outcome filled in, or an empty list if it is not in the log.
 
-
-def _happened(line: Line, committed: _Committed) -> list[Line]:
-    """The line completed from the log, or nothing if the log does not have it.
-
-    A read that saw the value before it was written is left for the history checker.
+    A read that observed the value before the put was sent is left to the linearizability checker.
     """
-    revision = committed.at(line)
+    revision = log_index.find_revision(operation)
     if revision is None:
         return []
-    seen = committed.seen.get(line["value"])
-    end = seen if seen is not None and seen >= line["call"] else None
-    return [line | {"revision": revision, "ret": end}]
+    first_read_us = log_index.first_read_us.get(operation["value"])
+    return_us = (
+        first_read_us if first_read_us is not None and first_read_us >= operation["call"] else None
+    )
+    return [operation | {"revision": revision, "ret": return_us}]
 
 
-def _settle_deletes(unknown: list[Line], committed: _Committed) -> list[Line]:
-    """The deletes that may have happened: those for which the log has a deletion left.
+def _resolve_deletes(unknown_ops: list[HistoryEntry], log_index: _LogIndex) -> list[HistoryEntry]:
+    """Return the deletes that may have been applied, because the log has an unexplained deletion.
 
-    It is not known which deletion belongs to which delete, so they all stay open.
+    Deletes have no unique value to match them by, so their outcomes remain unknown.
     """
-    places = Counter((author(line), line["key"]) for line in unknown)
-    for place, revisions in committed.deletions.items():
-        if len(revisions) > places[place]:
-            committed.problems.append(f"deletions by {place} that nobody asked for: {revisions}")
-    return [line for line in unknown if committed.deletions[author(line), line["key"]]]
+    request_counts = Counter(
+        (client_name(operation), operation["key"]) for operation in unknown_ops
+    )
+    for author_and_key, revisions in log_index.deletions.items():
+        if len(revisions) > request_counts[author_and_key]:
+            log_index.problems.append(
+                f"deletions by {author_and_key} that no client requested: {revisions}"
+            )
+    return [
+        operation
+        for operation in unknown_ops
+        if log_index.deletions[client_name(operation), operation["key"]]
+    ]

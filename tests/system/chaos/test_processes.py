@@ -1,4 +1,4 @@
-"""Real nodes under each kind of fault: one short run per kind, or two long ones (DKV_LONG)."""
+"""Runs the chaos test for each kind of fault: once briefly, or twice at length with DKV_LONG."""
 
 import os
 import tempfile
@@ -8,25 +8,25 @@ import pytest
 
 from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.support.sizes import IS_LONG
-from tests.system.chaos.enclosed import draw_seed, run_enclosed
-from tests.system.chaos.faults import KINDS
+from tests.system.chaos.enclosed import generate_seed, launch_run
+from tests.system.chaos.faults import FAULT_KINDS
 
-RUNS = len(KINDS) * (2 if IS_LONG else 1)
+RUNS = len(FAULT_KINDS) * (2 if IS_LONG else 1)
 SECONDS = 30.0 if IS_LONG else 7.0
-FIRST = int(os.environ.get("DKV_SEED", 0)) or draw_seed()
+FIRST_SEED = int(os.environ.get("DKV_SEED", 0)) or generate_seed()
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _enclosure() -> None:
-    missing = sandbox_skip_reason()
-    if missing:
-        pytest.skip(missing)
+def _require_sandbox() -> None:
+    skip_reason = sandbox_skip_reason()
+    if skip_reason:
+        pytest.skip(skip_reason)
 
 
 @pytest.mark.parametrize("number", range(RUNS))
 @pytest.mark.scalable
-def test_nothing_acknowledged_is_lost_or_out_of_order(number: int) -> None:
-    """The output names the seed and, after a failure, the folder with all facts."""
-    seed = FIRST + number
+def test_history_is_durable_and_linearizable_under_faults(number: int) -> None:
+    """The output shows the seed and, after a failure, the directory with the evidence."""
+    seed = FIRST_SEED + number
     directory = Path(tempfile.mkdtemp(prefix="dkv-chaos-"))
-    assert run_enclosed(KINDS[seed % len(KINDS)], seed, SECONDS, directory) == 0
+    assert launch_run(FAULT_KINDS[seed % len(FAULT_KINDS)], seed, SECONDS, directory) == 0

@@ -1,97 +1,100 @@
-"""The verdict on a chaos run: what must be true after all faults are repaired.
+"""The checks at the end of a chaos run, after all faults have been repaired.
 
-Replicas are compared with each other, and with what clients were told. Each problem is a sentence;
-without any the run has passed.
+The replicas are compared with each other, with their Raft logs and with the clients' history.
 """
 
 import json
-import time
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import DkvError
-from dkv.linearizability import KeyVerdict as Order
-from dkv.linearizability import check
+from dkv.linearizability import KeyVerdict, check
 from dkv.linearizability.operation import read_line
-from tests.system.chaos.lab import Lab, Unexpected
-from tests.system.chaos.settling import Line, read_log, replay, settle
+from tests.support.waiting import wait_until
+from tests.system.chaos.cluster import ChaosCluster
+from tests.system.chaos.history import HistoryEntry
+from tests.system.chaos.settling import Reconciliation, read_log, reconcile, replay
 
-_TRY_S = 5.0
-
-Rows = list[tuple[bytes, bytes, int, int, int]]  # key, value, revision, created, version
-
-
-class Verdict(NamedTuple):
-    problems: list[str]
-    settled: list[Line]
-    unknown: int
-    happened: int
+_REQUEST_TIMEOUT_S = 5.0
 
 
-def rows_of(lab: Lab, name: str) -> Rows:
-    """The items that a node holds itself, after it has served a linearizable read."""
-    with lab.client(name, timeout=_TRY_S) as kv:
+class KeyState(NamedTuple):
+    """The fields of a key on which all replicas must agree."""
+
+    key: bytes
+    value: bytes
+    mod_revision: int
+    create_revision: int
+    version: int
+
+
+def read_local_state(cluster: ChaosCluster, name: str) -> list[KeyState]:
+    """Return a node's own copy of the keys, after a linearizable read has brought it up to date."""
+    with cluster.client(name, timeout=_REQUEST_TIMEOUT_S) as kv:
         kv.count(b"")
-        items = kv.list("", consistency="serializable")
-        return [(i.key, i.value or b"", i.key_revision, i.created, i.version) for i in items]
+        return [
+            KeyState(item.key, item.value or b"", item.key_revision, item.created, item.version)
+            for item in kv.list("", consistency="serializable")
+        ]
 
 
-def patiently(lab: Lab, name: str) -> Rows | None:
-    """Like `rows_of`, with retries.
+def read_replicas(cluster: ChaosCluster) -> dict[str, list[KeyState]]:
+    """Return the state of every node, except for nodes that exit because of injected corruption."""
+    states = {}
 
-    None if the node has ended for a reason that its damaged files explain.
-    """
-    give_up = time.monotonic() + lab.wait_timeout_s
-    while True:
-        for ended in lab.account():
-            lab.start(ended)
-        if name in lab.out:
-            return None
+    def try_read(name: str) -> bool:
+        for exited_node in cluster.check_exits():
+            cluster.start(exited_node)
+        if name in cluster.failed_nodes:
+            return True
         try:
-            return rows_of(lab, name)
-        except DkvError as error:
-            if time.monotonic() > give_up:
-                raise Unexpected(f"{name} does not serve when all is healed: {error}") from error
+            states[name] = read_local_state(cluster, name)
+        except DkvError:
+            return False
+        return True
+
+    for name in cluster.surviving_nodes:
+        wait_until(partial(try_read, name), f"{name} recovers", timeout_s=cluster.wait_timeout_s)
+    return states
 
 
-def replicas(lab: Lab) -> tuple[dict[str, Rows], list[str]]:
-    """The items of every node that serves, and sentences about those that differ."""
-    rows = {name: patiently(lab, name) for name in lab.sound}
-    found = {name: held for name, held in rows.items() if held is not None}
-    first = next(iter(found.values()), None)
-    return found, [f"{n} holds another state" for n, held in found.items() if held != first]
-
-
-def judge(lab: Lab, history: list[Line], refused: list[Line]) -> Verdict:
-    """Compare everything. This stops the nodes."""
-    found, problems = replicas(lab)
-    majority = len(lab.names) // 2 + 1
-    if len(found) < majority:
-        problems.append(f"only {', '.join(found) or 'nobody'} serves when all is healed")
-    codes = lab.stop(*lab.processes)
-    bad = {n: c for n, c in codes.items() if c and n not in lab.damaged}
-    problems += [f"{name} stopped with {code}: {lab.last_line(name)}" for name, code in bad.items()]
-    sound = [name for name in found if name not in lab.damaged]
-    logs = {name: read_log(Path(lab.data_dir(name))) for name in sound}
-    longest = max(logs, key=lambda name: len(logs[name]))
+def verify_run(
+    cluster: ChaosCluster, history: list[HistoryEntry], rejections: list[HistoryEntry]
+) -> Reconciliation:
+    """Run all checks, and return the reconciled history with all problems. This stops the nodes."""
+    states = read_replicas(cluster)
+    reference = next(iter(states.values()), None)
+    problems = [f"{name} has diverged" for name, state in states.items() if state != reference]
+    majority = len(cluster.names) // 2 + 1
+    if len(states) < majority:
+        problems.append(f"no majority has recovered, only {list(states)}")
+    exit_codes = cluster.stop(*cluster.processes)
+    for name, code in exit_codes.items():
+        if code and name not in cluster.corrupted_files:
+            problems.append(f"{name} exited with {code}: {cluster.last_log_line(name)}")
+    intact_nodes = [name for name in states if name not in cluster.corrupted_files]
+    logs = {name: read_log(Path(cluster.data_dir(name))) for name in intact_nodes}
+    longest_log_node = max(logs, key=lambda name: len(logs[name]))
     for name, entries in logs.items():
-        if entries != logs[longest][: len(entries)]:
-            problems.append(f"the logs of {name} and {longest} differ")
-    replayed = replay(logs[longest])
-    held = {key: (revision, value) for key, value, revision, _c, _v in found[sound[0]]}
-    if held != replayed.final:
-        problems.append(f"the state of {sound[0]} is not what its log leads to")
-    settled = settle(history, refused, replayed.versions)
-    problems += settled.problems + out_of_order(settled.history)
-    return Verdict(problems, settled.history, settled.unknown, settled.happened)
+        if entries != logs[longest_log_node][: len(entries)]:
+            problems.append(f"the logs of {name} and {longest_log_node} differ")
+    replay_result = replay(logs[longest_log_node])
+    actual = {item.key: (item.mod_revision, item.value) for item in states[intact_nodes[0]]}
+    expected = {
+        key: (version.revision, version.value)
+        for key, version in replay_result.live_versions.items()
+    }
+    if actual != expected:
+        problems.append(f"the state of {intact_nodes[0]} does not match the log")
+    reconciliation = reconcile(history, rejections, replay_result.versions)
+    problems += reconciliation.problems + check_linearizability(reconciliation.history)
+    return reconciliation._replace(problems=problems)
 
 
-def out_of_order(history: list[Line]) -> list[str]:
-    """The history checker's report, unless the history is linearizable.
-
-    Giving up also counts as a problem.
-    """
-    report = check([read_line(json.dumps(line)) for line in history])
-    if report.verdict is Order.LINEARIZABLE:
+def check_linearizability(history: list[HistoryEntry]) -> list[str]:
+    """Return the checker's report if the history is not linearizable or the checker gave up."""
+    report = check([read_line(json.dumps(entry)) for entry in history])
+    if report.verdict is KeyVerdict.LINEARIZABLE:
         return []
     return ["\n".join((f"the history is {report.verdict.name.lower()}", *report.lines()))]

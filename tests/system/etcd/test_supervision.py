@@ -13,9 +13,13 @@ from dkv.limits import MIB
 from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import load_trust
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.certificates import (
+    install_staged_certificate,
+    reload_certificates,
+    stage_certificate,
+)
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
-from tests.system.security.test_authentication import make_pair, reload, take_into_use
 
 
 def is_running(pid: int) -> bool:
@@ -104,13 +108,13 @@ def test_startup_fails_if_address_is_in_use(tmp_path: Path) -> None:
 def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, secure=True, options=["--etcd-open"]) as cluster:
         first_pid = cluster.serve().etcd_pid()
-        reload(cluster)
+        reload_certificates(cluster)
         file = tmp_path / "certs" / "trust"
-        certificate = make_pair(cluster, "server", "server")
+        certificate = stage_certificate(cluster, "server", "server")
         replace_file(
             file, load_trust(file)._replace(server_certificates=(certificate,)).text, 0o644
         )
-        take_into_use(cluster, "server")
+        install_staged_certificate(cluster, "server")
         with cluster.grpc() as etcd:
             etcd("KV.Put", key=b"k")
         assert cluster.etcd_pid() == first_pid

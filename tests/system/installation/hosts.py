@@ -1,163 +1,208 @@
-"""Follows docs/operations/install.md literally, on four hosts in namespaces.
+"""Runs the commands of docs/operations/install.md on four simulated hosts.
 
-    python -m tests.system.installation.hosts FOLDER
+    python -m tests.system.installation.hosts DIRECTORY
 
-Each host has its own network, /etc, /opt, /var/lib and /root. There are stand-ins for missing
-programs: `ssh` and `scp` (into a host), `systemctl` (tests/system/installation/systemd_unit.py), `make wheel`, and
-on the hosts `python3` and `pip` (dkv comes from this tree). It runs inside an enclosure, which ends
-all processes.
+Each host has its own network namespace, /etc, /opt, /var/lib and /root. Shell scripts stand in for
+`make`, `ssh` and `scp` on the operator's workstation, and for `python3`, `pip` and `systemctl` on
+the hosts. The "installed" dkv runs from this source tree.
+
+The module must run in a sandbox (`tests.support.processes.namespaces`), which cleans up after it.
 """
 
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 from tests.support.processes.network import run_privileged
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs" / "operations" / "install.md"
 HOSTS = ("n1", "n2", "n3", "n4")
 WAIT_TIMEOUT_S = 60
 
-_ENTER = """#!/bin/sh
+# `enter HOST COMMAND...` runs a command in the network and file system of a host.
+_ENTER_SCRIPT = """#!/bin/sh
 n=$1; shift
 exec ip netns exec $n unshare --mount sh -c '
-    for at in etc opt var/lib root; do mount --bind {run}/hosts/'$n'/$at /$at; done
-    mount --bind {run}/python /opt/python; mount --bind {root} /opt/source
-    cd /root; PATH={run}/host-bin:$PATH; exec "$@"' sh "$@"
+    for dir in etc opt var/lib root; do mount --bind {work_dir}/hosts/'$n'/$dir /$dir; done
+    mount --bind {work_dir}/python /opt/python; mount --bind {root} /opt/source
+    cd /root; PATH={work_dir}/host-bin:$PATH; exec "$@"' sh "$@"
 """
-_PROGRAM = """#!/bin/sh
+_ENTRY_POINT_SCRIPT = """#!/bin/sh
 export PYTHONPATH={source}:{source}/actors:{source}/cli:{site} PYTHONDONTWRITEBYTECODE=1
 exec {python} -m dkv_cli.{module} "$@"
 """
-_HOME = {
+_WORKSTATION_STUBS = {
     "make": "mkdir dist; touch dist/dkv.whl",
-    "ssh": 'n=${1#root@}; shift; exec {run}/bin/enter $n "$@"',
+    "ssh": 'n=${1#root@}; shift; exec {work_dir}/bin/enter $n "$@"',
     "scp": """for to; do :; done; n=${to%%:*}; n=${n#root@}
 while [ $# -gt 1 ]; do
-    {run}/bin/enter $n install -m $(stat -c %a "$1") "$PWD/$1" "${to#*:}/"; shift
+    {work_dir}/bin/enter $n install -m $(stat -c %a "$1") "$PWD/$1" "${to#*:}/"; shift
 done""",
 }
-_HOST = {
-    "python3": "mkdir -p /opt/dkv/bin; cp {run}/program/* /opt/dkv/bin",
+_HOST_STUBS = {
+    "python3": "mkdir -p /opt/dkv/bin; cp {work_dir}/program/* /opt/dkv/bin",
     "systemctl": "cd /opt/source; PYTHONPATH={site} PYTHONDONTWRITEBYTECODE=1 exec "
-    '{python} -m tests.system.installation.systemd_unit {run} "$@"',
+    '{python} -m tests.system.installation.systemd_unit {work_dir} "$@"',
 }
 
 
-def blocks(text: str) -> list[tuple[str, str]]:
-    """The commands under `## Three hosts`, each with the place where it is typed (`# on …`)."""
-    found: list[tuple[str, str]] = []
+def parse_code_blocks(text: str) -> list[tuple[str, str]]:
+    """Return the code blocks of the section "Three hosts", as (location, commands) pairs.
+
+    Each block starts with a comment that gives its location: "at home" for the workstation, or "on"
+    and the names of hosts.
+    """
+    blocks: list[tuple[str, str]] = []
     for part in text.split("\n## Three hosts\n")[1].split("\n## ")[0].split("\n\n"):
-        where, _, commands = part.partition("\n")
-        if where.startswith("    # "):
-            found.append((where[6:], commands))
-    return found
+        location, _, commands = part.partition("\n")
+        if location.startswith("    # "):
+            blocks.append((location.removeprefix("    # "), commands))
+    return blocks
 
 
 class Hosts:
-    def __init__(self, run: Path) -> None:
-        self.run = run
-        run_privileged("mount", "-t", "tmpfs", "none", str(run))
-        site = next(p for p in sys.path if p.endswith("site-packages"))
+    def __init__(self, work_dir: Path) -> None:
+        self.work_dir = work_dir
+        run_privileged("mount", "-t", "tmpfs", "none", str(work_dir))
+        site_packages = next(p for p in sys.path if p.endswith("site-packages"))
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        self.message = {"run": str(run), "root": str(ROOT), "python": f"/opt/python/bin/{version}"}
-        self.message["site"] = f"/opt/{version}-packages"
-        self._programs(site)
-        self._network()
+        self._placeholders = {
+            "work_dir": str(work_dir),
+            "root": str(ROOT),
+            "python": f"/opt/python/bin/{version}",
+        }
+        self._placeholders["site"] = f"/opt/{version}-packages"
+        self._create_file_systems(site_packages)
+        self._create_network()
 
-    def _write(self, path: str, text: str, **more: str) -> None:
-        for name, value in (self.message | more).items():
+    def _write_script(self, path: str, text: str, **overrides: str) -> None:
+        for name, value in (self._placeholders | overrides).items():
             text = text.replace("{" + name + "}", value)
-        file = self.run / path
+        file = self.work_dir / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
         file.chmod(0o755)
 
-    def _programs(self, site: str) -> None:
-        run = self.run
-        there = self.message["site"]
+    def _create_file_systems(self, site_packages: str) -> None:
+        work_dir = self.work_dir
+        host_site_packages = self._placeholders["site"]
         for name in HOSTS:
-            for at in ("opt/python", "opt/source", f"{there[1:]}", "var/lib", "root"):
-                (run / "hosts" / name / at).mkdir(parents=True)
-            run_privileged("cp", "-a", "/etc", str(run / "hosts" / name))
-        (run / "python").mkdir()
-        run_privileged("mount", "--bind", sys.base_prefix, str(run / "python"))
-        mounts = f"mount --bind {run}/site {there};"
-        (run / "site").mkdir()
-        run_privileged("mount", "--bind", site, str(run / "site"))
-        self._write("bin/enter", _ENTER.replace("    cd /root;", f"    {mounts} cd /root;"))
+            for subdirectory in (
+                "opt/python",
+                "opt/source",
+                f"{host_site_packages[1:]}",
+                "var/lib",
+                "root",
+            ):
+                (work_dir / "hosts" / name / subdirectory).mkdir(parents=True)
+            run_privileged("cp", "-a", "/etc", str(work_dir / "hosts" / name))
+        (work_dir / "python").mkdir()
+        run_privileged("mount", "--bind", sys.base_prefix, str(work_dir / "python"))
+        mounts = f"mount --bind {work_dir}/site {host_site_packages};"
+        (work_dir / "site").mkdir()
+        run_privileged("mount", "--bind", site_packages, str(work_dir / "site"))
+        self._write_script(
+            "bin/enter", _ENTER_SCRIPT.replace("    cd /root;", f"    {mounts} cd /root;")
+        )
         for module, name in (("node.main", "dkv"), ("ctl.main", "dkvctl")):
-            self._write(
-                f"program/{name}", _PROGRAM, module=module, source="/opt/source", site=there
+            self._write_script(
+                f"program/{name}",
+                _ENTRY_POINT_SCRIPT,
+                module=module,
+                source="/opt/source",
+                site=host_site_packages,
             )
-            here = {"source": str(ROOT), "site": site, "python": sys.executable}
-            self._write(f"bin/{name}", _PROGRAM, module=module, **here)
-        self._write("program/pip", "#!/bin/sh\n")
-        for directory, commands in (("bin", _HOME), ("host-bin", _HOST)):
+            workstation_paths = {
+                "source": str(ROOT),
+                "site": site_packages,
+                "python": sys.executable,
+            }
+            self._write_script(
+                f"bin/{name}", _ENTRY_POINT_SCRIPT, module=module, **workstation_paths
+            )
+        self._write_script("program/pip", "#!/bin/sh\n")
+        for directory, commands in (("bin", _WORKSTATION_STUBS), ("host-bin", _HOST_STUBS)):
             for name, text in commands.items():
-                self._write(f"{directory}/{name}", f"#!/bin/sh\nset -e\n{text}\n")
-        (run / "home" / "docs").mkdir(parents=True)
-        run_privileged("cp", "-r", str(ROOT / "docs" / "systemd"), str(run / "home" / "docs"))
+                self._write_script(f"{directory}/{name}", f"#!/bin/sh\nset -e\n{text}\n")
+        (work_dir / "home" / "docs").mkdir(parents=True)
+        run_privileged("cp", "-r", str(ROOT / "docs" / "systemd"), str(work_dir / "home" / "docs"))
 
     @staticmethod
-    def _network() -> None:
+    def _create_network() -> None:
         Path("/run/netns").mkdir(parents=True, exist_ok=True)
         run_privileged("mount", "-t", "tmpfs", "none", "/run/netns")
         run_privileged("ip", "link", "set", "lo", "up")
         run_privileged("ip", "link", "add", "bridge0", "type", "bridge")
         run_privileged("ip", "address", "add", "10.0.0.100/24", "dev", "bridge0")
         run_privileged("ip", "link", "set", "bridge0", "up")
-        for i, n in enumerate(HOSTS, 1):
-            run_privileged("ip", "netns", "add", n)
+        for i, host in enumerate(HOSTS, 1):
+            run_privileged("ip", "netns", "add", host)
             run_privileged(
-                "ip", "link", "add", f"to-{n}", "type", "veth", "peer", "name", "eth0", "netns", n
+                "ip",
+                "link",
+                "add",
+                f"to-{host}",
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "eth0",
+                "netns",
+                host,
             )
-            run_privileged("ip", "link", "set", f"to-{n}", "master", "bridge0", "up")
-            run_privileged("ip", "-n", n, "address", "add", f"10.0.0.{i}/24", "dev", "eth0")
-            run_privileged("ip", "-n", n, "link", "set", "eth0", "up")
-            run_privileged("ip", "-n", n, "link", "set", "lo", "up")
+            run_privileged("ip", "link", "set", f"to-{host}", "master", "bridge0", "up")
+            run_privileged("ip", "-n", host, "address", "add", f"10.0.0.{i}/24", "dev", "eth0")
+            run_privileged("ip", "-n", host, "link", "set", "eth0", "up")
+            run_privileged("ip", "-n", host, "link", "set", "lo", "up")
 
-    def type(self, where: str, commands: str) -> None:
-        """Run commands on `where`: `home` or a host. The first one that fails raises an error."""
-        print(f"== {where}\n{commands}", flush=True)
-        home = str(self.run / "home")
-        path = f"{self.run}/bin:{os.environ['PATH']}" if where == "home" else os.environ["PATH"]
-        enter = [] if where == "home" else [f"{self.run}/bin/enter", where]
+    def execute(self, location: str, commands: str) -> None:
+        """Run commands on the workstation or on a host, and raise an error if any command fails."""
+        print(f"== {location}\n{commands}", flush=True)
+        home = str(self.work_dir / "home")
+        path = (
+            f"{self.work_dir}/bin:{os.environ['PATH']}"
+            if location == "workstation"
+            else os.environ["PATH"]
+        )
+        enter = [] if location == "workstation" else [f"{self.work_dir}/bin/enter", location]
         env = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "XDG"))}
         env |= {"PATH": path, "HOME": home}
         subprocess.run([*enter, "sh", "-ec", commands], check=True, cwd=home, env=env)
 
-    def wait_open(self, name: str) -> None:
-        until = time.monotonic() + WAIT_TIMEOUT_S
-        lines = self.run / f"{name}.lines"
-        while " open: " not in lines.read_text():
-            assert time.monotonic() < until, lines.read_text()
-            time.sleep(0.05)
+    def wait_serving(self, name: str) -> None:
+        log_path = self.work_dir / f"{name}.log"
+        wait_until(
+            lambda: " open: " in log_path.read_text(),
+            f"{name} serves clients",
+            timeout_s=WAIT_TIMEOUT_S,
+        )
 
 
-def follow(run: Path) -> None:
-    hosts = Hosts(run)
-    for where, commands in blocks(PAGE.read_text()):
-        typed = commands.replace(" --lock", "")  # there is no terminal to ask for a passphrase
-        if where == "at home":
-            hosts.type("home", typed)
-        elif where == "on each: its own name":
+def follow_guide(work_dir: Path) -> None:
+    hosts = Hosts(work_dir)
+    for location, commands in parse_code_blocks(PAGE.read_text()):
+        # `--lock` prompts for a passphrase, which needs a terminal.
+        script = commands.replace(" --lock", "")
+        if location == "at home":
+            hosts.execute("workstation", script)
+        elif location == "on each: its own name":
             for name in HOSTS[:3]:
-                hosts.type(name, typed.replace("n1", name))
+                hosts.execute(name, script.replace("n1", name))
             for name in HOSTS[:3]:
-                hosts.wait_open(name)
-        elif where == "on n1, stopped":
-            hosts.type("n1", "systemctl stop dkv@n1")
-            hosts.type("n1", typed)
+                hosts.wait_serving(name)
+        elif location == "on n1, stopped":
+            hosts.execute("n1", "systemctl stop dkv@n1")
+            hosts.execute("n1", script)
         else:
-            for name in where.removeprefix("on ").split():
-                hosts.type(name, typed)
-    data = run / "hosts" / "n1" / "var" / "lib" / "dkv"
-    assert all(path.stat().st_uid for path in [data, *data.rglob("*")])  # nothing belongs to root
+            for name in location.removeprefix("on ").split():
+                hosts.execute(name, script)
+    data = work_dir / "hosts" / "n1" / "var" / "lib" / "dkv"
+    # No command may have left a root-owned file in the data directory.
+    assert all(path.stat().st_uid for path in [data, *data.rglob("*")])
 
 
 if __name__ == "__main__":
-    follow(Path(sys.argv[1]))
+    follow_guide(Path(sys.argv[1]))

@@ -1,9 +1,10 @@
-"""Starts a process as systemd would with docs/systemd/dkv@.service.
+"""A minimal `systemctl` that runs docs/systemd/dkv@.service without systemd.
 
-    python -m tests.system.installation.systemd_unit RUN_FOLDER daemon-reload | enable --now dkv@n1 | stop dkv@n1
+    python -m tests.system.installation.systemd_unit RUN_DIRECTORY COMMAND
 
-It uses the unit's user, folders, variables and command, and those of its restrictions that work
-without systemd: no new privileges, no capabilities, no memory that is both written and executed.
+COMMAND is "daemon-reload", "enable --now dkv@n1" or "stop dkv@n1". Logs and PID files go to
+RUN_DIRECTORY. The unit's user, directories, environment and command line are applied, along with
+NoNewPrivileges, an empty CapabilityBoundingSet and MemoryDenyWriteExecute.
 """
 
 import ctypes
@@ -13,25 +14,24 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
+from tests.support.waiting import wait_until
+
 UNITS = Path("/etc/systemd/system")
-_PR_SET_MDWE = 65  # Linux 6.3; older kernels ignore this restriction
+# The prctl option for memory-deny-write-execute. It has no effect before Linux 6.3.
+_PR_SET_MDWE = 65
 
 
 def read_unit(path: Path) -> dict[str, str]:
-    """The settings of [Service]; the last one of a name counts.
-
-    Lines that end in a backslash are joined.
-    """
+    """Parse the [Service] section of a unit file. If a setting is repeated, the last value wins."""
     text = path.read_text().replace("\\\n", " ")
     service = text.split("[Service]\n")[1].split("\n[")[0]
     pairs = (line.split("=", 1) for line in service.splitlines() if line[:1].isalpha())
     return dict(pairs)
 
 
-def start(unit: str, run: Path) -> None:
+def start(unit: str, run_directory: Path) -> None:
     instance = unit.split("@")[1]
     service = {k: v.replace("%i", instance) for k, v in read_unit(UNITS / "dkv@.service").items()}
     user = pwd.getpwnam(service["User"])
@@ -41,29 +41,38 @@ def start(unit: str, run: Path) -> None:
         directory.chmod(int(service["StateDirectoryMode"], 8))
         os.chown(directory, user.pw_uid, user.pw_gid)
     lines = Path(service["EnvironmentFile"]).read_text().splitlines()
-    told = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
-    dropped = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--clear-groups"]
+    environment = dict(
+        line.split("=", 1) for line in lines if "=" in line and not line.startswith("#")
+    )
+    restrictions = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--clear-groups"]
     identity = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}"]
-    with (run / f"{instance}.lines").open("ab") as said:
+    with (run_directory / f"{instance}.log").open("ab") as log_file:
         process = subprocess.Popen(
-            ["setpriv", *identity, *dropped, *shlex.split(service["ExecStart"])],
+            ["setpriv", *identity, *restrictions, *shlex.split(service["ExecStart"])],
             stdin=subprocess.DEVNULL,
-            stdout=said,
-            stderr=said,
-            env={"PATH": "/usr/bin:/bin", **told},
+            stdout=log_file,
+            stderr=log_file,
+            env={"PATH": "/usr/bin:/bin", **environment},
             cwd=service["WorkingDirectory"],
             umask=int(service["UMask"], 8),
             start_new_session=True,
             preexec_fn=lambda: ctypes.CDLL(None).prctl(_PR_SET_MDWE, 1, 0, 0, 0),
         )
-    (run / f"{instance}.pid").write_text(str(process.pid))
+    (run_directory / f"{instance}.pid").write_text(str(process.pid))
 
 
-def stop(unit: str, run: Path) -> None:
-    pid = int((run / f"{unit.split('@')[1]}.pid").read_text())
+def _has_exited(pid: int) -> bool:
+    try:
+        # The process is not our child, so it may remain a zombie, which has no command line.
+        return not Path(f"/proc/{pid}/cmdline").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def stop(unit: str, run_directory: Path) -> None:
+    pid = int((run_directory / f"{unit.split('@')[1]}.pid").read_text())
     os.kill(pid, signal.SIGTERM)
-    while Path(f"/proc/{pid}/cmdline").exists() and Path(f"/proc/{pid}/cmdline").read_bytes():
-        time.sleep(0.05)  # it has ended, or is a zombie of another process
+    wait_until(lambda: _has_exited(pid), f"{unit} exits")
 
 
 if __name__ == "__main__":
@@ -72,5 +81,5 @@ if __name__ == "__main__":
             start(unit, Path(sys.argv[1]))
         case ["stop", unit]:
             stop(unit, Path(sys.argv[1]))
-        case words:
-            assert words == ["daemon-reload"], words
+        case args:
+            assert args == ["daemon-reload"], args

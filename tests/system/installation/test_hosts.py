@@ -1,4 +1,4 @@
-"""The installation guide for three hosts and a fourth, followed literally; and the systemd unit."""
+"""Tests of the installation guide and of the systemd unit that it installs."""
 
 import re
 import shutil
@@ -15,13 +15,13 @@ from tests.system.installation.systemd_unit import read_unit
 UNIT = ROOT / "docs" / "systemd" / "dkv@.service"
 
 
-@pytest.mark.long  # it takes a minute
-def test_the_installation_guide_works_literally_on_four_hosts(tmp_path: Path) -> None:
+@pytest.mark.long  # It takes about a minute.
+def test_installation_guide_works_on_four_hosts(tmp_path: Path) -> None:
     if sandbox_skip_reason():
         pytest.skip(sandbox_skip_reason())
     if shutil.which("useradd") is None:
         pytest.skip("hosts need useradd (package passwd)")
-    done = run_in_sandbox(
+    result = run_in_sandbox(
         "tests.system.installation.hosts",
         str(tmp_path),
         capture_output=True,
@@ -29,28 +29,34 @@ def test_the_installation_guide_works_literally_on_four_hosts(tmp_path: Path) ->
         timeout=240,
         cwd=ROOT,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "n4 is a voter" in done.stderr
-    assert "4 of 4 voters are up" in done.stdout
-    assert "Sound: a node would start on it" in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "n4 is a voter" in result.stderr
+    assert "4 of 4 voters are up" in result.stdout
+    assert "Sound: a node would start on it" in result.stdout
 
 
-def test_the_unit_restarts_a_node_only_after_errors_that_may_pass() -> None:
+def test_unit_restarts_node_only_after_transient_errors() -> None:
     service = read_unit(UNIT)
-    kept_down = {int(code) for code in service["RestartPreventExitStatus"].split()}
+    no_restart_codes = {int(code) for code in service["RestartPreventExitStatus"].split()}
     assert service["Restart"] == "on-failure"
-    assert {*map(int, ExitCode), 2} - kept_down == {ExitCode.PORT_TAKEN, ExitCode.DISK_UNWRITABLE}
+    # Exit code 2 is a command-line usage error.
+    assert {*map(int, ExitCode), 2} - no_restart_codes == {
+        ExitCode.PORT_TAKEN,
+        ExitCode.DISK_UNWRITABLE,
+    }
 
 
-def test_systemd_accepts_the_unit_and_rates_it_as_confined(tmp_path: Path) -> None:
+def test_systemd_accepts_unit_and_rates_its_exposure_low(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("the unit is checked by systemd-analyze (package systemd)")
     unit = tmp_path / "dkv@n1.service"
     unit.write_text(UNIT.read_text().replace("/opt/dkv/bin/dkv", "/bin/true"))
-    said = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True)
-    assert (said.returncode, said.stderr) == (0, "")
-    words = ["systemd-analyze", "security", "--offline=true", str(unit)]
-    judged = subprocess.run(words, capture_output=True, text=True).stdout
-    found = re.search(r"exposure level for \S+: ([0-9.]+)", judged)
-    assert found, judged
-    assert float(found[1]) <= 2.0
+    result = subprocess.run(
+        ["systemd-analyze", "verify", str(unit)], capture_output=True, text=True
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+    command = ["systemd-analyze", "security", "--offline=true", str(unit)]
+    report = subprocess.run(command, capture_output=True, text=True).stdout
+    match = re.search(r"exposure level for \S+: ([0-9.]+)", report)
+    assert match, report
+    assert float(match[1]) <= 2.0

@@ -1,7 +1,4 @@
-"""The wheel, as a user installs it: in a new virtual environment, beside files of their own.
-
-It is built from the source archive.
-"""
+"""Builds the wheel from the source distribution, and uses it in a fresh virtual environment."""
 
 import os
 import shutil
@@ -15,7 +12,8 @@ import pytest
 
 from tests.support.processes.ports import free_ports
 
-pytestmark = pytest.mark.long  # pip asks an index for the dependencies
+# The tests are marked long because pip downloads the dependencies.
+pytestmark = pytest.mark.long
 
 _ROOT = Path(__file__).parents[3]
 _PROGRAM = """
@@ -27,22 +25,29 @@ with MemoryCluster() as cluster, cluster.client() as kv:
 
 
 def _run(directory: Path, *command: str | Path, check: bool = True) -> str:
-    """Run a command in the user's folder, which is also first on Python's path."""
-    done = subprocess.run(
+    """Run a command with `directory` as its working directory and PYTHONPATH, and return stdout."""
+    result = subprocess.run(
         command, cwd=directory, env=_environment(directory), capture_output=True, text=True
     )
-    assert not check or done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert not check or result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def _environment(directory: Path) -> dict[str, str]:
-    others = {name: value for name, value in os.environ.items() if not name.startswith("DKV")}
-    return others | {"PYTHONPATH": str(directory), "XDG_CONFIG_HOME": str(directory / "config")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("DKV")}
+    return environment | {
+        "PYTHONPATH": str(directory),
+        "XDG_CONFIG_HOME": str(directory / "config"),
+    }
 
 
 @pytest.fixture(scope="module")
-def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A user's folder with `actors.py`, `cli.py`, the wheel, and `env/` with the wheel in it."""
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A user's project directory, with the wheel installed in `env/`.
+
+    It contains modules named `actors` and `cli`, like directories of dkv's repository. They must
+    not shadow anything that dkv imports.
+    """
     source = tmp_path_factory.mktemp("source")
     directory = tmp_path_factory.mktemp("user")
     for name in ("dkv", "actors", "cli"):
@@ -60,35 +65,42 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_it_installs_three_packages_with_all_their_files(user: Path) -> None:
-    (wheel,) = user.glob("*.whl")
+def test_wheel_contains_three_packages_and_their_data_files(project: Path) -> None:
+    (wheel,) = project.glob("*.whl")
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     assert {name.partition("/")[0] for name in names} == {"dkv", "dkv_actors", "dkv_cli"}
     assert {"dkv/py.typed", "dkv/dashboard/page/index.html"} <= names
 
 
-def test_a_test_can_use_a_cluster_in_memory(user: Path) -> None:
-    assert _run(user, "env/bin/python", "-c", _PROGRAM) == "True\n"
+def test_memory_cluster_works_when_installed(project: Path) -> None:
+    assert _run(project, "env/bin/python", "-c", _PROGRAM) == "True\n"
 
 
-def test_mypy_sees_the_types_of_the_client(user: Path) -> None:
-    (user / "program.py").write_text(_PROGRAM + "    kv.put('k', 1)\n")
+def test_mypy_finds_client_type_annotations(project: Path) -> None:
+    (project / "program.py").write_text(_PROGRAM + "    kv.put('k', 1)\n")
     mypy = (sys.executable, "-m", "mypy", "--strict", "--python-executable", "env/bin/python")
     pytest.importorskip("mypy")
-    errors = [x for x in _run(user, *mypy, "program.py", check=False).splitlines() if "error:" in x]
+    errors = [
+        line
+        for line in _run(project, *mypy, "program.py", check=False).splitlines()
+        if "error:" in line
+    ]
     assert len(errors) == 1, errors
     assert 'Argument 2 to "put"' in errors[0]
 
 
-def test_both_programs_work(user: Path) -> None:
-    peer, client = free_ports(6)[::3]  # three nodes count up from each
-    command = ("env/bin/dkv", "local", f"--peer-port={peer}", f"--client-port={client}")
-    how = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    with subprocess.Popen(command, cwd=user, env=_environment(user), **how) as local:
+def test_dkv_and_dkvctl_work_when_installed(project: Path) -> None:
+    # The three nodes use consecutive ports, starting at each of these two.
+    peer_port, client_port = free_ports(6)[::3]
+    command = ("env/bin/dkv", "local", f"--peer-port={peer_port}", f"--client-port={client_port}")
+    popen_options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(
+        command, cwd=project, env=_environment(project), **popen_options
+    ) as process:
         try:
-            assert any("The cluster is up" in line for line in local.stdout or ())
-            _run(user, "env/bin/dkvctl", "put", "k", "v")
-            assert _run(user, "env/bin/dkvctl", "get", "k").strip() == "v"
+            assert any("The cluster is up" in line for line in process.stdout or ())
+            _run(project, "env/bin/dkvctl", "put", "k", "v")
+            assert _run(project, "env/bin/dkvctl", "get", "k").strip() == "v"
         finally:
-            local.send_signal(signal.SIGINT)
-            local.communicate()
+            process.send_signal(signal.SIGINT)
+            process.communicate()

@@ -1,4 +1,4 @@
-"""Clusters that move to other addresses, with all nodes at once."""
+"""All nodes of a cluster move to new addresses at the same time."""
 
 from pathlib import Path
 
@@ -6,8 +6,8 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 
 
-def test_a_cluster_that_grew_from_one_node_can_move(tmp_path: Path) -> None:
-    """Each node is told all new addresses. Typed addresses win over saved ones."""
+def test_cluster_grown_from_one_node_can_change_all_addresses(tmp_path: Path) -> None:
+    """Addresses on the command line take precedence over the addresses that a node has saved."""
     with Cluster(tmp_path / "cluster", 1) as cluster:
         cluster.start()
         cluster.wait_serving()
@@ -21,6 +21,7 @@ def test_a_cluster_that_grew_from_one_node_can_move(tmp_path: Path) -> None:
             kv.put(b"before", b"1")
         assert set(cluster.stop().values()) == {0}
         cluster.reassign_ports()
+        # Start every node with a complete --initial-cluster instead of --join.
         cluster.joined.clear()
         cluster.start()
         cluster.wait_serving()

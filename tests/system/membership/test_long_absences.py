@@ -1,27 +1,27 @@
-"""A node that was away returns to a cluster that has changed meanwhile."""
+"""A node restarts after the membership has changed during its downtime."""
 
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 
 
-def test_a_returning_node_follows_a_leader_that_joined_meanwhile(cluster: Cluster) -> None:
-    """The node was never told the new member's address, and does not have its certificate."""
+def test_restarted_node_follows_leader_that_joined_during_its_downtime(cluster: Cluster) -> None:
+    """The node has neither the new member's address in its options nor its certificate on disk."""
     operator = Operator(cluster)
-    told = {
+    original_options = {
         option: flag.partition("=")[2]
         for flag in cluster.flags("n1")
         for option in ("initial-cluster", "advertise-nodes")
         if flag.startswith(f"--{option}=")
     }
-    away = next(n for n in cluster.names if n != operator.leader())
-    cluster.stop(away)
-    new = operator.add_next()
-    (cluster.directory / "certs" / f"{new}.cert").unlink()
-    operator.transfer(new)
-    with cluster.client(new) as kv:
+    offline_node = next(n for n in cluster.names if n != operator.leader())
+    cluster.stop(offline_node)
+    new_member = operator.add_next()
+    (cluster.directory / "certs" / f"{new_member}.cert").unlink()
+    operator.transfer(new_member)
+    with cluster.client(new_member) as kv:
         kv.put(b"k", b"v")
-    cluster.start(away, **told)
-    with cluster.client(away) as kv:
+    cluster.start(offline_node, **original_options)
+    with cluster.client(offline_node) as kv:
         item = kv.get(b"k")
     assert item is not None
-    assert operator.leader() == new
+    assert operator.leader() == new_member

@@ -1,10 +1,9 @@
-"""Prometheus collects from three real nodes, and each query of the dashboard has an answer."""
+"""Checks the Grafana dashboard and the Prometheus configuration with a real Prometheus."""
 
 import json
 import math
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,42 +13,46 @@ from urllib.request import urlopen
 import pytest
 
 from dkv.client import ConditionFailed, Denied
+from tests.support.processes.metrics_cluster import MetricsCluster
 from tests.support.processes.ports import free_ports
-from tests.system.monitoring.test_metrics import Watched
+from tests.support.waiting import wait_until
 
 COMPOSE = Path(__file__).resolve().parents[3] / "compose"
 WAIT_TIMEOUT_S = 40.0
-# The values for Grafana's own variables.
+# Substitutions for the template variables that Grafana would expand.
 VARIABLES = {"$__rate_interval": "10s", "$node": ".*"}
 
 
-def _queries() -> list[str]:
+def _load_dashboard_queries() -> list[str]:
     dashboard = json.loads((COMPOSE / "grafana/dkv.json").read_text())
-    asked = [t["expr"] for p in dashboard["panels"] for t in p.get("targets", ())]
+    queries = [
+        target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())
+    ]
     for variable, value in VARIABLES.items():
-        asked = [query.replace(variable, value) for query in asked]
-    return asked
+        queries = [query.replace(variable, value) for query in queries]
+    return queries
 
 
 class Prometheus:
-    """A Prometheus server that asks these nodes every half second, until it is closed."""
+    """A Prometheus server that scrapes the cluster twice per second."""
 
-    def __init__(self, directory: Path, cluster: Watched) -> None:
+    def __init__(self, directory: Path, cluster: MetricsCluster) -> None:
         program = shutil.which("prometheus")
         if program is None:
             pytest.skip("prometheus is not installed (Debian: prometheus)")
         directory.mkdir()
         targets = [
             {"targets": [f"127.0.0.1:{port}"], "labels": {"node": name}}
-            for name, port in cluster.metrics.items()
+            for name, port in cluster.metrics_ports.items()
         ]
         jobs = [{"job_name": "dkv", "static_configs": targets}]
-        paces = {"scrape_interval": "500ms", "scrape_timeout": "500ms"}
-        settings = {"global": paces, "scrape_configs": jobs}
-        (directory / "prometheus.yml").write_text(json.dumps(settings))  # JSON is also YAML
+        scrape_settings = {"scrape_interval": "500ms", "scrape_timeout": "500ms"}
+        settings = {"global": scrape_settings, "scrape_configs": jobs}
+        # JSON is valid YAML.
+        (directory / "prometheus.yml").write_text(json.dumps(settings))
         [port] = free_ports(1)
         self._url = f"http://127.0.0.1:{port}/api/v1/query?"
-        with (directory / "lines").open("wb") as lines:
+        with (directory / "prometheus.log").open("wb") as log_file:
             self.process = subprocess.Popen(
                 (
                     program,
@@ -57,8 +60,8 @@ class Prometheus:
                     f"--storage.tsdb.path={directory}/data",
                     f"--web.listen-address=127.0.0.1:{port}",
                 ),
-                stdout=lines,
-                stderr=lines,
+                stdout=log_file,
+                stderr=log_file,
             )
 
     def close(self) -> None:
@@ -66,23 +69,25 @@ class Prometheus:
         self.process.wait()
 
     def has_data(self, query: str) -> bool:
-        """Whether the query has samples, and one of them is a number."""
-        with suppress(OSError), urlopen(self._url + urlencode({"query": query})) as answer:
-            found = json.load(answer)["data"]["result"]
-            return bool(found) and any(not math.isnan(float(s["value"][1])) for s in found)
+        """Whether the query returns at least one sample that is not NaN."""
+        with suppress(OSError), urlopen(self._url + urlencode({"query": query})) as response:
+            samples = json.load(response)["data"]["result"]
+            return bool(samples) and any(
+                not math.isnan(float(sample["value"][1])) for sample in samples
+            )
         return False
 
 
 @pytest.fixture(scope="module")
-def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
-    with Watched(tmp_path_factory.mktemp("prometheus") / "cluster") as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MetricsCluster]:
+    with MetricsCluster(tmp_path_factory.mktemp("prometheus") / "cluster") as cluster:
         cluster.start()
         cluster.wait_serving()
         yield cluster
 
 
-def _ask_all_sorts(cluster: Watched) -> None:
-    """Cause writes, reads, a failed condition and a refusal."""
+def _generate_traffic(cluster: MetricsCluster) -> None:
+    """Cause writes, reads, a failed condition and a denied request."""
     with cluster.client() as kv, cluster.client(principal="reader") as reader:
         for name in ("a", "b", "c"):
             kv.put(name, "x")
@@ -93,25 +98,33 @@ def _ask_all_sorts(cluster: Watched) -> None:
             reader.put("a", "y")
 
 
-def test_every_query_of_the_dashboard_has_an_answer(watched: Watched, tmp_path: Path) -> None:
-    prometheus = Prometheus(tmp_path / "prometheus", watched)
+def test_every_dashboard_query_returns_data(cluster: MetricsCluster, tmp_path: Path) -> None:
+    prometheus = Prometheus(tmp_path / "prometheus", cluster)
     try:
-        without = _queries()
-        assert len(without) > 30
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        while without and time.monotonic() < give_up:
-            _ask_all_sorts(watched)
-            without = [query for query in without if not prometheus.has_data(query)]
-        assert without == []
+        pending_queries = _load_dashboard_queries()
+        assert len(pending_queries) > 30
+
+        def all_queries_have_data() -> bool:
+            _generate_traffic(cluster)
+            pending_queries[:] = [
+                query for query in pending_queries if not prometheus.has_data(query)
+            ]
+            return not pending_queries
+
+        try:
+            wait_until(all_queries_have_data, "all queries return data", timeout_s=WAIT_TIMEOUT_S)
+        except AssertionError as error:
+            error.add_note(f"Queries without data: {pending_queries}")
+            raise
     finally:
         prometheus.close()
 
 
-@pytest.mark.parametrize("what", ["rules", "config"])
-def test_promtool_accepts_the_files(what: str) -> None:
+@pytest.mark.parametrize("kind", ["rules", "config"])
+def test_promtool_accepts_rules_and_config(kind: str) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not installed (Debian: prometheus)")
-    file = COMPOSE / {"rules": "alerts.yml", "config": "prometheus.yml"}[what]
-    done = subprocess.run((promtool, "check", what, file), capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    file = COMPOSE / {"rules": "alerts.yml", "config": "prometheus.yml"}[kind]
+    result = subprocess.run((promtool, "check", kind, file), capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,7 +1,6 @@
-"""Unreadable addresses: refused where they are typed, tolerated where a cluster has stored them.
+"""Malformed addresses are rejected as input, but tolerated in stored data.
 
-Earlier versions accepted `$HOST:2380`, so a cluster may hold such an address although new ones are
-refused.
+A cluster that was created by an earlier version may have stored an address like `$HOST:2380`.
 """
 
 import subprocess
@@ -21,30 +20,30 @@ from dkv_cli.ctl.main import cli
 from dkv_cli.node.main import dkv
 from tests.support.processes.cluster import Cluster
 
-UNREADABLE = "$HOST:2380"
+MALFORMED_ADDRESS = "$HOST:2380"
 
 
-def dkvctl(*words: str) -> "subprocess.CompletedProcess[str]":
-    line = [sys.executable, "-m", "dkv_cli.ctl.main", "--insecure", *words]
-    return subprocess.run(line, capture_output=True, text=True, timeout=60, check=False)
+def dkvctl(*args: str) -> "subprocess.CompletedProcess[str]":
+    command = [sys.executable, "-m", "dkv_cli.ctl.main", "--insecure", *args]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 @pytest.fixture
 def single(tmp_path: Path) -> Cluster:
-    """A node without security that is not started."""
+    """A single-node cluster with `--insecure`. The test must start it."""
     (tmp_path / "cluster").mkdir()
     return Cluster(tmp_path / "cluster", size=1, secure=False)
 
 
-def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
-    """Write a member into a log, as if an earlier version had committed it."""
+def add_member(log_store: SqliteLogStore, member: MemberRecord) -> None:
+    """Append a membership change directly to the Raft log, bypassing validation."""
     entries = list(log_store.entries(1, 1_000))
     config = Configuration(())
     for entry in entries:
         if entry.kind in CONFIGURATION_KINDS:
             config = apply_entry(entry, config)
     last = entries[-1]
-    payload = pack_change((*config.records, newcomer), config.removed)
+    payload = pack_change((*config.records, member), config.removed)
     log_store.replace(
         0,
         [
@@ -61,38 +60,36 @@ def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
     )
 
 
-# -- typed addresses -------------------------------------------------------------------------------
+# -- addresses in options -------------------------------------------------------------------------
 @pytest.mark.parametrize(
-    ("program", "words"),
+    ("program", "args"),
     [
-        (dkv, ["--listen-peer-address", UNREADABLE]),
-        (dkv, ["--initial-cluster", f"n1={UNREADABLE}"]),
-        (dkv, ["--advertise-nodes", f"n1={UNREADABLE}"]),
-        (dkv, ["--join", UNREADABLE]),
-        (dkv, ["--metrics-address", UNREADABLE]),
-        (cli, ["--endpoint", UNREADABLE, "get", "k"]),
-        (cli, ["member", "add", "n2", UNREADABLE]),
-        (cli, ["member", "update", "n2", "--client-address", UNREADABLE]),
-        (cli, ["member", "replace", "n2", "n3", "--peer-address", UNREADABLE]),
-        (cli, ["dashboard", "--listen", UNREADABLE]),
+        (dkv, ["--listen-peer-address", MALFORMED_ADDRESS]),
+        (dkv, ["--initial-cluster", f"n1={MALFORMED_ADDRESS}"]),
+        (dkv, ["--advertise-nodes", f"n1={MALFORMED_ADDRESS}"]),
+        (dkv, ["--join", MALFORMED_ADDRESS]),
+        (dkv, ["--metrics-address", MALFORMED_ADDRESS]),
+        (cli, ["--endpoint", MALFORMED_ADDRESS, "get", "k"]),
+        (cli, ["member", "add", "n2", MALFORMED_ADDRESS]),
+        (cli, ["member", "update", "n2", "--client-address", MALFORMED_ADDRESS]),
+        (cli, ["member", "replace", "n2", "n3", "--peer-address", MALFORMED_ADDRESS]),
+        (cli, ["dashboard", "--listen", MALFORMED_ADDRESS]),
     ],
 )
-def test_an_unreadable_address_is_refused_and_the_character_named(
-    program: click.Command, words: list[str]
-) -> None:
-    done = CliRunner().invoke(program, ["--insecure", *words])
-    said = str(done.exception) + done.output
-    assert "'$' (character 1) cannot be in an address: a variable" in said
+def test_error_points_at_invalid_character(program: click.Command, args: list[str]) -> None:
+    result = CliRunner().invoke(program, ["--insecure", *args])
+    output = str(result.exception) + result.output
+    assert "'$' (character 1) cannot be in an address: a variable" in output
 
 
-def test_a_variable_is_read_as_strictly_as_an_option() -> None:
+def test_environment_variables_are_validated_like_options() -> None:
     variables = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000,$HOST:3000"}
-    done = CliRunner().invoke(dkv, env=variables)
-    assert "--join '$HOST:3000': '$' (character 1)" in str(done.exception)
+    result = CliRunner().invoke(dkv, env=variables)
+    assert "--join '$HOST:3000': '$' (character 1)" in str(result.exception)
 
 
 # -- stored addresses ------------------------------------------------------------------------------
-def test_a_member_with_unreadable_addresses_disturbs_neither_node_nor_client(
+def test_stored_malformed_address_breaks_neither_node_nor_client(
     single: Cluster,
 ) -> None:
     with single as cluster:
@@ -103,30 +100,30 @@ def test_a_member_with_unreadable_addresses_disturbs_neither_node_nor_client(
         add_member(
             log_store,
             MemberRecord(
-                "n2", is_voter=False, peer_address=UNREADABLE, client_address="$HOST:3000"
+                "n2", is_voter=False, peer_address=MALFORMED_ADDRESS, client_address="$HOST:3000"
             ),
         )
         log_store.close()
         cluster.start()
-        with Client(
-            cluster.endpoints(), insecure=True, timeout=20
-        ) as kv:  # the client learns of n2
+        # This client is not pinned to n1, so it discovers the malformed address of n2.
+        with Client(cluster.endpoints(), insecure=True, timeout=20) as kv:
             kv.put("k", "v")
             assert len(kv.members()["members"]) == 2
             assert kv.get("k")
         assert cluster.stop() == {"n1": 0}
-        cluster.start()  # the node has saved the address that it read in its log
+        # By now, the node has also copied the address into its local settings.
+        cluster.start()
         cluster.wait_serving()
         endpoint = f"--endpoint={cluster.endpoints()[0]}"
-        asked = dkvctl(endpoint, "status")
-        assert "client address of n2 '$HOST:3000': '$' (character 1)" in asked.stderr
-        assert "dkvctl member update n2" in asked.stderr
-        mended = ["--peer-address", "127.0.0.1:1", "--client-address", "127.0.0.1:2"]
-        assert dkvctl(endpoint, "member", "update", "n2", *mended).returncode == 0
+        result = dkvctl(endpoint, "status")
+        assert "client address of n2 '$HOST:3000': '$' (character 1)" in result.stderr
+        assert "dkvctl member update n2" in result.stderr
+        valid_addresses = ["--peer-address", "127.0.0.1:1", "--client-address", "127.0.0.1:2"]
+        assert dkvctl(endpoint, "member", "update", "n2", *valid_addresses).returncode == 0
         assert "$HOST" not in dkvctl(endpoint, "status").stderr
 
 
-def test_local_settings_with_an_unreadable_address_do_not_prevent_a_start(
+def test_malformed_address_in_local_settings_does_not_prevent_startup(
     single: Cluster,
 ) -> None:
     with single as cluster:

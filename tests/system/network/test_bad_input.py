@@ -1,7 +1,7 @@
-"""Bad input at the ports of real nodes: the cluster goes on serving, and its state does not change.
+"""Malformed input at the ports of real nodes must not disturb the cluster.
 
-For each attack, a counter or the end of its connection proves that it arrived. What a node does
-with a message that has passed the ports is in `tests/unit/dkv/test_bad_input.py`.
+In each test, a counter or a closed connection proves that the input arrived. The validation of
+decoded messages is tested in `tests/unit/dkv/test_bad_input.py`.
 """
 
 import threading
@@ -48,44 +48,38 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 GET = operation("get", key=b"good")
 
 
-class Site:
-    """A cluster under attack. `target` is a follower; the key of the other follower was stolen."""
+class AttackHarness:
+    """A cluster under attack. One follower is the target, and the other's key has been stolen."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.overheard = capture_envelope(cluster, self.target)
-        self.goods = 0
+        self.captured_envelope = capture_envelope(cluster, self.target)
+        self.write_count = 0
 
     @property
     def target(self) -> str:
-        leader = self.cluster.leader()
-        return next(n for n in self.cluster.names if n != leader)
+        return self.cluster.follower()
 
     @property
-    def thief(self) -> str:
+    def compromised_node(self) -> str:
         leader = self.cluster.leader()
         target = self.target
         return next(n for n in self.cluster.names if n not in (leader, target))
 
-    def facts(self, node: str) -> dict[str, Any]:
+    def status(self, node: str) -> dict[str, Any]:
         with self.cluster.client(node) as kv:
             return kv.status()
 
     def counter(self, node: str, actor: str, name: str) -> int:
-        return int(self.facts(node)[actor]["counters"].get(name, 0))
+        return int(self.status(node)[actor]["counters"].get(name, 0))
 
-    def terms(self) -> dict[str, tuple[int, str]]:
-        facts = {name: self.facts(name)["consensus"] for name in self.cluster.names}
-        return {name: (f["term"], f["leader"]) for name, f in facts.items()}
+    def consensus_statuses(self) -> dict[str, dict[str, Any]]:
+        return {name: self.status(name)["consensus"] for name in self.cluster.names}
 
-    def ends(self) -> dict[str, tuple[int, int]]:
-        facts = {name: self.facts(name)["consensus"] for name in self.cluster.names}
-        return {name: (f["last"], f["commit"]) for name, f in facts.items()}
-
-    def do_good(self) -> None:
+    def assert_serving(self) -> None:
         """Write as a normal client, and read the value at every node."""
-        self.goods += 1
-        value = b"%d" % self.goods
+        self.write_count += 1
+        value = b"%d" % self.write_count
         with self.cluster.client() as kv:
             kv.put("good", value)
         for name in self.cluster.names:
@@ -95,83 +89,89 @@ class Site:
                 assert item.value == value
 
     @contextmanager
-    def unharmed(self, *, same_leader: bool = True) -> Iterator[None]:
-        """Check that normal clients are served, and that terms, logs and processes are the same."""
-        self.do_good()
-        terms = self.terms()
-        ends = self.ends()
+    def expect_no_harm(self, *, same_leader: bool = True) -> Iterator[None]:
+        """Check that the block causes no outage, crash, log truncation or (by default) election."""
+        self.assert_serving()
+        before = self.consensus_statuses()
         yield
-        self.do_good()
-        assert self.terms() == terms or not same_leader
-        for name, (last, commit) in self.ends().items():
-            assert last >= ends[name][0], "an entry was cut off"
-            assert commit >= ends[name][1]
+        self.assert_serving()
+        for name, after in self.consensus_statuses().items():
+            if same_leader:
+                assert after["term"] == before[name]["term"]
+                assert after["leader"] == before[name]["leader"]
+            assert after["last"] >= before[name]["last"], "the log was truncated"
+            assert after["commit"] >= before[name]["commit"]
         for name, process in self.cluster.processes.items():
-            assert process.poll() is None, f"{name} has ended"
+            assert process.poll() is None, f"{name} has exited"
             assert "Traceback" not in self.cluster.read_log(name)
             assert not list((self.cluster.directory / name).glob("crash-*"))
 
     @contextmanager
-    def counted(self, node: str, actor: str, name: str, times: int = 1) -> Iterator[None]:
-        """Check that the attack arrives and is counted under this name."""
+    def expect_counter_increase(
+        self, node: str, actor: str, name: str, times: int = 1
+    ) -> Iterator[None]:
+        """Check that the block increases the counter `name` by at least `times`."""
         before = self.counter(node, actor, name)
         yield
         wait_until(lambda: self.counter(node, actor, name) >= before + times, f"{node}: {name}")
 
-    def steal(self, target: str) -> PeerImpersonator:
-        """A thief with the other follower's key, who writes as that follower does."""
-        name = self.thief
+    def impersonate_peer(self, target: str) -> PeerImpersonator:
+        """Connect to the peer port of `target` with the identity of the compromised follower."""
+        name = self.compromised_node
         return PeerImpersonator(
-            self.cluster, name, target, forge_envelope(self.cluster, name, self.overheard)
+            self.cluster, name, target, forge_envelope(self.cluster, name, self.captured_envelope)
         )
 
     def ports(self) -> list[int]:
-        """Both ports of the target: for clients and for peers."""
+        """Return the target's client port and peer port."""
         return [self.cluster.client_ports[self.target], self.cluster.peer_ports[self.target]]
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackHarness]:
     """Three secured nodes, shared by all tests here."""
-    with Cluster(tmp_path_factory.mktemp("bad") / "cluster") as started:
-        started.start()
-        started.wait_serving()
-        yield Site(started)
+    with Cluster(tmp_path_factory.mktemp("bad") / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        yield AttackHarness(cluster)
 
 
-# -- messages of clients -------------------------------------------------------------------------
-@pytest.mark.parametrize("who", ["admin", ""], ids=["admin", "guest"])
-def test_row_02_a_too_large_frame_ends_the_connection(site: Site, who: str) -> None:
-    huge = bytes(client_frame_bytes_max(ClusterLimits()) + 1)
-    with site.unharmed(), ProtocolClient(site.cluster, site.target, who) as caller:
-        caller.send_frames(huge)
-        caller.wait_for_disconnect()
+# -- malformed frames -----------------------------------------------------------------------------
+@pytest.mark.parametrize("principal", ["admin", ""], ids=["admin", "unauthenticated"])
+def test_oversized_client_frame_closes_connection(harness: AttackHarness, principal: str) -> None:
+    oversized_frame = bytes(client_frame_bytes_max(ClusterLimits()) + 1)
+    with (
+        harness.expect_no_harm(),
+        ProtocolClient(harness.cluster, harness.target, principal) as client,
+    ):
+        client.send_frames(oversized_frame)
+        client.wait_for_disconnect()
 
 
-def test_row_02_a_too_large_frame_of_a_member_ends_the_connection(site: Site) -> None:
-    with site.unharmed(), site.steal(site.target) as thief:
-        thief.send_frames(bytes(max_peer_frame_bytes(ClusterLimits()) + 1))
-        thief.wait_for_disconnect()
+def test_oversized_peer_frame_closes_connection(harness: AttackHarness) -> None:
+    with harness.expect_no_harm(), harness.impersonate_peer(harness.target) as peer:
+        peer.send_frames(bytes(max_peer_frame_bytes(ClusterLimits()) + 1))
+        peer.wait_for_disconnect()
 
 
-def test_row_03_messages_of_several_frames_are_dropped(site: Site) -> None:
+def test_multipart_messages_are_dropped(harness: AttackHarness) -> None:
     name = "messages_with_too_many_frames"
     with (
-        site.unharmed(),
-        ProtocolClient(site.cluster, site.target, "admin") as caller,
-        site.steal(site.target) as thief,
+        harness.expect_no_harm(),
+        ProtocolClient(harness.cluster, harness.target, "admin") as client,
+        harness.impersonate_peer(harness.target) as peer,
     ):
-        with site.counted(site.target, "gateway", name, 2):
-            caller.send_frames(pack_message(1, (GET,)), b"")
-            caller.send_frames(*[bytes(900)] * 10_000)
-        with site.counted(site.target, "consensus", name, 2):
-            thief.send_frames(*[bytes(900)] * 200)
-            thief.send_frames(b"one", b"two")
-        assert reply_code(caller.request("get", key=b"good")) == "ok"
+        with harness.expect_counter_increase(harness.target, "gateway", name, 2):
+            client.send_frames(pack_message(1, (GET,)), b"")
+            client.send_frames(*[bytes(900)] * 10_000)
+        with harness.expect_counter_increase(harness.target, "consensus", name, 2):
+            peer.send_frames(*[bytes(900)] * 200)
+            peer.send_frames(b"one", b"two")
+        assert reply_code(client.request("get", key=b"good")) == "ok"
 
 
-# What begins with the version and an id has an answer, everything else has none.
-ANSWERED = [
+# A request that starts with a valid version and id gets an error reply. These fields follow the id.
+INVALID_REQUEST_FIELDS = [
     (),
     (0,),
     (0, 0, 0, 0, ()),
@@ -180,7 +180,8 @@ ANSWERED = [
     ("", 0, 0, 0),
     (0, 0, 0, 0, ({"get": b"k"},)),
 ]
-DROPPED = [
+# Without a valid version and id, the node cannot reply.
+UNPARSABLE_FRAMES = [
     b"",
     b"\xc1",
     b"\x80",
@@ -199,44 +200,69 @@ DROPPED = [
 ]
 
 
-def test_row_04_junk_in_well_formed_frames_is_answered_or_dropped(site: Site) -> None:
-    with site.unharmed(), ProtocolClient(site.cluster, site.target, "admin") as caller:
-        for number, rest in enumerate(ANSWERED):
-            caller.send_frames(pack((PROTOCOL_VERSION, number, *rest)))
-            reply = caller.receive()
-            assert (reply.id, reply_code(reply)) == (number, "bad_request")
-        with site.counted(site.target, "gateway", "client_messages_malformed", len(DROPPED)):
-            for frame in DROPPED:
-                caller.send_frames(frame)
-        assert not caller.has_reply()
-    with site.unharmed(), site.steal(site.target) as thief:
-        with site.counted(site.target, "consensus", "peer_frame_malformed", 2):
-            thief.send_frames(b"\xc1")
-            thief.send_frames(b"\xdd\xff\xff\xff\xff")
-        with site.counted(site.target, "consensus", "peer_frame_malformed"):
-            thief.send_frames(b"\x80")
-
-
-# -- a member that lies --------------------------------------------------------------------------
-
-
-def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
-    leader = site.cluster.leader()
-    disk = site.facts(leader)["consensus"]["disk"]
-    term = site.facts(leader)["consensus"]["term"] + 1
-    lie = AppendEntries(term, 1, 0, bytes(8), (), 2**40, 0, 2**40)
+def test_malformed_messages_are_rejected_or_dropped(harness: AttackHarness) -> None:
     with (
-        site.unharmed(),
-        site.steal(site.target) as thief,
-        site.counted(site.target, "consensus", "peer_is_no_member"),
+        harness.expect_no_harm(),
+        ProtocolClient(harness.cluster, harness.target, "admin") as client,
     ):
-        thief.send(lie, name=leader, disk_id=disk)
+        for message_id, fields in enumerate(INVALID_REQUEST_FIELDS):
+            client.send_frames(pack((PROTOCOL_VERSION, message_id, *fields)))
+            reply = client.receive()
+            assert (reply.id, reply_code(reply)) == (message_id, "bad_request")
+        with harness.expect_counter_increase(
+            harness.target, "gateway", "client_messages_malformed", len(UNPARSABLE_FRAMES)
+        ):
+            for frame in UNPARSABLE_FRAMES:
+                client.send_frames(frame)
+        assert not client.has_reply()
+    with harness.expect_no_harm(), harness.impersonate_peer(harness.target) as peer:
+        with harness.expect_counter_increase(
+            harness.target, "consensus", "peer_frame_malformed", 2
+        ):
+            peer.send_frames(b"\xc1")
+            peer.send_frames(b"\xdd\xff\xff\xff\xff")
+        with harness.expect_counter_increase(harness.target, "consensus", "peer_frame_malformed"):
+            peer.send_frames(b"\x80")
 
 
-def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site: Site) -> None:
-    term = site.facts(site.target)["consensus"]["term"]
-    sound = AppendEntries(term, 2, term, bytes(8), (), 0, 0, 0)
-    lies: list[dict[str, Any]] = [
+# -- forged peer messages -------------------------------------------------------------------------
+
+
+def test_member_cannot_impersonate_leader(harness: AttackHarness) -> None:
+    leader = harness.cluster.leader()
+    disk_id = harness.status(leader)["consensus"]["disk"]
+    term = harness.status(leader)["consensus"]["term"] + 1
+    forgery = AppendEntries(
+        term=term,
+        prev_index=1,
+        prev_term=0,
+        prev_checksum=bytes(8),
+        entries=(),
+        commit_index=2**40,
+        match_index=0,
+        min_match_index=2**40,
+    )
+    with (
+        harness.expect_no_harm(),
+        harness.impersonate_peer(harness.target) as peer,
+        harness.expect_counter_increase(harness.target, "consensus", "peer_is_no_member"),
+    ):
+        peer.send(forgery, name=leader, disk_id=disk_id)
+
+
+def test_peer_message_with_wrong_field_type_or_range_is_dropped(harness: AttackHarness) -> None:
+    term = harness.status(harness.target)["consensus"]["term"]
+    valid_message = AppendEntries(
+        term=term,
+        prev_index=2,
+        prev_term=term,
+        prev_checksum=bytes(8),
+        entries=(),
+        commit_index=0,
+        match_index=0,
+        min_match_index=0,
+    )
+    invalid_fields: list[dict[str, Any]] = [
         {"prev_index": -1},
         {"commit_index": 2**63},
         {"term": "7"},
@@ -244,192 +270,212 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
         {"entries": None},
     ]
     with (
-        site.unharmed(),
-        site.steal(site.target) as thief,
-        site.counted(site.target, "consensus", "peer_frame_malformed", len(lies)),
+        harness.expect_no_harm(),
+        harness.impersonate_peer(harness.target) as peer,
+        harness.expect_counter_increase(
+            harness.target, "consensus", "peer_frame_malformed", len(invalid_fields)
+        ),
     ):
-        for lie in lies:
-            thief.send(replace(sound, **lie))
+        for overrides in invalid_fields:
+            peer.send(replace(valid_message, **overrides))
 
 
 # -- connections ---------------------------------------------------------------------------------
 
 
-def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> None:
-    """The server has the true key, and sends noise before its answer."""
+def test_client_ignores_replies_that_do_not_match_its_request(harness: AttackHarness) -> None:
+    """A fake server with the real server key sends invalid replies before the valid reply."""
     (port,) = free_ports(1)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    liar = context.socket(zmq.ROUTER)
-    liar.set(zmq.LINGER, 500)
-    liar.set(zmq.CURVE_SERVER, 1)
-    liar.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(site.cluster, "server").secret))
-    liar.bind(f"tcp://127.0.0.1:{port}")
-    answering = threading.Thread(target=_lie, args=(liar,))
-    answering.start()
-    site.cluster.client_ports["liar"] = port
-    site.cluster.hosts["liar"] = "127.0.0.1"
+    server = context.socket(zmq.ROUTER)
+    server.set(zmq.LINGER, 500)
+    server.set(zmq.CURVE_SERVER, 1)
+    server.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(harness.cluster, "server").secret))
+    server.bind(f"tcp://127.0.0.1:{port}")
+    server_thread = threading.Thread(target=_serve_invalid_replies, args=(server,))
+    server_thread.start()
+    harness.cluster.client_ports["fake"] = port
+    harness.cluster.hosts["fake"] = "127.0.0.1"
     try:
-        with site.cluster.client("liar") as kv:
+        with harness.cluster.client("fake") as kv:
             item = kv.get("k")
             assert item is not None
             assert item.value == b"true"
     finally:
-        del site.cluster.client_ports["liar"]
-        answering.join()
+        del harness.cluster.client_ports["fake"]
+        server_thread.join()
         context.destroy(500)
 
 
-def _lie(liar: "zmq.Socket[bytes]") -> None:
-    def found(
-        number: Any, value: bytes, *, place: int = 0, version: int = PROTOCOL_VERSION
+def _serve_invalid_replies(server: "zmq.Socket[bytes]") -> None:
+    def build_get_reply(
+        message_id: Any, value: bytes, *, op_index: int = 0, version: int = PROTOCOL_VERSION
     ) -> bytes:
         result = value, 1, 1, 1, "x", 0
-        return bytes(pack((version, (number, place, None, 1, (result,)))))
+        return bytes(pack((version, (message_id, op_index, None, 1, (result,)))))
 
-    while liar.poll(int(WAIT_TIMEOUT_S * 1_000)):
-        client, frame = liar.recv_multipart()
-        number, message = read_message(frame)
+    while server.poll(int(WAIT_TIMEOUT_S * 1_000)):
+        client, frame = server.recv_multipart()
+        message_id, message = read_message(frame)
         assert isinstance(message, RequestMessage)
         if message.ops[0][0] != "get":
             continue
-        for other in (number + 1, -1, 2**63, None, b"", "x", (number,)):
-            liar.send_multipart([client, found(other, b"false")])
-        for place in (1, -1, 2**40):
-            liar.send_multipart([client, found(number, b"false", place=place)])
-        liar.send_multipart([client, found(number, b"false", version=9)])
-        liar.send_multipart([client, b"", b""])
-        for junk in ((), 7, (number,), (number, 0), (number, 0, None, 1, 7), {"id": number}):
-            liar.send_multipart([client, pack((PROTOCOL_VERSION, junk))])
+        for wrong_id in (message_id + 1, -1, 2**63, None, b"", "x", (message_id,)):
+            server.send_multipart([client, build_get_reply(wrong_id, b"false")])
+        for op_index in (1, -1, 2**40):
+            server.send_multipart(
+                [client, build_get_reply(message_id, b"false", op_index=op_index)]
+            )
+        server.send_multipart([client, build_get_reply(message_id, b"false", version=9)])
+        server.send_multipart([client, b"", b""])
+        for junk in (
+            (),
+            7,
+            (message_id,),
+            (message_id, 0),
+            (message_id, 0, None, 1, 7),
+            {"id": message_id},
+        ):
+            server.send_multipart([client, pack((PROTOCOL_VERSION, junk))])
         for body in (b"\xc1", b"\x01", b"\x93", b"\x80", b"\x92\x02"):
-            liar.send_multipart([client, body])
-        liar.send_multipart([client, found(number, b"true")])
+            server.send_multipart([client, body])
+        server.send_multipart([client, build_get_reply(message_id, b"true")])
         return
 
 
-def flood(site: Site, per_message: int) -> set[str]:
-    """Send more puts than a gateway holds. Returns the codes of the answers.
+def flood(harness: AttackHarness, per_message: int) -> set[str]:
+    """Send more puts than a node allows in flight, and return the codes of the replies.
 
-    Each put has an answer, or is counted as dropped because the connection is full.
+    Every message must get a reply, unless the node counts the reply as dropped for a slow client.
     """
-    node = site.cluster.leader()
+    node = harness.cluster.leader()
     messages = 5 * MAX_REQUESTS_IN_FLIGHT // 4 // per_message
     puts = [operation("put", key=b"flood", value=b"x")] * per_message
-    unbounded = [(zmq.RCVHWM, 0), (zmq.SNDHWM, 0)]
+    unbounded_queues = [(zmq.RCVHWM, 0), (zmq.SNDHWM, 0)]
     codes: list[str] = []
 
-    def dropped() -> int:
-        return site.counter(node, "gateway", "replies_dropped_client_slow")
+    def count_dropped() -> int:
+        return harness.counter(node, "gateway", "replies_dropped_client_slow")
 
-    with ProtocolClient(site.cluster, node, "writer", options=unbounded) as caller:
-        before = dropped()
+    with ProtocolClient(harness.cluster, node, "writer", options=unbounded_queues) as client:
+        before = count_dropped()
         for _ in range(messages):
-            caller.send(*puts)
-        site.do_good()
+            client.send(*puts)
+        harness.assert_serving()
 
-        def is_settled() -> bool:
-            while caller.has_reply():
-                codes.append(reply_code(caller.receive()))
-            return len(codes) + dropped() - before >= messages
+        def is_complete() -> bool:
+            while client.has_reply():
+                codes.append(reply_code(client.receive()))
+            return len(codes) + count_dropped() - before >= messages
 
-        wait_until(is_settled, "an end to each request")
+        wait_until(is_complete, "every reply is received or dropped")
     return set(codes)
 
 
 @pytest.mark.parametrize("per_message", [1, MAX_OPERATIONS_PER_MESSAGE])
-def test_row_25_a_flood_is_answered_or_refused_and_others_are_served(
-    site: Site, per_message: int
+def test_flood_is_served_or_rejected_without_starving_others(
+    harness: AttackHarness, per_message: int
 ) -> None:
-    with site.unharmed(same_leader=False):
-        codes = flood(site, per_message)
+    with harness.expect_no_harm(same_leader=False):
+        codes = flood(harness, per_message)
         assert "ok" in codes
-        assert codes <= {"ok", "busy", "timeout"}  # none is refused if the answers keep pace
+        # There may be no errors at all if the node keeps up.
+        assert codes <= {"ok", "busy", "timeout"}
 
 
-@pytest.mark.long  # it takes both cores
+@pytest.mark.long  # It saturates two CPU cores.
 @pytest.mark.parametrize("per_message", [1, MAX_OPERATIONS_PER_MESSAGE])
-def test_row_25_a_flood_causes_no_election(site: Site, per_message: int) -> None:
-    with site.unharmed():
-        flood(site, per_message)
+def test_flood_causes_no_election(harness: AttackHarness, per_message: int) -> None:
+    with harness.expect_no_harm():
+        flood(harness, per_message)
 
 
-def test_row_26_a_connection_that_takes_no_replies_is_ended(site: Site) -> None:
-    node = site.cluster.leader()
+def test_client_that_reads_no_replies_is_disconnected(harness: AttackHarness) -> None:
+    node = harness.cluster.leader()
     options = [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0)]
 
     def connections() -> int:
-        return int(site.facts(node)["node"]["connections"]["clients"])
+        return int(harness.status(node)["node"]["connections"]["clients"])
 
-    with site.unharmed(), ProtocolClient(site.cluster, node, "writer", options=options) as caller:
-        assert reply_code(caller.request("put", key=b"large", value=bytes(8_192))) == "ok"
+    with (
+        harness.expect_no_harm(),
+        ProtocolClient(harness.cluster, node, "writer", options=options) as client,
+    ):
+        assert reply_code(client.request("put", key=b"large", value=bytes(8_192))) == "ok"
         before = connections()
         for _ in range(2_000):
-            caller.send(operation("get", key=b"large"))
-        wait_until(lambda: connections() < before, "the end of the connection")
+            client.send(operation("get", key=b"large"))
+        wait_until(lambda: connections() < before, "the connection is closed")
 
 
-def test_a_reply_for_a_closed_connection_is_dropped_and_counted(site: Site) -> None:
-    """The first reply shows that the puts have arrived. Mostly it is that to `members`, because
-    the puts take a sync, and then the connection is gone. Otherwise the client tries again.
+def test_reply_for_closed_connection_is_dropped_and_counted(harness: AttackHarness) -> None:
+    """The client disconnects after the first reply, which shows that its puts have arrived.
+
+    The puts wait for an fsync, so `members` usually completes first, and the reply to the puts
+    finds the connection closed. Otherwise the test tries again.
     """
-    node = site.cluster.leader()
+    node = harness.cluster.leader()
     counter = "replies_dropped_client_gone"
     puts = [operation("put", key=b"gone", value=b"x")] * 500
-    with site.unharmed():
-        before = site.counter(node, "gateway", counter)
+    with harness.expect_no_harm():
+        before = harness.counter(node, "gateway", counter)
 
-        def ask_and_leave() -> bool:
-            with ProtocolClient(site.cluster, node, "writer") as caller:
-                caller.send(*puts)
-                caller.send(operation("members"))
-                caller.receive()
-            return site.counter(node, "gateway", counter) > before
+        def send_and_disconnect() -> bool:
+            with ProtocolClient(harness.cluster, node, "writer") as client:
+                client.send(*puts)
+                client.send(operation("members"))
+                client.receive()
+            return harness.counter(node, "gateway", counter) > before
 
-        wait_until(ask_and_leave, "a reply for nobody")
+        wait_until(send_and_disconnect, "a reply is dropped")
 
 
-NO_ZEROMQ = {
+OTHER_PROTOCOLS = {
     "random": bytes((7 * i * i + 13 * i) % 251 for i in range(4_096)),
     "http": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 20,
     "tls": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(512),
 }
 
 
-@pytest.mark.parametrize("words", NO_ZEROMQ.values(), ids=NO_ZEROMQ)
-def test_row_27_a_connection_with_another_protocol_is_closed(site: Site, words: bytes) -> None:
-    with site.unharmed(), tcp_connections(site.ports()) as opened:
-        for plug in opened:
-            send_all(plug, words)
-        site.do_good()
-        assert all(wait_until_closed(plug) <= 256 for plug in opened)
+@pytest.mark.parametrize("data", OTHER_PROTOCOLS.values(), ids=OTHER_PROTOCOLS)
+def test_connection_with_other_protocol_is_closed(harness: AttackHarness, data: bytes) -> None:
+    with harness.expect_no_harm(), tcp_connections(harness.ports()) as connections:
+        for connection in connections:
+            send_all(connection, data)
+        harness.assert_serving()
+        assert all(wait_until_closed(connection) <= 256 for connection in connections)
 
 
-CURVE = greeting(b"CURVE")
+CURVE_GREETING = greeting(b"CURVE")
 
 
-def test_row_28_a_connection_that_stops_in_the_handshake_or_trickles_is_closed(site: Site) -> None:
-    """Only a firewall can limit their number: libzmq has no limit per address."""
-    beginnings = b"", CURVE[:11], CURVE, CURVE + b"\4\xc8\5HELLO"
+def test_stalled_or_slow_handshake_is_closed(harness: AttackHarness) -> None:
+    """Only a firewall can limit such connections per address, because libzmq has no such limit."""
+    prefixes = b"", CURVE_GREETING[:11], CURVE_GREETING, CURVE_GREETING + b"\4\xc8\5HELLO"
     with (
-        site.unharmed(),
-        tcp_connections(site.ports(), count=3 * len(beginnings)) as silent,
-        tcp_connections(site.ports()) as slow,
+        harness.expect_no_harm(),
+        tcp_connections(harness.ports(), count=3 * len(prefixes)) as stalled_connections,
+        tcp_connections(harness.ports()) as slow_connections,
         ThreadPoolExecutor() as pool,
     ):
-        trickles = [pool.submit(wait_until_closed, x, CURVE[:11] + bytes(10_000)) for x in slow]
-        for plug, beginning in zip(silent, cycle(beginnings)):
-            send_all(plug, beginning)
-        site.do_good()
-        assert all(wait_until_closed(plug) <= 256 for plug in silent)
+        trickles = [
+            pool.submit(wait_until_closed, connection, CURVE_GREETING[:11] + bytes(10_000))
+            for connection in slow_connections
+        ]
+        for connection, prefix in zip(stalled_connections, cycle(prefixes)):
+            send_all(connection, prefix)
+        harness.assert_serving()
+        assert all(wait_until_closed(connection) <= 256 for connection in stalled_connections)
         for trickle in trickles:
             trickle.result()
 
 
-def test_row_29_a_connection_that_announces_a_gigabyte_is_closed(site: Site) -> None:
-    with site.unharmed(), tcp_connections(site.ports()) as opened:
-        for plug in opened:
-            send_all(plug, CURVE + b"\6" + MIB.to_bytes(5) + bytes(3) + b"\5HELLO")
-            send_all(plug, bytes(64 * MIB))
-        assert all(wait_until_closed(plug) <= 256 for plug in opened)
+def test_handshake_that_announces_huge_frame_is_closed(harness: AttackHarness) -> None:
+    with harness.expect_no_harm(), tcp_connections(harness.ports()) as connections:
+        for connection in connections:
+            send_all(connection, CURVE_GREETING + b"\6" + MIB.to_bytes(5) + bytes(3) + b"\5HELLO")
+            send_all(connection, bytes(64 * MIB))
+        assert all(wait_until_closed(connection) <= 256 for connection in connections)
 
 
 OTHER_GREETINGS = {
@@ -442,25 +488,27 @@ OTHER_GREETINGS = {
 }
 
 
-@pytest.mark.parametrize("words", OTHER_GREETINGS.values(), ids=OTHER_GREETINGS)
-def test_row_30_an_older_protocol_or_another_mechanism_is_refused(site: Site, words: bytes) -> None:
-    with site.unharmed(), tcp_connections(site.ports()) as opened:
-        for plug in opened:
-            send_all(plug, words)
-        assert all(wait_until_closed(plug) <= 256 for plug in opened)
+@pytest.mark.parametrize("data", OTHER_GREETINGS.values(), ids=OTHER_GREETINGS)
+def test_old_zmtp_version_or_other_security_mechanism_is_rejected(
+    harness: AttackHarness, data: bytes
+) -> None:
+    with harness.expect_no_harm(), tcp_connections(harness.ports()) as connections:
+        for connection in connections:
+            send_all(connection, data)
+        assert all(wait_until_closed(connection) <= 256 for connection in connections)
 
 
-def test_a_node_under_attack_at_all_ports_still_stops_normally(site: Site) -> None:
-    """Runs last: half-open connections, guests and floods do not prevent a normal stop."""
-    node = site.target
+def test_node_under_attack_shuts_down_cleanly(harness: AttackHarness) -> None:
+    """This test comes last, because it restarts a node of the shared cluster."""
+    node = harness.target
     with (
-        tcp_connections(site.ports(), count=5) as opened,
-        ProtocolClient(site.cluster, node) as guest,
-        Dealer(site.cluster.peer_ports[node]),
+        tcp_connections(harness.ports(), count=5) as connections,
+        ProtocolClient(harness.cluster, node) as unauthenticated_client,
+        Dealer(harness.cluster.peer_ports[node]),
     ):
-        for plug in opened:
-            send_all(plug, CURVE)
-        guest.send(GET)
-        assert site.cluster.stop(node) == {node: 0}
-    site.cluster.start(node)
-    site.cluster.wait_serving(node)
+        for connection in connections:
+            send_all(connection, CURVE_GREETING)
+        unauthenticated_client.send(GET)
+        assert harness.cluster.stop(node) == {node: 0}
+    harness.cluster.start(node)
+    harness.cluster.wait_serving(node)

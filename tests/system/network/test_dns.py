@@ -1,4 +1,4 @@
-"""Faults of host names and addresses."""
+"""Runs each scenario of `dns_scenarios` in its own network namespace."""
 
 from pathlib import Path
 
@@ -6,26 +6,31 @@ import pytest
 
 from tests.support.processes.namespaces import run_in_sandbox, sandbox_skip_reason
 
-LONG_SCENES = ("moved", "slow", "remembered", "families", "without_ipv6")
+LONG_SCENARIOS = (
+    "changed_addresses",
+    "slow_name_server",
+    "restart_during_outage",
+    "address_families",
+    "without_ipv6",
+)
 
 
 @pytest.mark.parametrize(
-    "scene",
+    "scenario",
     [
-        "silent",
-        *(pytest.param(name, marks=pytest.mark.long) for name in LONG_SCENES),
+        "hung_lookups",
+        *(pytest.param(name, marks=pytest.mark.long) for name in LONG_SCENARIOS),
     ],
 )
-def test_name_faults_affect_only_the_nodes_with_those_names(scene: str, tmp_path: Path) -> None:
-    """The scenes are in `tests.system.network.dns_scenarios`."""
+def test_dns_scenario(scenario: str, tmp_path: Path) -> None:
     if sandbox_skip_reason():
         pytest.skip(sandbox_skip_reason())
-    done = run_in_sandbox(
+    result = run_in_sandbox(
         "tests.system.network.dns_scenarios",
-        scene,
+        scenario,
         str(tmp_path),
         capture_output=True,
         text=True,
         timeout=240,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,7 +1,4 @@
-"""More clients than a node may open files for.
-
-The usual causes are a shell's limit, and programs that keep their clients open.
-"""
+"""A cluster keeps working when clients use up all connections that its open-file limit allows."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -12,13 +9,12 @@ import pytest
 from dkv.client import Client
 from dkv.errors import DkvError
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import wait_until
 
-FULL = "it takes no more clients (its log says what to do)"
+CONNECTION_LIMIT_MESSAGE = "it takes no more clients (its log says what to do)"
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three nodes that may open 128 files each, which is enough for a dozen clients."""
     with Cluster(tmp_path, secure=False) as cluster:
         cluster.ulimit = "-n 128"
@@ -27,29 +23,29 @@ def small(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def crowd(cluster: Cluster, name: str, held: ExitStack) -> str:
-    """Connect clients that stay until one is refused. Returns the error of that client."""
+def exhaust_connections(cluster: Cluster, name: str, stack: ExitStack) -> str:
+    """Keep opening clients until the node rejects one, and return that client's error message."""
     for _ in range(50):
-        client: Client = held.enter_context(cluster.client(name, timeout=3.0))
+        client: Client = stack.enter_context(cluster.client(name, timeout=3.0))
         try:
             client.members()
         except DkvError as error:
             return str(error)
-    return "fifty were let in"
+    raise AssertionError("the node accepted all 50 clients")
 
 
-def test_members_reconnect_and_the_cluster_grows_while_clients_take_all_places(
-    small: Cluster,
+def test_peers_reconnect_and_member_add_works_at_client_connection_limit(
+    cluster: Cluster,
 ) -> None:
-    with small.client("n1") as kv, ExitStack() as held:
+    with cluster.client("n1") as kv, ExitStack() as stack:
         kv.put(b"k", b"v")
-        for name in small.names:
-            assert FULL in crowd(small, name, held)
-            wait_until(lambda: "warning connections_full: " in small.read_log(name), "it says so")  # noqa: B023
+        for name in cluster.names:
+            assert CONNECTION_LIMIT_MESSAGE in exhaust_connections(cluster, name, stack)
+            cluster.wait_for_log(name, "warning connections_full: ")
         for name in ("n2", "n3"):
-            assert small.stop(name) == {name: 0}
-            small.start(name)
-            kv.put(name.encode(), b"is back, or the other one leads")
+            assert cluster.stop(name) == {name: 0}
+            cluster.start(name)
+            kv.put(name.encode(), b"restarted")
         kv.execute("member_add", name="n4", peer_address="127.0.0.1:9")
         kv.put(b"k", b"w")
-        assert all(process.poll() is None for process in small.processes.values())
+        assert all(process.poll() is None for process in cluster.processes.values())

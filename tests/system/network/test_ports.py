@@ -1,17 +1,19 @@
-"""Tests that run side by side must not give their nodes the same port."""
+"""The tests' port allocator must not give the same port to concurrent test processes."""
 
 import subprocess
 import sys
 
 from tests.support.processes.ports import free_ports
 
-_OTHER = """
+_ALLOCATE_PORTS_SCRIPT = """
 from tests.support.processes.ports import free_ports
 print(*[port for _ in range(500) for port in free_ports(6)])
 """
 
 
-def test_no_port_is_given_twice_although_nobody_has_bound_it() -> None:
-    ours = [port for _ in range(500) for port in free_ports(6)]
-    theirs = subprocess.check_output([sys.executable, "-c", _OTHER]).split()
-    assert len({*ours, *map(int, theirs)}) == 6_000
+def test_unbound_ports_are_not_allocated_twice() -> None:
+    own_ports = [port for _ in range(500) for port in free_ports(6)]
+    subprocess_ports = subprocess.check_output(
+        [sys.executable, "-c", _ALLOCATE_PORTS_SCRIPT]
+    ).split()
+    assert len({*own_ports, *map(int, subprocess_ports)}) == 6_000

@@ -1,4 +1,8 @@
-"""A node's links to members that were away, over real sockets."""
+"""Outgoing peer connections (links) reconnect after a peer restarts or changes its address.
+
+The tests use real sockets, and play node n1 connecting to n2. `incoming_peers` is how the ZeroMQ
+authentication (ZAP) handler reports that a peer has connected, and from which IP address.
+"""
 
 import resource
 import socket
@@ -24,65 +28,72 @@ from dkv_actors.net.sockets import PEER_DOMAIN, KeyPair, Link, PeerPort
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-OWN = KeyPair(*zmq.curve_keypair())
-OTHER = KeyPair(*zmq.curve_keypair())
+N1_KEYS = KeyPair(*zmq.curve_keypair())
+N2_KEYS = KeyPair(*zmq.curve_keypair())
 
 
 @pytest.fixture
 def context() -> Iterator[Context]:
-    made: Context = zmq.Context()
-    yield made
-    made.term()  # the ZAP handler closes its own sockets
+    context: Context = zmq.Context()
+    yield context
+    # Terminating the context makes the ZAP handler close its own sockets.
+    context.term()
 
 
-def to_n2(context: Context, port: int, came: dict[str, str]) -> PeerLinks:
-    links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver(), print)
+def connect_to_n2(context: Context, port: int, incoming_peers: dict[str, str]) -> PeerLinks:
+    links = PeerLinks(
+        context, "n1", lambda: N1_KEYS, 1_000, Counters(), incoming_peers, Resolver(), print
+    )
     links.update_members(
-        PeerList((MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),))
+        PeerList((MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(N2_KEYS.public), ""),))
     )
     return links
 
 
 def test_the_zap_handler_reports_which_member_has_connected(context: Context) -> None:
-    handler = ZapHandler(context, {z85.decode(OWN.public): "n1"}, insecure=False)
-    came = handler.incoming_peers
+    handler = ZapHandler(context, {z85.decode(N1_KEYS.public): "n1"}, insecure=False)
+    incoming_peers = handler.incoming_peers
     handler.start()
-    at = Address("127.0.0.1", 0)
+    address = Address("127.0.0.1", 0)
     connections = handler.connections[PEER_DOMAIN]
-    made = PeerPort(context, at, PEER_DOMAIN, lambda: OTHER, 1_000, Counters(), connections)
-    with closing(made) as peer_port:
+    peer_port = PeerPort(
+        context, address, PEER_DOMAIN, lambda: N2_KEYS, 1_000, Counters(), connections
+    )
+    with closing(peer_port):
         port = int(peer_port.socket.last_endpoint.rpartition(b":")[2])
-        with closing(to_n2(context, port, {})) as links:
+        with closing(connect_to_n2(context, port, {})) as links:
             links.send("n2", b"frame")
-            wait_until(lambda: came, "somebody came")
-    assert came == {"n1": "127.0.0.1"}
+            wait_until(lambda: incoming_peers, "a peer connects")
+    assert incoming_peers == {"n1": "127.0.0.1"}
 
 
-def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: Context) -> None:
-    with context.socket(zmq.ROUTER) as removed:
-        removed.set(zmq.CURVE_SERVER, 1)
-        removed.set(zmq.CURVE_SECRETKEY, OTHER.secret)
-        removed.set(zmq.LINGER, 0)
-        port = removed.bind_to_random_port("tcp://127.0.0.1")
-        n2 = MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), "")
+def test_link_to_removed_member_sends_but_does_not_buffer_input(context: Context) -> None:
+    with context.socket(zmq.ROUTER) as removed_peer:
+        removed_peer.set(zmq.CURVE_SERVER, 1)
+        removed_peer.set(zmq.CURVE_SECRETKEY, N2_KEYS.secret)
+        removed_peer.set(zmq.LINGER, 0)
+        port = removed_peer.bind_to_random_port("tcp://127.0.0.1")
+        n2 = MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(N2_KEYS.public), "")
         with closing(
-            PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), {}, Resolver(), print)
+            PeerLinks(context, "n1", lambda: N1_KEYS, MIB, Counters(), {}, Resolver(), print)
         ) as links:
             links.update_members(PeerList((n2,)))
             links.update_members(PeerList((n2,), removed=("n2",)))
 
-            def is_told() -> bool:
+            def try_deliver() -> bool:
                 links.poll()
                 if links._links["n2"].is_distrusted:
                     links.send("n2", b"removed")
-                return bool(removed.poll(0))
+                return bool(removed_peer.poll(0))
 
-            wait_until(is_told, "a letter on the new link")
-            link, _letter = removed.recv_multipart()
+            wait_until(try_deliver, "a message arrives on the new link")
+            routing_id, _frame = removed_peer.recv_multipart()
             before = _resident_mib()
             part = bytes(MIB // 2)
-            sent = removed.send_multipart([link, *[part] * 400], copy=False, track=True)
-            sent.wait(WAIT_TIMEOUT_S)
+            tracker = removed_peer.send_multipart(
+                [routing_id, *[part] * 400], copy=False, track=True
+            )
+            tracker.wait(WAIT_TIMEOUT_S)
             assert _resident_mib() - before < 64
 
 
@@ -90,148 +101,159 @@ def _resident_mib() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() // MIB
 
 
-def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Context) -> None:
+def test_link_reconnects_immediately_when_peer_connects(context: Context) -> None:
     """The old link would wait for ZeroMQ's next attempt, up to 2 s later."""
-    came: dict[str, str] = {}
+    incoming_peers: dict[str, str] = {}
     with (
-        socket.create_server(("127.0.0.1", 0)) as away,
-        closing(to_n2(context, away.getsockname()[1], came)) as links,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        closing(connect_to_n2(context, listener.getsockname()[1], incoming_peers)) as links,
     ):
-        away.settimeout(WAIT_TIMEOUT_S)
-        with away.accept()[0]:  # it stays silent: the link waits for the handshake
-            old = links._links["n2"]._socket
-            links.send("n2", b"nobody takes it")
+        listener.settimeout(WAIT_TIMEOUT_S)
+        # The listener sends nothing, so the link stays in its handshake.
+        with listener.accept()[0]:
+            old_socket = links._links["n2"]._socket
+            links.send("n2", b"undeliverable")
             links.poll()
-            assert links._links["n2"]._socket is old
-            came["n2"] = "127.0.0.1"
+            assert links._links["n2"]._socket is old_socket
+            incoming_peers["n2"] = "127.0.0.1"
             links.poll()
-            assert links._links["n2"]._socket is not old
-            with away.accept()[0]:
-                assert came == {}
+            assert links._links["n2"]._socket is not old_socket
+            with listener.accept()[0]:
+                assert incoming_peers == {}
 
 
 # -- a member whose host name gets another IP address --------------------------------------------
-OLD = "127.0.0.21"
-NEW = "127.0.0.22"
+OLD_IP = "127.0.0.21"
+NEW_IP = "127.0.0.22"
 
 
-class Moving:
-    """The links of n1, and a name server for n2.test. `hosts` is empty while it knows none."""
+class LinkHarness:
+    """The links of n1, with a fake resolver that maps n2.test to `hosts` or fails if it is empty."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
         self.port = free_ports(1)[0]
-        self.hosts = [OLD]
-        self.look_ups = 0
-        self.came: dict[str, str] = {}
+        self.hosts = [OLD_IP]
+        self.lookup_count = 0
+        self.incoming_peers: dict[str, str] = {}
         resolver = Resolver(look_up=self._look_up)
         self.links = PeerLinks(
-            context, "n1", lambda: OWN, 1_000, Counters(), self.came, resolver, print
+            context, "n1", lambda: N1_KEYS, 1_000, Counters(), self.incoming_peers, resolver, print
         )
-        n2 = MemberAddress("n2", f"n2.test:{self.port}", z85.decode(OTHER.public), "")
+        n2 = MemberAddress("n2", f"n2.test:{self.port}", z85.decode(N2_KEYS.public), "")
         self.links.update_members(PeerList((n2,)))
         self.link = self.links._links["n2"]
 
     def _look_up(self, address: Address) -> tuple[str, ...]:
-        found = tuple(f"{host}:{address.port}" for host in self.hosts)
-        self.look_ups += 1
-        if not found:
+        addresses = tuple(f"{host}:{address.port}" for host in self.hosts)
+        self.lookup_count += 1
+        if not addresses:
             raise OSError("no such name")
-        return found
+        return addresses
 
     @contextmanager
-    def n2_at(self, host: str) -> Iterator["zmq.Socket[bytes]"]:
+    def listen_as_n2(self, host: str) -> Iterator["zmq.Socket[bytes]"]:
         with self.context.socket(zmq.ROUTER) as n2:
             n2.set(zmq.CURVE_SERVER, 1)
-            n2.set(zmq.CURVE_SECRETKEY, OTHER.secret)
+            n2.set(zmq.CURVE_SECRETKEY, N2_KEYS.secret)
             n2.set(zmq.LINGER, 0)
             n2.bind(f"tcp://{host}:{self.port}")
             yield n2
 
-    def idle_until(self, holds: Callable[[], object]) -> None:
-        """Call the links as the event loop does."""
+    def poll_until(self, condition: Callable[[], object]) -> None:
+        """Poll the links whenever they are due, as the event loop does, until `condition` holds."""
 
-        def has_happened() -> bool:
+        def poll() -> bool:
             if self.links.due_us <= time.monotonic_ns() // 1_000:
                 self.links.poll()
-            return bool(holds())
+            return bool(condition())
 
-        wait_until(has_happened, "the link has got there")
+        wait_until(poll, "the link reaches the expected state")
 
-    def come_from(self, host: str, until: Callable[[], object]) -> None:
-        """n2 connects to n1; and again, if a busy machine has let the link miss its moment."""
+    def report_incoming(self, host: str, until: Callable[[], object]) -> None:
+        """Report a connection from n2 at `host`, and poll until `until` holds.
 
-        def has_happened() -> object:
-            if not (found := until()) and time.monotonic_ns() // 1_000 > self.link._eager_until_us:
-                self.came["n2"] = host
-            return found
+        The link only reacts for a limited time, which may run out on a busy machine. In that case
+        the connection is reported again.
+        """
 
-        self.idle_until(has_happened)
+        def poll() -> object:
+            result = until()
+            if not result and time.monotonic_ns() // 1_000 > self.link._eager_until_us:
+                self.incoming_peers["n2"] = host
+            return result
+
+        self.poll_until(poll)
 
     def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
-        self.idle_until(lambda: self.link._ip.startswith(host) and self.link.is_up)
+        self.poll_until(lambda: self.link._ip.startswith(host) and self.link.is_up)
         self.links.send("n2", b"vote")
         return bool(n2.poll(int(WAIT_TIMEOUT_S * 1_000)))
 
 
 @pytest.fixture
-def moving(context: Context) -> Iterator[Moving]:
-    made = Moving(context)
-    with closing(made.links):
-        yield made
+def harness(context: Context) -> Iterator[LinkHarness]:
+    harness = LinkHarness(context)
+    with closing(harness.links):
+        yield harness
 
 
-def test_an_idle_link_follows_its_member_so_that_the_first_vote_arrives(moving: Moving) -> None:
-    with moving.n2_at(OLD) as n2:
-        assert moving.first_frame_reaches(n2, OLD)
-    moving.hosts, before = [], moving.look_ups
-    with moving.n2_at(NEW) as n2:
-        moving.idle_until(lambda: moving.look_ups > before)  # the name server learns it late
-        moving.hosts = [NEW]
-        assert moving.first_frame_reaches(n2, NEW)
+def test_idle_link_follows_address_change_before_next_message(harness: LinkHarness) -> None:
+    with harness.listen_as_n2(OLD_IP) as n2:
+        assert harness.first_frame_reaches(n2, OLD_IP)
+    harness.hosts = []
+    before = harness.lookup_count
+    with harness.listen_as_n2(NEW_IP) as n2:
+        # Let one lookup fail before DNS has the new address.
+        harness.poll_until(lambda: harness.lookup_count > before)
+        harness.hosts = [NEW_IP]
+        assert harness.first_frame_reaches(n2, NEW_IP)
 
 
-def test_a_link_that_seems_up_follows_a_member_that_comes_from_its_new_address(
-    moving: Moving,
+def test_connected_link_switches_when_peer_connects_from_new_address(
+    harness: LinkHarness,
 ) -> None:
-    """Nothing has ended the old connection, as when a machine vanishes."""
-    with moving.n2_at(OLD) as old, moving.n2_at(NEW) as n2:
-        assert moving.first_frame_reaches(old, OLD)
-        moving.hosts = [NEW]
-        moving.come_from(NEW, until=lambda: moving.link._ip.startswith(NEW))
-        assert moving.first_frame_reaches(n2, NEW)
+    """The old connection stays open, as it does when a machine loses power."""
+    with harness.listen_as_n2(OLD_IP) as old_socket, harness.listen_as_n2(NEW_IP) as n2:
+        assert harness.first_frame_reaches(old_socket, OLD_IP)
+        harness.hosts = [NEW_IP]
+        harness.report_incoming(NEW_IP, until=lambda: harness.link._ip.startswith(NEW_IP))
+        assert harness.first_frame_reaches(n2, NEW_IP)
 
 
-def test_a_member_is_reached_where_it_came_from_while_its_name_leads_nowhere(
-    moving: Moving,
+def test_link_uses_source_address_of_peer_while_dns_is_stale(
+    harness: LinkHarness,
 ) -> None:
-    with moving.n2_at(NEW) as n2:
-        moving.come_from(NEW, until=lambda: moving.link.is_up)
-        assert moving.first_frame_reaches(n2, NEW)
+    with harness.listen_as_n2(NEW_IP) as n2:
+        harness.report_incoming(NEW_IP, until=lambda: harness.link.is_up)
+        assert harness.first_frame_reaches(n2, NEW_IP)
 
 
-def test_a_link_returns_to_the_name_if_the_member_came_through_a_gateway(moving: Moving) -> None:
-    with socket.create_server((NEW, moving.port)) as gateway:
-        moving.come_from(NEW, until=lambda: select([gateway], [], [], 0)[0])
-        with moving.n2_at(OLD) as n2:
-            assert moving.first_frame_reaches(n2, OLD)
+def test_link_falls_back_to_dns_if_source_address_is_nat_gateway(harness: LinkHarness) -> None:
+    with socket.create_server((NEW_IP, harness.port)) as gateway:
+        harness.report_incoming(NEW_IP, until=lambda: select([gateway], [], [], 0)[0])
+        with harness.listen_as_n2(OLD_IP) as n2:
+            assert harness.first_frame_reaches(n2, OLD_IP)
 
 
-def test_a_link_that_refuses_every_other_frame_spares_the_name_server(context: Context) -> None:
-    """So does one whose member reads more slowly than this node sends. The test sets the time."""
-    asked: list[Address] = []
+def test_intermittent_send_failures_cause_few_lookups(context: Context) -> None:
+    """Sends fail intermittently when a peer reads too slowly. The test uses simulated time."""
+    lookups: list[Address] = []
     port = free_ports(1)[0]
 
     def look_up(address: Address) -> tuple[str, ...]:
-        asked.append(address)
-        return (f"{OLD}:{port}",)
+        lookups.append(address)
+        return (f"{OLD_IP}:{port}",)
 
     resolver = Resolver(look_up=look_up, start=lambda work: work())
-    with closing(Link(context, resolver, f"n2.test:{port}", OWN, OTHER.public, 1_000)) as link:
+    with closing(
+        Link(context, resolver, f"n2.test:{port}", N1_KEYS, N2_KEYS.public, 1_000)
+    ) as link:
         for now_us in range(10 * MS, SECOND, 10 * MS):
             link.note_send_failure(now_us)
-            link.down_since_us = 0  # the next frame was taken
+            # Simulate that the next send succeeds.
+            link.down_since_us = 0
             if now_us % (100 * MS) == 0:
                 link.check(now_us)
             link.poll(now_us)
-    assert 1 < len(asked) <= 10
+    assert 1 < len(lookups) <= 10

@@ -1,17 +1,19 @@
-/* Preloaded into a node: each sync first sleeps as many milliseconds as the file $SYNC_DELAY has
- * bytes. A sync that sleeps ends as soon as the file has become shorter. */
+/* An LD_PRELOAD library that delays fsync and fdatasync.
+ *
+ * The delay in milliseconds is the size in bytes of the file $SYNC_DELAY. The size is polled, so
+ * truncating the file also releases a call that is already waiting. */
 #define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
-static int delayed(long call, int file) {
+static int call_after_delay(long number, int fd) {
     struct stat delay;
-    for (long slept = 0; !stat(getenv("SYNC_DELAY"), &delay) && slept < delay.st_size; slept += 10)
+    for (long ms = 0; !stat(getenv("SYNC_DELAY"), &delay) && ms < delay.st_size; ms += 10)
         usleep(10000);
-    return syscall(call, file);
+    return syscall(number, fd);
 }
 
-int fsync(int file) { return delayed(SYS_fsync, file); }
-int fdatasync(int file) { return delayed(SYS_fdatasync, file); }
+int fsync(int fd) { return call_after_delay(SYS_fsync, fd); }
+int fdatasync(int fd) { return call_after_delay(SYS_fdatasync, fd); }

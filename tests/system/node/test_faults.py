@@ -8,112 +8,90 @@ import sys
 
 import pytest
 
-from dkv.client import AsyncClient, ConditionFailed, Rejected, Uncertain
+from dkv.client import AsyncClient
 from dkv.errors import ExitCode
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import wait_until
+from tests.support.processes.counter_workload import CounterWorkload
+from tests.support.waiting import async_wait_until
 
 
-class Counter:
-    """A counter that clients increment with conditional puts, and the number of their successes."""
-
-    def __init__(self) -> None:
-        self.acknowledged = self.unknown = 0
-        self.running = True
-
-    async def run(self, client: AsyncClient, key: bytes) -> None:
-        while self.running:
-            item = await client.get(key)
-            value, at = (int(item.value or b"0"), item.key_revision) if item else (0, 0)
-            try:
-                await client.put(key, str(value + 1), expected=at)
-                self.acknowledged += 1
-            except ConditionFailed:
-                pass
-            except Rejected:
-                await asyncio.sleep(0)
-            except Uncertain:
-                self.unknown += 1
-
-    async def reach(self, goal: int) -> None:
-        """Wait for `goal` more acknowledgements."""
-        goal += self.acknowledged
-        async with asyncio.timeout(30):
-            while self.acknowledged < goal:
-                await asyncio.sleep(0.01)
-
-
-async def count_under(cluster: Cluster, kills: int) -> tuple[Counter, int]:
-    """Kill the leader repeatedly while two clients increment.
-
-    Returns their successes and the value.
-    """
-    counter = Counter()
-    async with cluster.async_client(timeout=30.0) as one, cluster.async_client(timeout=30.0) as two:
-        users = [asyncio.create_task(counter.run(client, b"count")) for client in (one, two)]
+async def increment_during_failovers(cluster: Cluster, kills: int) -> tuple[CounterWorkload, int]:
+    """Kill the leader repeatedly under load, and return the workload and the counter's value."""
+    counter = CounterWorkload()
+    async with (
+        cluster.async_client(timeout=30.0) as client_a,
+        cluster.async_client(timeout=30.0) as client_b,
+    ):
+        tasks = [
+            asyncio.create_task(counter.run(client, b"count")) for client in (client_a, client_b)
+        ]
         for _ in range(kills):
-            await counter.reach(50)
+            await counter.wait_for_increments(50)
             leader = await asyncio.to_thread(cluster.leader)
             cluster.kill(leader)
-            await counter.reach(50)
+            await counter.wait_for_increments(50)
             cluster.start(leader)
-        await counter.reach(50)
+        await counter.wait_for_increments(50)
         counter.running = False
-        await asyncio.gather(*users)
-        item = await one.get(b"count")
+        await asyncio.gather(*tasks)
+        item = await client_a.get(b"count")
         assert item is not None
         return counter, int(item.value or b"0")
 
 
 @pytest.mark.smoke
-def test_a_counter_is_exact_although_leaders_are_killed(cluster: Cluster) -> None:
-    counter, value = asyncio.run(count_under(cluster, kills=3))
+def test_leader_failover_neither_loses_nor_duplicates_writes(cluster: Cluster) -> None:
+    counter, value = asyncio.run(increment_during_failovers(cluster, kills=3))
     assert counter.acknowledged <= value <= counter.acknowledged + counter.unknown
     assert counter.unknown == 0, "a deadline of 30 s outlasts an election"
 
 
 @pytest.mark.smoke
 def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed(cluster: Cluster) -> None:
-    async def write() -> dict[bytes, bytes]:
-        acknowledged: dict[bytes, bytes] = {}
+    async def write_and_kill_all() -> dict[bytes, bytes]:
+        acknowledged_values: dict[bytes, bytes] = {}
 
-        async def one(client: AsyncClient, number: int) -> None:
+        async def write_forever(client: AsyncClient, number: int) -> None:
             for step in itertools.count():
                 key = b"%d" % number
                 value = b"%d" % step
                 await client.put(key, value)
-                acknowledged[key] = value
+                acknowledged_values[key] = value
 
         async with cluster.async_client() as client:
-            tasks = [asyncio.create_task(one(client, i)) for i in range(32)]
-            while sum(int(v) for v in acknowledged.values()) < 500:
+            tasks = [asyncio.create_task(write_forever(client, i)) for i in range(32)]
+
+            def has_enough_writes() -> bool:
                 assert not any(task.done() for task in tasks)
-                await asyncio.sleep(0.01)
+                return sum(map(int, acknowledged_values.values())) >= 500
+
+            await async_wait_until(has_enough_writes, "500 writes are acknowledged")
             for name in cluster.names:
                 cluster.kill(name)
-            await asyncio.wait(tasks, timeout=0.1)  # for the answers that were on their way
+            # Collect the responses that are still in flight.
+            await asyncio.wait(tasks, timeout=0.1)
             for task in tasks:
                 task.cancel()
-        return acknowledged
+        return acknowledged_values
 
-    acknowledged = asyncio.run(write())
+    acknowledged_values = asyncio.run(write_and_kill_all())
     cluster.start()
     with cluster.client() as kv:
-        for key, value in acknowledged.items():
+        for key, value in acknowledged_values.items():
             item = kv.get(key)
             assert item is not None
             assert int(item.value or b"-1") >= int(value)
 
 
-def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster) -> None:
+def test_wiped_node_does_not_rejoin_and_logs_replace_command(cluster: Cluster) -> None:
     with cluster.client() as kv:
         kv.put("k", "v")
-    wiped = next(name for name in cluster.names if name != cluster.leader())
-    cluster.kill(wiped)
-    shutil.rmtree(cluster.directory / wiped)
-    cluster.start(wiped)
-    wait_until(lambda: f"dkvctl member replace {wiped}`" in cluster.read_log(wiped), "it says so")
-    others = [name for name in cluster.names if name != wiped]
+    wiped_node = cluster.follower()
+    cluster.kill(wiped_node)
+    shutil.rmtree(cluster.directory / wiped_node)
+    cluster.start(wiped_node)
+    cluster.wait_for_log(wiped_node, f"dkvctl member replace {wiped_node}`")
+    others = [name for name in cluster.names if name != wiped_node]
     with cluster.client(*others) as kv:
         kv.put("k", "w")
         item = kv.get("k")
@@ -130,21 +108,21 @@ def inspect(directory: object, *options: str) -> subprocess.CompletedProcess[str
     )
 
 
-def test_inspect_distinguishes_a_sound_directory_from_a_damaged_one(node: Cluster) -> None:
+def test_inspect_detects_corruption_and_modifies_nothing(node: Cluster) -> None:
     with node.client() as kv:
         kv.put("k", "v" * 5_000)
     directory = node.directory / "n1"
     assert inspect(directory).returncode == ExitCode.LOCKED
     node.stop()
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
-    sound = inspect(directory)
-    assert sound.returncode == 0, sound.stdout
-    assert "a node would start on it" in sound.stdout
+    intact_result = inspect(directory)
+    assert intact_result.returncode == 0, intact_result.stdout
+    assert "a node would start on it" in intact_result.stdout
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     log = bytearray(before["log.db"])
-    place = log.index(b"v" * 1_000)
-    log[place] ^= 1
+    offset = log.index(b"v" * 1_000)
+    log[offset] ^= 1
     (directory / "log.db").write_bytes(log)
-    damaged = inspect(directory)
-    assert damaged.returncode == ExitCode.STORAGE_FAULT
-    assert "damaged" in damaged.stdout
+    corrupt_result = inspect(directory)
+    assert corrupt_result.returncode == ExitCode.STORAGE_FAULT
+    assert "damaged" in corrupt_result.stdout

@@ -1,6 +1,5 @@
-"""A disk that is filled completely in one step: the node refuses writes, also after a restart."""
+"""A node whose disk suddenly fills up rejects writes, but can restart and serve reads."""
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,10 +11,10 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.support.processes.network import run_privileged
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import wait_until
 
 
-class Small(Cluster):
+class SmallDiskCluster(Cluster):
     """One node on its own small file system."""
 
     def __init__(self, directory: Path) -> None:
@@ -27,38 +26,42 @@ class Small(Cluster):
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Iterator[Small]:
+def cluster(tmp_path: Path) -> Iterator[SmallDiskCluster]:
     if sandbox_skip_reason():
         pytest.skip(sandbox_skip_reason())
-    with Small(tmp_path / "cluster") as cluster:
+    with SmallDiskCluster(tmp_path / "cluster") as cluster:
         yield cluster
     run_privileged("umount", str(cluster.disk.mount_point))
 
 
-def test_a_node_starts_again_on_a_full_disk_and_refuses_writes_until_there_is_room(
-    small: Small,
+def test_node_restarts_on_full_disk_and_rejects_writes_until_space_is_freed(
+    cluster: SmallDiskCluster,
 ) -> None:
-    small.start()
-    small.wait_serving()
-    with small.client() as kv:
+    cluster.start()
+    cluster.wait_serving()
+    with cluster.client() as kv:
         kv.put(b"k", b"v")
-    with small.client(timeout=2.0) as kv:
-        small.disk.fill(0)
+    with cluster.client(timeout=2.0) as kv:
+        cluster.disk.fill(0)
         with pytest.raises(RequestError):
-            kv.put(b"more", bytes(1_000_000))  # more than log.db's WAL has in advance
-    small.kill("n1")  # if the full disk has not ended it
-    small.start()
-    small.wait_serving()
-    with small.client() as kv:
+            # The value is larger than the space that is preallocated for the WAL of log.db.
+            kv.put(b"more", bytes(1_000_000))
+    # The node may already have exited because of the failed write.
+    cluster.kill("n1")
+    cluster.start()
+    cluster.wait_serving()
+    with cluster.client() as kv:
         assert kv.get(b"k") is not None
-        with pytest.raises(Unavailable) as refused:
+        with pytest.raises(Unavailable) as exc_info:
             kv.put(b"more", b"v")
-        assert (refused.value.code, refused.value.applied) == (Code.DISK_LOW, "no")
-        small.disk.free()
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        while True:
+        assert (exc_info.value.code, exc_info.value.applied) == (Code.DISK_LOW, "no")
+        cluster.disk.free()
+
+        def try_put() -> bool:
             try:
                 kv.put(b"more", b"v")
-                break
             except Unavailable:
-                assert time.monotonic() < give_up
+                return False
+            return True
+
+        wait_until(try_put, "the node accepts writes again")

@@ -1,4 +1,4 @@
-"""A cluster keeps the limits of its first start, whatever the defaults of its nodes are today."""
+"""Size limits are fixed when a cluster is bootstrapped, and only a restore can change them."""
 
 import shutil
 import subprocess
@@ -11,17 +11,17 @@ from dkv.limits import MIB, ClusterLimits
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
-from tests.support.waiting import wait_until
 
-LARGEST = bytes(ClusterLimits().value_bytes_max)
-REQUEST_OF_0_3 = str(3 * MIB // 2)
+LARGEST_VALUE = bytes(ClusterLimits().value_bytes_max)
+# This is below the default request limit, and implies a value limit of 1 MiB.
+LOW_REQUEST_LIMIT = str(3 * MIB // 2)
 
 
-def test_a_wiped_founder_with_todays_defaults_joins_a_cluster_with_those_of_0_3(
+def test_nodes_with_default_options_keep_limits_from_bootstrap(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path) as cluster:
-        cluster.start(request_bytes_max=REQUEST_OF_0_3)  # alone, it gives values of 1 MiB
+        cluster.start(request_bytes_max=LOW_REQUEST_LIMIT)
         cluster.wait_serving()
         cluster.kill("n2")
         cluster.start("n2")
@@ -29,7 +29,7 @@ def test_a_wiped_founder_with_todays_defaults_joins_a_cluster_with_those_of_0_3(
         cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))
         cluster.start("n3")
-        wait_until(lambda: "waits to join" in cluster.read_log("n3"), "n3 has found its cluster")
+        cluster.wait_for_log("n3", "waits to join")
         Operator(cluster).execute("member_replace", name="n3")
         for name in cluster.names:
             with cluster.client(name) as kv:
@@ -38,32 +38,48 @@ def test_a_wiped_founder_with_todays_defaults_joins_a_cluster_with_those_of_0_3(
                     kv.put("k", bytes(MIB + 1))
 
 
-def test_a_restore_raises_the_limits_and_the_largest_value_takes_every_way(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "old", size=1) as old:
-        old.start(request_bytes_max=REQUEST_OF_0_3)
-        with old.client() as kv:
+def test_restore_can_raise_limits(tmp_path: Path) -> None:
+    """The largest value then works in puts, watches, transactions, snapshots and backups."""
+    with Cluster(tmp_path / "old", size=1) as old_cluster:
+        old_cluster.start(request_bytes_max=LOW_REQUEST_LIMIT)
+        with old_cluster.client() as kv:
             kv.put("k", bytes(MIB))
-        assert Ctl(old, tmp_path).run("snapshot", "save", "old.dkv")[0] == 0
-    with Cluster(tmp_path / "new", size=2, options=["--log-keep-entries=16"]) as new:
-        raised = ("--value-bytes-max=1536KiB", "--request-bytes-max=2MiB", f"--salt={'0' * 32}")
-        for name in new.names:
-            member = (f"--name={name}", f"--data-dir={new.data_dir(name)}")
-            cluster = ("--initial-cluster=n1,n2", f"--certs={new.directory / 'certs'}")
-            command = [*new.launcher(name), "restore", "old.dkv", *member, *cluster, *raised]
+        assert Ctl(old_cluster, tmp_path).run("snapshot", "save", "old.dkv").code == 0
+    with Cluster(tmp_path / "new", size=2, options=["--log-keep-entries=16"]) as new_cluster:
+        restore_flags = (
+            "--value-bytes-max=1536KiB",
+            "--request-bytes-max=2MiB",
+            f"--salt={'0' * 32}",
+        )
+        for name in new_cluster.names:
+            member_flags = (f"--name={name}", f"--data-dir={new_cluster.data_dir(name)}")
+            cluster_flags = (
+                "--initial-cluster=n1,n2",
+                f"--certs={new_cluster.directory / 'certs'}",
+            )
+            command = [
+                *new_cluster.launcher(name),
+                "restore",
+                "old.dkv",
+                *member_flags,
+                *cluster_flags,
+                *restore_flags,
+            ]
             subprocess.run(command, cwd=tmp_path, check=True)
-        new.start()
-        with new.client() as kv, kv.watch("k", previous=True) as watch:
+        new_cluster.start()
+        with new_cluster.client() as kv, kv.watch("k", previous=True) as watch:
             for _ in range(2):
-                kv.put("k", LARGEST)
+                kv.put("k", LARGEST_VALUE)
                 event = watch.next(kv.timeout)
                 assert event is not None
-                assert event.value == LARGEST
+                assert event.value == LARGEST_VALUE
             assert kv.txn([], [Do.copy("k", "l"), Do.get("k")]).succeeded
-            for _ in range(40):  # so that a newcomer needs a snapshot
+            # Write enough entries to trim the log, so that a new member needs a snapshot.
+            for _ in range(40):
                 kv.put("small", "v")
-        name = Operator(new).add_next()
-        with new.client(name) as kv:
-            assert [item.value for item in kv.list()] == [LARGEST, LARGEST, b"v"]
+        name = Operator(new_cluster).add_next()
+        with new_cluster.client(name) as kv:
+            assert [item.value for item in kv.list()] == [LARGEST_VALUE, LARGEST_VALUE, b"v"]
             assert kv.status()["consensus"]["counters"]["snapshots_installed"]
-        assert Ctl(new, tmp_path).run("snapshot", "save", "new.dkv")[0] == 0
-        assert Ctl(new, tmp_path).run("snapshot", "inspect", "new.dkv")[0] == 0
+        assert Ctl(new_cluster, tmp_path).run("snapshot", "save", "new.dkv").code == 0
+        assert Ctl(new_cluster, tmp_path).run("snapshot", "inspect", "new.dkv").code == 0

@@ -1,4 +1,4 @@
-"""A data directory that is the root of a new volume: not empty, but without data."""
+"""A freshly formatted volume counts as an empty data directory, despite lost+found and the like."""
 
 import subprocess
 import sys
@@ -8,13 +8,14 @@ from dkv.errors import ExitCode
 from tests.support.processes.cluster import Cluster
 
 
-def command(module: str, *words: str | Path) -> tuple[int, str]:
-    line = [sys.executable, "-m", module, *map(str, words)]
-    done = subprocess.run(line, capture_output=True, text=True, check=False)
-    return done.returncode, done.stdout + done.stderr
+def run_module(module: str, *args: str | Path) -> tuple[int, str]:
+    """Run `python -m module`, and return its exit code and combined output."""
+    command = [sys.executable, "-m", module, *map(str, args)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    return result.returncode, result.stdout + result.stderr
 
 
-def new_volume(path: Path) -> Path:
+def create_fresh_volume(path: Path) -> Path:
     for name in ("lost+found", ".snapshot", ".Trash-1000"):
         (path / name).mkdir(parents=True)
     return path
@@ -22,38 +23,48 @@ def new_volume(path: Path) -> Path:
 
 def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1, secure=False) as cluster:
-        new_volume(cluster.data_dir("n1"))
+        create_fresh_volume(cluster.data_dir("n1"))
         cluster.start()
         with cluster.client() as kv:
             kv.put(b"k", b"v")
-        place = ("--insecure", "--endpoint", *cluster.endpoints())
+        connection_flags = ("--insecure", "--endpoint", *cluster.endpoints())
         backup = tmp_path / "backup.dkv"
-        assert command("dkv_cli.ctl.main", *place, "snapshot", "save", backup)[0] == 0
+        code, output = run_module("dkv_cli.ctl.main", *connection_flags, "snapshot", "save", backup)
+        assert code == 0, output
         cluster.stop()
-        told = (
+        node_flags = (
             "--insecure",
             "--name",
             "n1",
             "--initial-cluster",
             f"n1=h:{cluster.peer_ports['n1']}",
         )
-        restored = new_volume(tmp_path / "restored")
-        recovered = new_volume(tmp_path / "recovered")
-        restore = ("dkv_cli.node.main", "restore", backup, "--data-dir", restored, *told)
-        recover = (
+        restore_dir = create_fresh_volume(tmp_path / "restored")
+        recover_dir = create_fresh_volume(tmp_path / "recovered")
+        restore_args = (
+            "dkv_cli.node.main",
+            "restore",
+            backup,
+            "--data-dir",
+            restore_dir,
+            *node_flags,
+        )
+        recover_args = (
             "dkv_cli.node.main",
             "recover",
             cluster.data_dir("n1"),
             "--make",
-            recovered,
-            *told,
+            recover_dir,
+            *node_flags,
         )
-        for words in (restore, recover):
-            assert command(*words)[0] == 0
-            code, said = command(*words)  # now the directory has data
+        for args in (restore_args, recover_args):
+            code, output = run_module(*args)
+            assert code == 0, output
+            # The second attempt must fail, because the directory now holds data.
+            code, output = run_module(*args)
             assert code == ExitCode.MISCONFIGURED
-            assert "is a node's data directory already (it holds log.db" in said
-        for directory in (restored, recovered):
+            assert "is a node's data directory already (it holds log.db" in output
+        for directory in (restore_dir, recover_dir):
             cluster.start(**{"data-dir": str(directory)})
             with cluster.client() as kv:
                 item = kv.get(b"k")

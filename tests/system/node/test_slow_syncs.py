@@ -1,7 +1,6 @@
-"""Nodes whose syncs become slow, or do not end."""
+"""Nodes whose fsync calls are slow or hang. The preloaded slow_syncs.c injects the delay."""
 
 import subprocess
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -9,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.storage.crash.recording import compiler
-from tests.system.monitoring.test_metrics import Watched
+from tests.support.processes.metrics_cluster import MetricsCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is installed")
 
 
-class Delayed(Watched):
-    """A cluster whose syncs take as long as the test says."""
+class SlowSyncCluster(MetricsCluster):
+    """A cluster with an adjustable fsync delay per node."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -26,55 +26,61 @@ class Delayed(Watched):
         )
 
     def launcher(self, name: str) -> list[str]:
-        told = [f"LD_PRELOAD={self._library}", f"SYNC_DELAY={self.directory / name}.delay"]
-        return ["env", *told, *super().launcher(name)]
+        variables = [f"LD_PRELOAD={self._library}", f"SYNC_DELAY={self.directory / name}.delay"]
+        return ["env", *variables, *super().launcher(name)]
 
-    def delay(self, ms: int, *names: str) -> None:
+    def set_sync_delay(self, ms: int, *names: str) -> None:
+        """Set the delay for `names` (default: all nodes), through the size of a control file."""
         for name in names or self.names:
             with (self.directory / f"{name}.delay").open("ab") as file:
                 file.truncate(ms)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Delayed]:
-    with Delayed(tmp_path / "cluster") as cluster:
+def cluster(tmp_path: Path) -> Iterator[SlowSyncCluster]:
+    with SlowSyncCluster(tmp_path / "cluster") as cluster:
         cluster.start()
         cluster.wait_serving()
         yield cluster
 
 
-def test_gets_do_not_wait_for_the_syncs_of_puts(cluster: Delayed) -> None:
-    """Otherwise about one get would be answered for each put."""
+def test_gets_do_not_wait_for_fsync_of_puts(cluster: SlowSyncCluster) -> None:
+    """If they waited, only about one get would complete per put."""
     with cluster.client(cluster.leader()) as kv, ThreadPoolExecutor() as pool:
-        cluster.delay(100)
+        cluster.set_sync_delay(100)
         kv.put(b"k", b"the first slow sync")
-        cluster.delay(500)
+        cluster.set_sync_delay(500)
         puts = pool.submit(lambda: [kv.put(b"other", b"") for _ in range(6)])
-        gets = 0
+        get_count = 0
         while not puts.done():
-            gets += kv.get(b"k") is not None
-        assert gets > 4 * len(puts.result())
-        cluster.delay(100)
+            get_count += kv.get(b"k") is not None
+        assert get_count > 4 * len(puts.result())
+        cluster.set_sync_delay(100)
     assert cluster.stop() == dict.fromkeys(cluster.names, 0)
 
 
-def test_a_leader_whose_sync_does_not_end_is_replaced_and_reported(cluster: Delayed) -> None:
+def test_leader_with_hung_fsync_fails_liveness_and_is_replaced(cluster: SlowSyncCluster) -> None:
     leader = cluster.leader()
-    others = [name for name in cluster.names if name != leader]
-    with cluster.client(leader) as old, cluster.client(*others) as kv, ThreadPoolExecutor() as pool:
+    followers = [name for name in cluster.names if name != leader]
+    with (
+        cluster.client(leader) as old_leader,
+        cluster.client(*followers) as kv,
+        ThreadPoolExecutor() as pool,
+    ):
         for _ in range(20):
-            old.put(b"k", b"old")
-        cluster.delay(10**6, leader)
+            old_leader.put(b"k", b"old")
+        cluster.set_sync_delay(10**6, leader)
         kv.put(b"stalls", b"")
-        assert "log" in cluster.until(leader, "/livez", 503)
-        assert cluster.value(leader, "dkv_raft_term") > 0
-        give_up = time.monotonic() + cluster.wait_timeout_s
-        while not any(cluster.value(name, "dkv_raft_is_leader") for name in others):
-            assert time.monotonic() < give_up
+        assert "log" in cluster.wait_for_status(leader, "/livez", 503)
+        assert cluster.read_metric(leader, "dkv_raft_term") > 0
+        wait_until(
+            lambda: any(cluster.read_metric(name, "dkv_raft_is_leader") for name in followers),
+            "another node becomes leader",
+        )
         kv.put(b"k", b"new")
-        read = pool.submit(old.get, b"k")
-        cluster.delay(0, leader)
-        found = read.result()
-        assert found is not None
-        assert found.value == b"new"
-    cluster.until(leader, "/readyz", 200)
+        pending_read = pool.submit(old_leader.get, b"k")
+        cluster.set_sync_delay(0, leader)
+        item = pending_read.result()
+        assert item is not None
+        assert item.value == b"new"
+    cluster.wait_for_status(leader, "/readyz", 200)

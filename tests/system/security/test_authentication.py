@@ -1,4 +1,9 @@
-"""Access control at the ports: which keys and certificates are accepted, and the errors."""
+"""Which keys and certificates the client port and the peer port accept.
+
+Any CURVE key completes the handshake at the client port. The client then authenticates by sending
+its certificate in a `present` request. The "trust" file holds the certificates of the certificate
+authority (CA) and of the server.
+"""
 
 import os
 import re
@@ -8,7 +13,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -46,28 +50,33 @@ from tests.support.processes.attackers import (
     read_key_pair,
     reply_code,
 )
-from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.certificates import (
+    install_staged_certificate,
+    reload_certificates,
+    stage_certificate,
+)
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
-Files = dict[str, Any]
+Credentials = dict[str, Any]
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three secured nodes, shared by all tests here."""
-    with Cluster(tmp_path_factory.mktemp("access") / "cluster") as started:
-        started.start()
-        started.wait_serving()
-        yield started
-        assert all(process.poll() is None for process in started.processes.values())
-        assert not [n for n in started.names if "Traceback" in started.read_log(n)]
+    with Cluster(tmp_path_factory.mktemp("access") / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        yield cluster
+        assert all(process.poll() is None for process in cluster.processes.values())
+        assert not [n for n in cluster.names if "Traceback" in cluster.read_log(n)]
 
 
 @pytest.fixture(scope="module")
-def others(cluster: Cluster) -> Authority:
-    """Another authority in its own folder. It knows our server key, but none of our secrets."""
-    directory = cluster.directory / "others"
+def foreign_ca(cluster: Cluster) -> Authority:
+    """A CA that the cluster does not trust."""
+    directory = cluster.directory / "foreign-ca"
     directory.mkdir()
     return create_authority(directory / "authority.key", None)
 
@@ -76,39 +85,42 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def files_of(directory: Path, who: str) -> Files:
+def credential_paths(directory: Path, principal: str) -> Credentials:
     return {
-        "cert": directory / f"{who}.cert",
-        "key": directory / f"{who}.key",
+        "cert": directory / f"{principal}.cert",
+        "key": directory / f"{principal}.key",
         "cacert": directory / "trust",
     }
 
 
-def lay_out(
+def write_credentials(
     directory: Path, authority: Authority, server_key: bytes, client: Certificate, pair: CurvePair
-) -> Files:
-    """Write a client's three files, as this authority would issue them."""
+) -> Credentials:
+    """Write a client's certificate, key and trust file, and return them as client options."""
     directory.mkdir(exist_ok=True, parents=True)
     server = authority.certify("server", server_key, "server", now_ms(), 9)
     trust = authority.create_trust(int(time.time()), 9)._replace(server_certificates=(server,))
     create_file(directory / "trust", trust.text, 0o644)
     create_file(directory / "me.cert", client.text, 0o644)
     write_secret(directory / "me.key", CURVE_KEY_KIND, pair.secret, None)
-    return files_of(directory, "me")
+    return credential_paths(directory, "me")
 
 
-def told(endpoint: str, files: Files) -> DkvError:
-    """The error of the library when it uses these files."""
-    with pytest.raises(DkvError) as caught, Client(endpoint, timeout=2.0, pin=True, **files) as kv:
+def capture_client_error(endpoint: str, credentials: Credentials) -> DkvError:
+    """Return the error that the client library raises with these credentials."""
+    with (
+        pytest.raises(DkvError) as exc_info,
+        Client(endpoint, timeout=2.0, pin=True, **credentials) as kv,
+    ):
         kv.get("k")
-    return caught.value
+    return exc_info.value
 
 
-def ctl(endpoint: str, files: Files, home: Path) -> tuple[int, str]:
+def run_dkvctl_get(endpoint: str, credentials: Credentials, home: Path) -> tuple[int, str]:
     """Run `dkvctl get k`. Returns the exit code and the text on standard error."""
-    options = [f"--{name}={path}" for name, path in files.items()]
+    options = [f"--{name}={path}" for name, path in credentials.items()]
     options += [f"--endpoint={endpoint}", "--timeout=2"]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "dkv_cli.ctl.main", *options, "--pin", "get", "k"],
         capture_output=True,
         text=True,
@@ -116,102 +128,107 @@ def ctl(endpoint: str, files: Files, home: Path) -> tuple[int, str]:
         env={k: v for k, v in os.environ.items() if not k.startswith("DKV")}
         | {"XDG_CONFIG_HOME": str(home)},
     )
-    assert "Traceback" not in done.stderr
-    return done.returncode, done.stderr
+    assert "Traceback" not in result.stderr
+    return result.returncode, result.stderr
 
 
-# -- errors that differ ----------------------------------------------------------------------------
+# -- each failure has a distinct error ------------------------------------------------------------
 def test_a_wrong_server_key_has_its_own_error(
-    cluster: Cluster, others: Authority, tmp_path: Path
+    cluster: Cluster, foreign_ca: Authority, tmp_path: Path
 ) -> None:
     """The trust file belongs to another cluster: its authority vouches for another server key."""
     pair = generate_curve_pair()
-    mine = others.certify("anna", pair.public, "writer", now_ms(), 9)
-    files = lay_out(tmp_path / "me", others, generate_curve_pair().public, mine, pair)
+    certificate = foreign_ca.certify("anna", pair.public, "writer", now_ms(), 9)
+    credentials = write_credentials(
+        tmp_path / "me", foreign_ca, generate_curve_pair().public, certificate, pair
+    )
     (endpoint,) = cluster.endpoints("n1")
-    error = told(endpoint, files)
+    error = capture_client_error(endpoint, credentials)
     assert isinstance(error, Unavailable)
     assert "does not prove the server key of the trust file" in str(error)
-    code, said = ctl(endpoint, files, tmp_path)
+    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
     assert code == Exit.UNAVAILABLE
-    assert "does not prove the server key of the trust file" in said
+    assert "does not prove the server key of the trust file" in stderr
 
 
 @pytest.mark.smoke
 def test_a_certificate_of_another_authority_has_its_own_error(
-    cluster: Cluster, others: Authority, tmp_path: Path
+    cluster: Cluster, foreign_ca: Authority, tmp_path: Path
 ) -> None:
-    """The server key is right, so the node itself judges the certificate."""
+    """The server key is correct, so the handshake succeeds and the node rejects the certificate."""
     pair = generate_curve_pair()
-    mine = others.certify("anna", pair.public, "admin", now_ms(), 9)
-    files = lay_out(tmp_path / "me", others, read_key_pair(cluster, "server").public, mine, pair)
+    certificate = foreign_ca.certify("anna", pair.public, "admin", now_ms(), 9)
+    credentials = write_credentials(
+        tmp_path / "me", foreign_ca, read_key_pair(cluster, "server").public, certificate, pair
+    )
     (endpoint,) = cluster.endpoints("n1")
-    error = told(endpoint, files)
+    error = capture_client_error(endpoint, credentials)
     assert isinstance(error, Denied)
     assert "not signed by this cluster's authority" in str(error)
-    code, said = ctl(endpoint, files, tmp_path)
+    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
     assert code == Exit.DENIED
-    assert "not signed by this cluster's authority" in said
+    assert "not signed by this cluster's authority" in stderr
 
 
 def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
-    """The library does not even connect.
-
-    A client without such a check gets the error from the node.
-    """
-    pair, old = expired(cluster)
+    """The library fails before connecting. A client that skips this check is rejected by the node."""
+    pair, certificate = issue_expired_certificate(cluster)
     server_key = read_key_pair(cluster, "server").public
-    files = lay_out(tmp_path / "me", cluster.authority, server_key, old, pair)
+    credentials = write_credentials(
+        tmp_path / "me", cluster.authority, server_key, certificate, pair
+    )
     (endpoint,) = cluster.endpoints("n1")
-    error = told(endpoint, files)
+    error = capture_client_error(endpoint, credentials)
     assert isinstance(error, CertificateError)
     assert "expired on" in str(error)
-    code, said = ctl(endpoint, files, tmp_path)
+    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
     assert code == Exit.DENIED
-    assert "expired on" in said
-    with ProtocolClient(cluster, "n1", pair=pair) as caller:
-        reply = caller.present(old.text)
+    assert "expired on" in stderr
+    with ProtocolClient(cluster, "n1", pair=pair) as client:
+        reply = client.present(certificate.text)
         assert reply_code(reply) == "certificate_expired"
         assert reply.errors is not None
         assert "expired on" in reply.errors[0]["words"]
-        assert reply_code(caller.request("get", key=b"k")) == "certificate_needed"
+        assert reply_code(client.request("get", key=b"k")) == "certificate_needed"
 
 
-def expired(cluster: Cluster) -> tuple[CurvePair, Certificate]:
+def issue_expired_certificate(cluster: Cluster) -> tuple[CurvePair, Certificate]:
     pair = generate_curve_pair()
-    then_ms = now_ms() - 9 * DAY_S * 1_000
-    return pair, cluster.authority.certify("anna", pair.public, "admin", then_ms, 1)
+    issued_at_ms = now_ms() - 9 * DAY_S * 1_000
+    return pair, cluster.authority.certify("anna", pair.public, "admin", issued_at_ms, 1)
 
 
 def test_a_node_that_is_down_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
-    files = cluster.client_options()
-    error = told(endpoint, files)
+    credentials = cluster.client_options()
+    error = capture_client_error(endpoint, credentials)
     assert isinstance(error, Unavailable)
     assert "nothing answers there" in str(error)
-    code, said = ctl(endpoint, files, tmp_path)
+    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
     assert code == Exit.UNAVAILABLE
-    assert "nothing answers there" in said
+    assert "nothing answers there" in stderr
 
 
 # -- roles -----------------------------------------------------------------------------------------
-ALLOWED = {"admin": {"put", "get"}, "writer": {"put", "get"}, "reader": {"get"}}
+ALLOWED_OPS = {"admin": {"put", "get"}, "writer": {"put", "get"}, "reader": {"get"}}
 
 
-@pytest.mark.parametrize("role", ALLOWED)
+@pytest.mark.parametrize("role", ALLOWED_OPS)
 @pytest.mark.smoke
-def test_a_role_allows_what_it_includes_and_no_more(cluster: Cluster, role: str) -> None:
-    with ProtocolClient(cluster, "n1", role) as caller:
+def test_role_allows_only_its_operations(cluster: Cluster, role: str) -> None:
+    with ProtocolClient(cluster, "n1", role) as client:
         replies = {
-            "put": caller.request("put", key=b"role", value=role.encode()),
-            "get": caller.request("get", key=b"role"),
+            "put": client.request("put", key=b"role", value=role.encode()),
+            "get": client.request("get", key=b"role"),
         }
-        assert {op for op, reply in replies.items() if reply_code(reply) == "ok"} == ALLOWED[role]
-        denied = {reply_code(r) for op, r in replies.items() if op not in ALLOWED[role]}
-        assert denied <= {"denied"}
+        assert {op for op, reply in replies.items() if reply_code(reply) == "ok"} == ALLOWED_OPS[
+            role
+        ]
+        error_codes = {reply_code(r) for op, r in replies.items() if op not in ALLOWED_OPS[role]}
+        assert error_codes <= {"denied"}
 
 
-def test_the_library_tells_a_reader_which_role_it_lacks(cluster: Cluster) -> None:
+def test_denied_error_includes_role(cluster: Cluster) -> None:
     with cluster.client(principal="reader") as kv:
         assert kv.count() >= 0
         with pytest.raises(Denied, match="reader has the role reader"):
@@ -219,67 +236,69 @@ def test_the_library_tells_a_reader_which_role_it_lacks(cluster: Cluster) -> Non
 
 
 def test_the_role_is_checked_for_each_operation_of_a_message(cluster: Cluster) -> None:
-    with ProtocolClient(cluster, "n1", "reader") as caller:
+    with ProtocolClient(cluster, "n1", "reader") as client:
         ops = operation("get", key=b"role"), operation("put", key=b"role", value=b"x")
-        caller.send(*ops)
-        replies = [caller.receive() for _ in ops]
+        client.send(*ops)
+        replies = [client.receive() for _ in ops]
         assert {reply.place: reply_code(reply) for reply in replies} == {0: "ok", 1: "denied"}
 
 
 @pytest.mark.smoke
-def test_a_guest_may_only_present_itself(cluster: Cluster) -> None:
-    said = {}
-    for op in OPERATIONS:  # one guest per op: a single one would soon be ignored
-        with ProtocolClient(cluster, "n1") as guest:
-            said[op] = reply_code(guest.request(op))
-    assert said.pop("present") != "ok"
-    assert set(said.values()) == {"certificate_needed"}
+def test_unauthenticated_client_may_only_present_certificate(cluster: Cluster) -> None:
+    codes = {}
+    # Use a new connection each time, because the node limits unauthenticated requests.
+    for op in OPERATIONS:
+        with ProtocolClient(cluster, "n1") as anonymous_client:
+            codes[op] = reply_code(anonymous_client.request(op))
+    assert codes.pop("present") != "ok"
+    assert set(codes.values()) == {"certificate_needed"}
 
 
-@pytest.mark.parametrize("who", ["admin", "n1", "server"])
-def test_a_foreign_certificate_with_ones_own_key_is_refused(cluster: Cluster, who: str) -> None:
-    with ProtocolClient(cluster, "n1") as guest:
+@pytest.mark.parametrize("principal", ["admin", "n1", "server"])
+def test_certificate_for_another_key_is_refused(cluster: Cluster, principal: str) -> None:
+    with ProtocolClient(cluster, "n1") as anonymous_client:
         assert (
-            reply_code(guest.present(read_certificate_file(cluster, who))) == "certificate_refused"
+            reply_code(anonymous_client.present(read_certificate_file(cluster, principal)))
+            == "certificate_refused"
         )
-        assert reply_code(guest.request("get", key=b"k")) == "certificate_needed"
+        assert reply_code(anonymous_client.request("get", key=b"k")) == "certificate_needed"
 
 
 def test_a_server_certificate_is_refused_for_a_client(cluster: Cluster) -> None:
-    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "server")) as caller:
+    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "server")) as client:
         assert (
-            reply_code(caller.present(read_certificate_file(cluster, "server")))
+            reply_code(client.present(read_certificate_file(cluster, "server")))
             == "certificate_refused"
         )
-        assert reply_code(caller.request("get", key=b"k")) == "certificate_needed"
+        assert reply_code(client.request("get", key=b"k")) == "certificate_needed"
 
 
 def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> None:
-    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "n2")) as caller:
-        assert reply_code(caller.present(read_certificate_file(cluster, "n2"))) == "ok"
-        assert reply_code(caller.request("introduce")) == "ok"
-        assert reply_code(caller.request("get", key=b"k")) == "denied"
-        assert reply_code(caller.request("put", key=b"k", value=b"v")) == "denied"
-        assert reply_code(caller.request("join", name="n3", disk=5)) == "denied"
+    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "n2")) as client:
+        assert reply_code(client.present(read_certificate_file(cluster, "n2"))) == "ok"
+        assert reply_code(client.request("introduce")) == "ok"
+        assert reply_code(client.request("get", key=b"k")) == "denied"
+        assert reply_code(client.request("put", key=b"k", value=b"v")) == "denied"
+        assert reply_code(client.request("join", name="n3", disk=5)) == "denied"
         assert (
-            reply_code(caller.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
+            reply_code(client.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
             == "another_disk"
         )
 
 
 def test_a_certificate_is_remembered_only_for_its_key(cluster: Cluster) -> None:
-    with ProtocolClient(cluster, "n1", "admin"), ProtocolClient(cluster, "n1") as guest:
-        assert reply_code(guest.request("get", key=b"k")) == "certificate_needed"
-    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "admin")) as again:
-        assert reply_code(again.request("get", key=b"k")) == "ok"
+    with ProtocolClient(cluster, "n1", "admin"), ProtocolClient(cluster, "n1") as anonymous_client:
+        assert reply_code(anonymous_client.request("get", key=b"k")) == "certificate_needed"
+    with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "admin")) as new_connection:
+        assert reply_code(new_connection.request("get", key=b"k")) == "ok"
 
 
 def test_a_routing_id_gives_no_access_and_steals_no_reply(cluster: Cluster) -> None:
-    """A guest that uses an admin's routing id is refused, and the admin receives its replies."""
-    same = [(zmq.ROUTING_ID, b"the admin")]
+    """An attacker that copies an admin's routing id stays unauthenticated."""
+    same_routing_id = [(zmq.ROUTING_ID, b"the admin")]
     with (
-        ProtocolClient(cluster, "n1", "admin", options=same) as admin,
-        ProtocolClient(cluster, "n1", options=same) as spoofer,
+        ProtocolClient(cluster, "n1", "admin", options=same_routing_id) as admin,
+        ProtocolClient(cluster, "n1", options=same_routing_id) as spoofer,
     ):
         spoofer.send(operation("get", key=b"k"))
         for _ in range(20):
@@ -289,140 +308,116 @@ def test_a_routing_id_gives_no_access_and_steals_no_reply(cluster: Cluster) -> N
 
 
 # -- the peer port ---------------------------------------------------------------------------------
-def lets_in(cluster: Cluster, node: str, pair: CurvePair) -> bool:
+def peer_port_accepts(cluster: Cluster, node: str, pair: CurvePair) -> bool:
     keys = curve_options(pair, read_key_pair(cluster, node).public)
     with Dealer(cluster.peer_ports[node], keys) as dealer:
         return dealer.handshake_succeeds()
 
 
 def test_the_peer_port_accepts_a_members_key(cluster: Cluster) -> None:
-    assert lets_in(cluster, "n1", read_key_pair(cluster, "n2"))
+    assert peer_port_accepts(cluster, "n1", read_key_pair(cluster, "n2"))
 
 
-@pytest.mark.parametrize("who", ["admin", "writer", "server", ""])
+@pytest.mark.parametrize("principal", ["admin", "writer", "server", ""])
 @pytest.mark.smoke
-def test_the_peer_port_refuses_clients_and_strangers(cluster: Cluster, who: str) -> None:
-    assert not lets_in(cluster, "n1", read_key_pair(cluster, who) if who else generate_curve_pair())
+def test_peer_port_refuses_keys_of_non_members(cluster: Cluster, principal: str) -> None:
+    assert not peer_port_accepts(
+        cluster, "n1", read_key_pair(cluster, principal) if principal else generate_curve_pair()
+    )
 
 
 PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
 
 
 @pytest.mark.parametrize("options", [[], PLAIN], ids=["NULL", "PLAIN"])
-@pytest.mark.parametrize("door", ["clients", "peers"])
+@pytest.mark.parametrize("port_kind", ["client", "peer"])
 @pytest.mark.smoke
 def test_connections_without_curve_are_refused(
-    cluster: Cluster, door: str, options: list[tuple[int, Any]]
+    cluster: Cluster, port_kind: str, options: list[tuple[int, Any]]
 ) -> None:
-    with Dealer(getattr(cluster, door)["n1"], options) as dealer:
+    ports = cluster.client_ports if port_kind == "client" else cluster.peer_ports
+    with Dealer(ports["n1"], options) as dealer:
         assert not dealer.handshake_succeeds()
 
 
-def test_an_insecure_client_is_told_that_it_needs_a_certificate(
+def test_insecure_client_gets_certificate_required_error(
     cluster: Cluster,
 ) -> None:
-    error = told(cluster.endpoints("n1")[0], {"insecure": True})
+    error = capture_client_error(cluster.endpoints("n1")[0], {"insecure": True})
     assert "it requires a certificate" in str(error)
 
 
-# -- without a ZAP handler -------------------------------------------------------------------------
+# -- without a ZeroMQ authentication (ZAP) handler ------------------------------------------------
 @pytest.mark.parametrize("domain", [PEER_DOMAIN, CLIENT_DOMAIN])
 def test_without_a_zap_handler_a_port_refuses_everyone(domain: bytes) -> None:
     """The port fails closed because of `ZAP_ENFORCE_DOMAIN`."""
     context: Context = zmq.Context(io_threads=2)
-    own = generate_curve_pair()
-    here = Address("127.0.0.1", free_ports(1)[0])
-    keys = KeyPair(*map(z85.encode, own))
-    port = Port(context, here, domain, lambda: keys, 1_000, Counters(), Connections())
+    server_pair = generate_curve_pair()
+    address = Address("127.0.0.1", free_ports(1)[0])
+    keys = KeyPair(*map(z85.encode, server_pair))
+    port = Port(context, address, domain, lambda: keys, 1_000, Counters(), Connections())
     with context, closing(port):
-        for pair in (own, generate_curve_pair()):
-            with Dealer(here.port, curve_options(pair, own.public)) as dealer:
+        for pair in (server_pair, generate_curve_pair()):
+            with Dealer(address.port, curve_options(pair, server_pair.public)) as dealer:
                 assert not dealer.handshake_succeeds()
 
 
 # -- new keys without a restart ------------------------------------------------------------------
-def reload(cluster: Cluster) -> None:
-    """Send SIGHUP to all nodes, and wait until each has logged that it has read its files."""
-    said = {name: cluster.read_log(name).count("were read again") for name in cluster.names}
-    for name in cluster.names:
-        cluster.signal(name, signal.SIGHUP)
-    for name, times in said.items():
-        wait_until(partial(_has_reloaded, cluster, name, times), f"{name} has reloaded")
-
-
-def _has_reloaded(cluster: Cluster, name: str, times: int) -> bool:
-    return cluster.read_log(name).count("were read again") > times
-
-
-def test_a_server_pair_is_replaced_while_the_cluster_serves(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    """The trust file with both servers is distributed first.
-
-    Clients that have it notice nothing.
-    """
+def test_server_key_is_rotated_without_downtime(cluster: Cluster, tmp_path: Path) -> None:
+    """Clients first get a trust file with both server certificates, and are then unaffected."""
     trust_file = cluster.directory / "certs" / "trust"
     old_trust = tmp_path / "old-trust"
     old_trust.write_bytes(trust_file.read_bytes())
-    new = make_pair(cluster, "server", "server")
+    new_certificate = stage_certificate(cluster, "server", "server")
     trust = load_trust(trust_file)
-    both = trust._replace(server_certificates=(*trust.server_certificates, new))
-    replace_file(trust_file, both.text, 0o644)
-    with cluster.client() as connected:
-        connected.put("k", "before")
-        take_into_use(cluster, "server")
-        reload(cluster)
-        connected.put("k", "after")
+    combined_trust = trust._replace(
+        server_certificates=(*trust.server_certificates, new_certificate)
+    )
+    replace_file(trust_file, combined_trust.text, 0o644)
+    with cluster.client() as existing_client:
+        existing_client.put("k", "before")
+        install_staged_certificate(cluster, "server")
+        reload_certificates(cluster)
+        existing_client.put("k", "after")
     for name in cluster.names:
         with cluster.client(name) as kv:
             item = kv.get("k")
             assert item is not None
             assert item.value == b"after"
-    late = {**cluster.client_options(), "cacert": old_trust}
-    assert "does not prove the server key" in str(told(cluster.endpoints("n1")[0], late))
+    stale_credentials = {**cluster.client_options(), "cacert": old_trust}
+    assert "does not prove the server key" in str(
+        capture_client_error(cluster.endpoints("n1")[0], stale_credentials)
+    )
 
 
-def make_pair(cluster: Cluster, name: str, role: str) -> Certificate:
-    """Issue a new pair that is not in use yet."""
-    drafts = cluster.directory / "drafts"
-    drafts.mkdir(exist_ok=True)
-    made: Certificate = issue(cluster.authority, drafts, name, role)
-    return made
-
-
-def take_into_use(cluster: Cluster, name: str) -> None:
-    for kind in ("cert", "key"):
-        file = f"{name}.{kind}"
-        os.replace(cluster.directory / "drafts" / file, cluster.directory / "certs" / file)
-
-
-def test_a_members_pair_is_replaced_while_the_cluster_serves(cluster: Cluster) -> None:
-    renewed = next(n for n in cluster.names if n != cluster.leader())
-    old = read_key_pair(cluster, renewed)
-    asked = next(n for n in cluster.names if n != renewed)
-    make_pair(cluster, renewed, "node")
-    take_into_use(cluster, renewed)
-    reload(cluster)
-    assert lets_in(cluster, asked, read_key_pair(cluster, renewed))
-    assert not lets_in(cluster, asked, old)
-    with cluster.client(asked) as kv, cluster.client(renewed) as at_renewed:
+def test_member_key_is_rotated_without_downtime(cluster: Cluster) -> None:
+    rotated_node = cluster.follower()
+    old_pair = read_key_pair(cluster, rotated_node)
+    peer = next(n for n in cluster.names if n != rotated_node)
+    stage_certificate(cluster, rotated_node, "node")
+    install_staged_certificate(cluster, rotated_node)
+    reload_certificates(cluster)
+    assert peer_port_accepts(cluster, peer, read_key_pair(cluster, rotated_node))
+    assert not peer_port_accepts(cluster, peer, old_pair)
+    with cluster.client(peer) as kv, cluster.client(rotated_node) as rotated_client:
         for i in range(5):
             kv.put("renewed", str(i))
-            item = at_renewed.get("renewed")
+            item = rotated_client.get("renewed")
             assert item is not None
             assert item.value == b"%d" % i
 
 
-def test_unreadable_files_change_nothing(cluster: Cluster) -> None:
+def test_failed_reload_keeps_previous_certificates(cluster: Cluster) -> None:
     path = cluster.directory / "certs" / "server.cert"
-    good = path.read_bytes()
+    original = path.read_bytes()
     path.write_bytes(b"junk")
     try:
         cluster.signal("n1", signal.SIGHUP)
-        words = " reload: .*the previous certificates stay in use"  # not what it finds itself
-        wait_until(lambda: re.search(words, cluster.read_log("n1")), words)
+        # "reload:" distinguishes the response to SIGHUP from the node's periodic check.
+        pattern = " reload: .*the previous certificates stay in use"
+        wait_until(lambda: re.search(pattern, cluster.read_log("n1")), pattern)
     finally:
-        path.write_bytes(good)
+        path.write_bytes(original)
     with cluster.client("n1") as kv:
         assert kv.count() >= 0
 
@@ -430,14 +425,21 @@ def test_unreadable_files_change_nothing(cluster: Cluster) -> None:
 def test_an_expiry_within_thirty_days_is_logged(cluster: Cluster) -> None:
     """Every certificate of this cluster expires within ten days."""
     for name in cluster.names:
-        lines = [x for x in cluster.read_log(name).splitlines() if " warning certificate: " in x]
-        assert any(f"{name}.cert ends on" in x or "server.cert ends on" in x for x in lines)
-        assert any("days" in x for x in lines)
+        lines = [
+            line for line in cluster.read_log(name).splitlines() if " warning certificate: " in line
+        ]
+        assert any(
+            f"{name}.cert ends on" in line or "server.cert ends on" in line for line in lines
+        )
+        assert any("days" in line for line in lines)
 
 
 def test_the_status_shows_when_certificates_expire(cluster: Cluster) -> None:
     with cluster.client("n1") as kv:
-        ends = kv.status()["node"]["certificate_ends"]
-    others = {"of n2", "of n3", "of the authority"}
-    assert {Path(name).name for name in ends} == {"n1.cert", "server.cert", *others}
-    assert all(time.time() < end / 1_000 < time.time() + 30 * DAY_S for end in ends.values())
+        expiry_times = kv.status()["node"]["certificate_ends"]
+    other_labels = {"of n2", "of n3", "of the authority"}
+    assert {Path(name).name for name in expiry_times} == {"n1.cert", "server.cert", *other_labels}
+    assert all(
+        time.time() < expiry_ms / 1_000 < time.time() + 30 * DAY_S
+        for expiry_ms in expiry_times.values()
+    )

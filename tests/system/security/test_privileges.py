@@ -1,4 +1,4 @@
-"""The tests start nodes as users do, also if root runs them."""
+"""Test nodes run without Linux capabilities, as in production, even if root runs the tests."""
 
 import os
 from pathlib import Path
@@ -12,11 +12,14 @@ pytestmark = pytest.mark.smoke
 
 
 def test_a_node_has_no_capabilities(single: Cluster) -> None:
-    with privileges():  # whatever a test did with them before
+    # Regaining the capabilities temporarily must not affect later processes.
+    with privileges():
         pass
     single.start()
     single.wait_serving()
     is_own_checkout = Path(__file__).stat().st_uid == os.geteuid()
-    allowed = 0 if is_own_checkout else DAC_OVERRIDE
-    assert capabilities("CapEff", single.processes["n1"].pid) & ~allowed == 0
-    assert capabilities("CapEff") & ~allowed == 0  # some tests run a node's ports themselves
+    # Root keeps CAP_DAC_OVERRIDE if it needs that to access another user's checkout.
+    allowed_bits = 0 if is_own_checkout else DAC_OVERRIDE
+    assert capabilities("CapEff", single.processes["n1"].pid) & ~allowed_bits == 0
+    # Check this process too, because some tests run a node's network code in-process.
+    assert capabilities("CapEff") & ~allowed_bits == 0

@@ -1,4 +1,4 @@
-"""A running node finds renewed certificates by itself."""
+"""A running node reloads renewed certificates without a signal."""
 
 import shutil
 import time
@@ -10,33 +10,35 @@ from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
 
-def test_a_node_follows_the_link_that_kubernetes_swaps_in_a_mounted_secret(tmp_path: Path) -> None:
-    """Each file is a link into `..data`, which is a link to the folder of the present version."""
+def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
+    """In a mounted Secret, each file links into `..data`, a symlink that is swapped on updates."""
     with Cluster(tmp_path, size=1) as cluster:
         certs = tmp_path / "certs"
-        first = tmp_path / "first"
-        second = tmp_path / "second"
-        certs.rename(first)
+        old_directory = tmp_path / "first"
+        new_directory = tmp_path / "second"
+        certs.rename(old_directory)
         certs.mkdir()
-        (certs / "..data").symlink_to(first)
-        for file in first.iterdir():
+        (certs / "..data").symlink_to(old_directory)
+        for file in old_directory.iterdir():
             (certs / file.name).symlink_to(f"..data/{file.name}")
         cluster.start()
         cluster.wait_serving()
 
-        old = load_certificate(first / "n1.cert", load_trust(first / "trust"), None, ("node",))
+        old_cert = load_certificate(
+            old_directory / "n1.cert", load_trust(old_directory / "trust"), None, ("node",)
+        )
         now_ms = time.time_ns() // 1_000_000
-        renewed = cluster.authority.certify("n1", old.curve_key, "node", now_ms, 5)
-        shutil.copytree(first, second)
-        (second / "n1.cert").write_bytes(renewed.text)
-        (certs / "..next").symlink_to(second)
+        new_cert = cluster.authority.certify("n1", old_cert.curve_key, "node", now_ms, 5)
+        shutil.copytree(old_directory, new_directory)
+        (new_directory / "n1.cert").write_bytes(new_cert.text)
+        (certs / "..next").symlink_to(new_directory)
         (certs / "..next").replace(certs / "..data")
 
         with cluster.client("n1") as kv:
 
             def is_in_use() -> bool:
-                ends = kv.status()["node"]["certificate_ends"]
-                return bool(ends[str(certs / "n1.cert")] == renewed.not_after * 1_000)
+                expiry_times_ms = kv.status()["node"]["certificate_ends"]
+                return bool(expiry_times_ms[str(certs / "n1.cert")] == new_cert.not_after * 1_000)
 
             wait_until(is_in_use, "the renewed certificate is in use")
         assert cluster.stop() == {"n1": 0}

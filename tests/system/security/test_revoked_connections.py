@@ -1,4 +1,4 @@
-"""A real node ends the connections of a revoked key, and clients say why or take a new key."""
+"""A node closes the connections of a revoked key, and clients report that or switch keys."""
 
 import subprocess
 import sys
@@ -15,6 +15,7 @@ from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.protocol.frames import pack_message
 from dkv.security.identity import load_identity
+from dkv_cli.exit_codes import Exit
 from tests.support.outcome import parse_outcomes
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import wait_until
@@ -25,52 +26,49 @@ def revoke(node: Cluster, name: str) -> None:
         assert admin.execute("access_revoke", name, time.time_ns() // 1_000_000, 2**40)
 
 
-def ctl(node: Cluster, who: str, *words: str) -> "subprocess.CompletedProcess[str]":
-    options = [f"--{name}={path}" for name, path in node.client_options(who).items()]
+def run_dkvctl(node: Cluster, principal: str, *args: str) -> "subprocess.CompletedProcess[str]":
+    options = [f"--{name}={path}" for name, path in node.client_options(principal).items()]
     command = [sys.executable, "-m", "dkv_cli.ctl.main", f"--endpoint={node.endpoints()[0]}"]
-    return subprocess.run([*command, *options, *words], capture_output=True, text=True, timeout=60)
+    return subprocess.run([*command, *options, *args], capture_output=True, text=True, timeout=60)
 
 
-def test_a_watch_is_denied_and_then_its_connection_ends(node: Cluster) -> None:
-    who = load_identity(*node.client_options("reader").values(), None)
+def test_revocation_denies_pending_watch_and_closes_connection(node: Cluster) -> None:
+    identity = load_identity(*node.client_options("reader").values(), None)
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.linger = 0
         socket.rcvtimeo = 30_000
         socket.reconnect_ivl = -1
-        socket.curve_publickey = z85.encode(who.pair.public)
-        socket.curve_secretkey = z85.encode(who.pair.secret)
-        socket.curve_serverkey = z85.encode(who.trust.servers(int(time.time()))[0].curve_key)
+        socket.curve_publickey = z85.encode(identity.pair.public)
+        socket.curve_secretkey = z85.encode(identity.pair.secret)
+        socket.curve_serverkey = z85.encode(identity.trust.servers(int(time.time()))[0].curve_key)
         with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
             socket.connect(f"tcp://{node.endpoints()[0]}")
-            socket.send(pack_message(1, (("present", who.text),)))
+            socket.send(pack_message(1, (("present", identity.text),)))
             socket.send(pack_message(2, (("watch", b"a", b"b", 1, b"", 30_000),), ttl_ms=40_000))
             socket.recv()
             revoke(node, "reader")
-            assert [told.code for _id, _place, told in parse_outcomes(socket.recv())] == ["denied"]
+            assert [outcome.code for _id, _index, outcome in parse_outcomes(socket.recv())] == [
+                "denied"
+            ]
             assert monitor.poll(30_000)
             socket.disable_monitor()
-    wait_until(
-        lambda: "admin: admin at 127.0.0.1: access_revoke name='reader'" in node.read_log("n1"),
-        "it is logged",
-    )
-    wait_until(
-        lambda: "denied: reader at 127.0.0.1: watch start='a' end='b'" in node.read_log("n1"),
-        "it is logged",
-    )
+    node.wait_for_log("n1", "admin: admin at 127.0.0.1: access_revoke name='reader'")
+    node.wait_for_log("n1", "denied: reader at 127.0.0.1: watch start='a' end='b'")
 
 
-def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path) -> None:
-    with node.client(principal="writer") as kv, node.client(principal="writer") as idle:
-        watches = [each.watch("k") for each in (kv, idle)]
+def test_clients_report_revocation_and_recover_with_new_key(node: Cluster, tmp_path: Path) -> None:
+    with node.client(principal="writer") as kv, node.client(principal="writer") as idle_client:
+        watches = [client.watch("k") for client in (kv, idle_client)]
         kv.put("other", "1")
-        idle.get("other")
+        idle_client.get("other")
         revoke(node, "writer")
         for call in (lambda: watches[0].next(30), lambda: kv.put("k", "2"), kv.status):
             with pytest.raises(Denied, match="writer is revoked"):
                 call()
-        ended = ctl(node, "writer", "watch", "k")
-        assert (ended.returncode, "writer is revoked" in ended.stderr) == (7, True)
-        with pytest.raises(Denied, match="writer is revoked"):  # at a new connection by now
+        result = run_dkvctl(node, "writer", "watch", "k")
+        assert (result.returncode, "writer is revoked" in result.stderr) == (Exit.DENIED, True)
+        # The client has reconnected by now, and must still report the reason.
+        with pytest.raises(Denied, match="writer is revoked"):
             kv.get("k")
 
         issue(node.authority, tmp_path, "writer", "writer")
@@ -78,10 +76,11 @@ def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path)
             (tmp_path / name).replace(node.directory / "certs" / name)
         kv.put("k", "3")
         assert watches[1].next(30).value == b"3"
-        assert idle.get("k").value == b"3"  # its watch has sockets of its own, and renewed first
+        # The watch has separate sockets and switched keys first. The main sockets must follow.
+        assert idle_client.get("k").value == b"3"
 
 
-def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) -> None:
+def test_client_recovers_with_certificate_of_another_principal(node: Cluster) -> None:
     certs = node.directory / "certs"
     for name in ("old", "new"):
         issue(node.authority, certs, name, "writer")
@@ -90,28 +89,29 @@ def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) ->
         revoke(node, "old")
         for suffix in ("cert", "key"):
             (certs / f"new.{suffix}").replace(certs / f"old.{suffix}")
-        kv.put("renamed", "2")  # its session belongs to the old name
+        # The client needs a new session, because its session belongs to the old principal.
+        kv.put("renamed", "2")
 
 
-def test_a_restricted_name_can_look_at_the_nodes(node: Cluster) -> None:
+def test_principal_without_grants_can_read_node_status(node: Cluster) -> None:
     with node.client() as admin:
         admin.execute("access_require", True)
-    wait_until(lambda: "access_require on=True" in node.read_log("n1"), "the action is logged")
-    for words in (["status"], ["health"], ["top", "--once"]):
-        done = ctl(node, "reader", *words)
-        assert done.returncode == 0, done.stderr
+    node.wait_for_log("n1", "access_require on=True")
+    for args in (["status"], ["health"], ["top", "--once"]):
+        result = run_dkvctl(node, "reader", *args)
+        assert result.returncode == 0, result.stderr
 
 
-def test_a_connection_with_the_old_key_takes_no_message_for_the_new_one(node: Cluster) -> None:
-    who = load_identity(*node.client_options("reader").values(), None)
-    servers = (z85.encode(who.trust.servers(int(time.time()))[0].curve_key),)
+def test_changing_keys_reconnects_before_sending(node: Cluster) -> None:
+    identity = load_identity(*node.client_options("reader").values(), None)
+    servers = (z85.encode(identity.trust.servers(int(time.time()))[0].curve_key),)
     with zmq.Context() as context:
         keys = CurveKeys(*zmq.curve_keypair(), servers)
         with closing(NodeSocket(context, Resolver(), node.endpoints()[0], keys, 1_000)) as socket:
             socket.maintain(0)
-            wait_until(lambda: socket.send(b""), "it is connected")
+            wait_until(lambda: socket.send(b""), "the socket is connected")
             socket.set_keys(CurveKeys(*zmq.curve_keypair(), servers))
             assert not socket.send(b"")
-            assert [is_up for is_up, _why in socket.poll_events(0)] == [False]
+            assert [is_up for is_up, _reason in socket.poll_events(0)] == [False]
             assert socket.maintain(0)
-            wait_until(lambda: socket.send(b""), "it is connected again")
+            wait_until(lambda: socket.send(b""), "the socket is connected again")
