@@ -36,18 +36,18 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def single(tmp_path: Path) -> Iterator[Cluster]:
+def single_node(tmp_path: Path) -> Iterator[Cluster]:
     """A single-node cluster that requires certificates. The test must start it."""
     with Cluster(tmp_path / "cluster", size=1) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def node(single: Cluster) -> Cluster:
+def node(single_node: Cluster) -> Cluster:
     """A running single-node cluster that requires certificates."""
-    single.start()
-    single.wait_serving()
-    return single
+    single_node.start()
+    single_node.wait_serving()
+    return single_node
 
 
 @pytest.fixture(scope="module")

@@ -49,24 +49,24 @@ def test_an_interrupted_save_fails_and_keeps_the_previous_backup(
 
 @pytest.mark.skipif(not shutil.which("gpg"), reason="install gnupg")
 def test_the_gpg_pipeline_saves_a_backup_that_survives_an_outage(
-    single: Cluster, tmp_path: Path
+    single_node: Cluster, tmp_path: Path
 ) -> None:
     [save] = [command for _page, command in SAVE_COMMANDS if "gpg" in command]
     create_key = "gpg --batch --passphrase '' --quick-generate-key backup future-default default"
     verify = "gpg --decrypt backup.dkv.gpg | dkvctl snapshot inspect -"
-    single.start()
-    single.wait_serving()
+    single_node.start()
+    single_node.wait_serving()
     # The path of gpg-agent's socket must be short, so its directory is not in tmp_path.
     with TemporaryDirectory() as keyring:
         variables = {
             "GNUPGHOME": keyring,
-            "DKVCTL_CERTS": str(single.directory / "certs"),
-            "DKVCTL_ENDPOINT": single.endpoints()[0],
+            "DKVCTL_CERTS": str(single_node.directory / "certs"),
+            "DKVCTL_ENDPOINT": single_node.endpoints()[0],
         }
         try:
             assert run_shell(create_key, tmp_path, **variables) == 0
             assert run_shell(save, tmp_path, DKVCTL_TIMEOUT="60", **variables) == 0
-            single.stop()
+            single_node.stop()
             assert run_shell(save, tmp_path, DKVCTL_TIMEOUT="0.2", **variables) != 0
             assert run_shell(verify, tmp_path, **variables) == 0
         finally:

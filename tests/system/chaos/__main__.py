@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.processes.namespaces import sandbox_skip_reason
-from tests.system.chaos.enclosed import generate_seed, launch_run
 from tests.system.chaos.faults import FAULT_KINDS
+from tests.system.chaos.launcher import generate_seed, launch_run
 
 
 def main() -> int:

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from tests.system.chaos.cluster import ChaosCluster, ChaosError
 from tests.system.chaos.faults import FaultInjector
 from tests.system.chaos.load import Load
-from tests.system.chaos.settling import Reconciliation
-from tests.system.chaos.verdict import verify_run
+from tests.system.chaos.reconciliation import Reconciliation
+from tests.system.chaos.verification import verify_run
 
 
 class RunOptions(NamedTuple):

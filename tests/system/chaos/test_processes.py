@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.support.sizes import IS_LONG
-from tests.system.chaos.enclosed import generate_seed, launch_run
 from tests.system.chaos.faults import FAULT_KINDS
+from tests.system.chaos.launcher import generate_seed, launch_run
 
 RUNS = len(FAULT_KINDS) * (2 if IS_LONG else 1)
 SECONDS = 30.0 if IS_LONG else 7.0

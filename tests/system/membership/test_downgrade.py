@@ -233,29 +233,32 @@ def test_downgrade_to_0_4_0_works_while_feature_level_is_capped(tmp_path: Path) 
             scenario.compare_hashes()
 
 
-def test_status_reports_whether_feature_level_cap_is_effective(single: Cluster) -> None:
-    single.start(feature_level_max=str(FEATURE_LEVEL_3 - 1))
-    assert single.wait("n1") == ExitCode.MISCONFIGURED
-    assert "--feature-level-max must be at least 3" in single.read_log("n1")
+def test_status_reports_whether_feature_level_cap_is_effective(single_node: Cluster) -> None:
+    single_node.start(feature_level_max=str(FEATURE_LEVEL_3 - 1))
+    assert single_node.wait("n1") == ExitCode.MISCONFIGURED
+    assert "--feature-level-max must be at least 3" in single_node.read_log("n1")
     command = [
         sys.executable,
         "-m",
         "dkv_cli.ctl.main",
         "status",
-        f"--timeout={single.wait_timeout_s}",
+        f"--timeout={single_node.wait_timeout_s}",
     ]
-    command += [f"--certs={single.directory / 'certs'}", f"--endpoint={single.endpoints()[0]}"]
+    command += [
+        f"--certs={single_node.directory / 'certs'}",
+        f"--endpoint={single_node.endpoints()[0]}",
+    ]
     for max_level, level, effect in (
         (3, 3, "keeps it"),
         (4, 4, "keeps it"),
         (3, 4, "came too late"),
     ):
-        single.start(feature_level_max=str(max_level))
-        with single.client() as kv:
+        single_node.start(feature_level_max=str(max_level))
+        with single_node.client() as kv:
             wait_until(
                 lambda level=level, kv=kv: kv.execute("member_list")["level"] == level,
                 f"the feature level is {level}",
             )
         stderr = subprocess.run(command, capture_output=True, text=True, check=False).stderr
         assert f"the feature level is {level}; --feature-level-max on n1 {effect}" in stderr
-        single.stop()
+        single_node.stop()

@@ -29,7 +29,7 @@ def dkvctl(*args: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.fixture
-def single(tmp_path: Path) -> Cluster:
+def single_node(tmp_path: Path) -> Cluster:
     """A single-node cluster with `--insecure`. The test must start it."""
     (tmp_path / "cluster").mkdir()
     return Cluster(tmp_path / "cluster", size=1, secure=False)
@@ -90,9 +90,9 @@ def test_environment_variables_are_validated_like_options() -> None:
 
 # -- stored addresses ------------------------------------------------------------------------------
 def test_stored_malformed_address_breaks_neither_node_nor_client(
-    single: Cluster,
+    single_node: Cluster,
 ) -> None:
-    with single as cluster:
+    with single_node as cluster:
         cluster.start()
         cluster.wait_serving()
         assert cluster.stop() == {"n1": 0}
@@ -124,9 +124,9 @@ def test_stored_malformed_address_breaks_neither_node_nor_client(
 
 
 def test_malformed_address_in_local_settings_does_not_prevent_startup(
-    single: Cluster,
+    single_node: Cluster,
 ) -> None:
-    with single as cluster:
+    with single_node as cluster:
         cluster.data_dir("n1").mkdir()
         path = cluster.data_dir("n1") / "local_settings.db"
         local_settings = LocalSettings(path, warn=pytest.fail)

@@ -23,13 +23,13 @@ def start_expecting_exit(cluster: Cluster, name: str = "n1", **overrides: str) -
 
 
 @pytest.fixture
-def initialized_node(single: Cluster) -> Cluster:
+def initialized_node(single_node: Cluster) -> Cluster:
     """A node that has stored a key and was then shut down cleanly."""
-    single.start()
-    with single.client() as kv:
+    single_node.start()
+    with single_node.client() as kv:
         kv.put("k", "v")
-    assert single.stop() == {"n1": 0}
-    return single
+    assert single_node.stop() == {"n1": 0}
+    return single_node
 
 
 @pytest.mark.smoke
@@ -51,11 +51,11 @@ def test_second_sigterm_stops_node(initialized_node: Cluster) -> None:
     assert initialized_node.wait("n1") in (0, -signal.SIGTERM)
 
 
-def test_port_in_use_fails_startup(single: Cluster) -> None:
-    with socket.create_server(("127.0.0.1", single.client_ports["n1"])):
-        code, line = start_expecting_exit(single)
+def test_port_in_use_fails_startup(single_node: Cluster) -> None:
+    with socket.create_server(("127.0.0.1", single_node.client_ports["n1"])):
+        code, line = start_expecting_exit(single_node)
     assert code == ExitCode.PORT_TAKEN
-    assert str(single.client_ports["n1"]) in line
+    assert str(single_node.client_ports["n1"]) in line
 
 
 def test_a_data_directory_in_use_is_refused(initialized_node: Cluster) -> None:
@@ -124,49 +124,53 @@ def test_initial_cluster_does_not_change_existing_membership(initialized_node: C
 @pytest.mark.parametrize(
     "flag", ["peer_cert_file", "peer_key_file", "cert_file", "trusted_ca_file"]
 )
-def test_missing_certificate_file_is_reported(single: Cluster, flag: str) -> None:
-    code, line = start_expecting_exit(single, **{flag: str(single.directory / "nothing")})
+def test_missing_certificate_file_is_reported(single_node: Cluster, flag: str) -> None:
+    code, line = start_expecting_exit(single_node, **{flag: str(single_node.directory / "nothing")})
     assert code == ExitCode.CERTIFICATE
     assert "does not exist" in line
 
 
-def test_without_certificates_the_error_mentions_insecure(single: Cluster) -> None:
-    flags = [flag for flag in single.flags("n1") if "-file=" not in flag]
+def test_without_certificates_the_error_mentions_insecure(single_node: Cluster) -> None:
+    flags = [flag for flag in single_node.flags("n1") if "-file=" not in flag]
     code, line = run_node(flags)
     assert code == ExitCode.CERTIFICATE
     assert "--insecure" in line
 
 
-def test_another_nodes_certificate_is_refused(single: Cluster) -> None:
-    issue(single.authority, single.directory / "certs", "n7", "node")
-    certs = single.directory / "certs"
+def test_another_nodes_certificate_is_refused(single_node: Cluster) -> None:
+    issue(single_node.authority, single_node.directory / "certs", "n7", "node")
+    certs = single_node.directory / "certs"
     files = {"peer_cert_file": str(certs / "n7.cert"), "peer_key_file": str(certs / "n7.key")}
-    code, line = start_expecting_exit(single, **files)
+    code, line = start_expecting_exit(single_node, **files)
     assert code == ExitCode.CERTIFICATE
     assert "n7" in line
 
 
 @pytest.mark.parametrize("text", ["n1=nowhere:", "n1=a:1,n2=a:1"])
-def test_a_malformed_initial_cluster_is_refused(single: Cluster, text: str) -> None:
-    code, line = start_expecting_exit(single, initial_cluster=text)
+def test_a_malformed_initial_cluster_is_refused(single_node: Cluster, text: str) -> None:
+    code, line = start_expecting_exit(single_node, initial_cluster=text)
     assert code == ExitCode.MISCONFIGURED
     assert "--initial-cluster" in line
 
 
-def test_uncreatable_data_directory_fails_startup(single: Cluster) -> None:
-    (single.directory / "file").write_text("")
-    code, line = start_expecting_exit(single, data_dir=str(single.directory / "file" / "data"))
+def test_uncreatable_data_directory_fails_startup(single_node: Cluster) -> None:
+    (single_node.directory / "file").write_text("")
+    code, line = start_expecting_exit(
+        single_node, data_dir=str(single_node.directory / "file" / "data")
+    )
     assert code == ExitCode.DISK_UNWRITABLE
     assert "cannot be written" in line
 
 
-def test_limits_that_contradict_each_other_are_refused(single: Cluster) -> None:
-    code, line = start_expecting_exit(single, request_bytes_max="1000")
+def test_limits_that_contradict_each_other_are_refused(single_node: Cluster) -> None:
+    code, line = start_expecting_exit(single_node, request_bytes_max="1000")
     assert code == ExitCode.MISCONFIGURED
     assert "request-bytes-max" in line
 
 
-def test_options_can_come_from_the_environment_and_dotenv(single: Cluster, tmp_path: Path) -> None:
+def test_options_can_come_from_the_environment_and_dotenv(
+    single_node: Cluster, tmp_path: Path
+) -> None:
     (tmp_path / ".env").write_text("DKV_INITIAL_CLUSTER=broken\nDKV_NAME=from-dotenv\n")
     result = subprocess.run(
         [sys.executable, "-m", "dkv_cli.node.main", "--insecure"],

@@ -115,7 +115,7 @@ def test_expired_node_certificates_do_not_stop_a_cluster(tmp_path: Path) -> None
 
 # -- clients -------------------------------------------------------------------------------------
 @pytest.fixture(scope="module")
-def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def single_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("clients") / "cluster", size=1) as cluster:
         cluster.start()
         cluster.wait_serving()
@@ -134,15 +134,17 @@ def read_error(cluster: Cluster, files: dict[str, Path]) -> str:
 
 @pytest.mark.parametrize("renewal", ["for the same key", "with another key"])
 def test_running_client_picks_up_renewed_certificate(
-    single: Cluster, tmp_path: Path, renewal: str
+    single_node: Cluster, tmp_path: Path, renewal: str
 ) -> None:
     certs = tmp_path / "certs"
-    shutil.copytree(single.directory / "certs", certs)
+    shutil.copytree(single_node.directory / "certs", certs)
     reissue_certificate(certs, "writer", "writer", time.time() + SHORT_LIFETIME_S)
     files = {"cert": certs / "writer.cert", "key": certs / "writer.key", "cacert": certs / "trust"}
-    with Client(single.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
+    with Client(single_node.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
         kv.put("k", "before")
-        wait_until(lambda: "expired" in read_error(single, files), "the certificate has expired")
+        wait_until(
+            lambda: "expired" in read_error(single_node, files), "the certificate has expired"
+        )
         if renewal == "with another key":
             pair = generate_curve_pair()
             (certs / "writer.key").unlink()
@@ -154,19 +156,20 @@ def test_running_client_picks_up_renewed_certificate(
         assert item.value == b"after"
 
 
-def test_running_client_picks_up_renewed_bundle(single: Cluster, tmp_path: Path) -> None:
+def test_running_client_picks_up_renewed_bundle(single_node: Cluster, tmp_path: Path) -> None:
     """A bundle is a single file with a client's credentials and endpoints."""
     certs = tmp_path / "certs"
     bundle = tmp_path / "app.dkvkey"
-    shutil.copytree(single.directory / "certs", certs)
+    shutil.copytree(single_node.directory / "certs", certs)
     # Use a new key, because the shared node remembers the certificates of earlier tests.
-    issue(single.authority, certs, "app", "writer")
+    issue(single_node.authority, certs, "app", "writer")
     reissue_certificate(certs, "app", "writer", time.time() + SHORT_LIFETIME_S)
-    write_bundle(bundle, certs, "app", TargetOptions(tuple(single.endpoints())))
+    write_bundle(bundle, certs, "app", TargetOptions(tuple(single_node.endpoints())))
     with Client(bundle=bundle, timeout=WAIT_TIMEOUT_S) as kv:
         kv.put("k", "before")
         wait_until(
-            lambda: "expired" in read_error(single, {"bundle": bundle}), "the bundle has expired"
+            lambda: "expired" in read_error(single_node, {"bundle": bundle}),
+            "the bundle has expired",
         )
         with pytest.raises(DkvError, match="expired"):
             kv.get("k")
@@ -177,11 +180,11 @@ def test_running_client_picks_up_renewed_bundle(single: Cluster, tmp_path: Path)
 
 
 def test_commands_that_open_extra_connections_accept_piped_bundle(
-    single: Cluster, tmp_path: Path
+    single_node: Cluster, tmp_path: Path
 ) -> None:
     bundle_command = (
-        f"dkvctl certs client admin --role admin --dir {single.directory / 'certs'} --bundle - "
-        f"--endpoint {single.endpoints()[0]}"
+        f"dkvctl certs client admin --role admin --dir {single_node.directory / 'certs'} --bundle - "
+        f"--endpoint {single_node.endpoints()[0]}"
     )
     for command in ("bench put --seconds 0.2 --warmup 0", "check hash", "lock a -- true"):
         result = run_shell(f"{bundle_command} | dkvctl --bundle - {command}", tmp_path)
@@ -189,10 +192,10 @@ def test_commands_that_open_extra_connections_accept_piped_bundle(
 
 
 def test_running_client_picks_up_new_server_key_from_trust_file(
-    single: Cluster, tmp_path: Path
+    single_node: Cluster, tmp_path: Path
 ) -> None:
     """The trust file is updated only after the nodes have started to use the new key."""
-    certs = single.directory / "certs"
+    certs = single_node.directory / "certs"
     client_trust_file = tmp_path / "trust"
     shutil.copy(certs / "trust", client_trust_file)
     files = {
@@ -200,13 +203,13 @@ def test_running_client_picks_up_new_server_key_from_trust_file(
         "key": certs / "writer.key",
         "cacert": client_trust_file,
     }
-    with Client(single.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
+    with Client(single_node.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
         kv.put("k", "before")
         renewal = run_shell(f"dkvctl certs renew --new-key server --dir {certs}", tmp_path)
         assert renewal.returncode == 0, renewal.stderr
-        single.stop()
-        single.start()
-        wait_until(lambda: read_error(single, files), "the old trust file stops working")
+        single_node.stop()
+        single_node.start()
+        wait_until(lambda: read_error(single_node, files), "the old trust file stops working")
         assert len(load_trust(certs / "trust").server_certificates) == 2
         replace_file(client_trust_file, (certs / "trust").read_bytes(), 0o644)
         kv.put("k", "after")

@@ -11,15 +11,15 @@ from tests.support.processes.cluster import Cluster
 pytestmark = pytest.mark.smoke
 
 
-def test_a_node_has_no_capabilities(single: Cluster) -> None:
+def test_a_node_has_no_capabilities(single_node: Cluster) -> None:
     # Regaining the capabilities temporarily must not affect later processes.
     with privileges():
         pass
-    single.start()
-    single.wait_serving()
+    single_node.start()
+    single_node.wait_serving()
     is_own_checkout = Path(__file__).stat().st_uid == os.geteuid()
     # Root keeps CAP_DAC_OVERRIDE if it needs that to access another user's checkout.
     allowed_bits = 0 if is_own_checkout else DAC_OVERRIDE
-    assert capabilities("CapEff", single.processes["n1"].pid) & ~allowed_bits == 0
+    assert capabilities("CapEff", single_node.processes["n1"].pid) & ~allowed_bits == 0
     # Check this process too, because some tests run a node's network code in-process.
     assert capabilities("CapEff") & ~allowed_bits == 0

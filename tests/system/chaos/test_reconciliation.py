@@ -7,7 +7,7 @@ from typing import Any
 
 from dkv.kv.version import Version, id_at
 from tests.system.chaos.history import HistoryEntry
-from tests.system.chaos.settling import reconcile
+from tests.system.chaos.reconciliation import reconcile
 
 
 def make_version(revision: int, value: bytes | None, author: str) -> Version:

@@ -14,7 +14,7 @@ from dkv.linearizability.operation import read_line
 from tests.support.waiting import wait_until
 from tests.system.chaos.cluster import ChaosCluster
 from tests.system.chaos.history import HistoryEntry
-from tests.system.chaos.settling import Reconciliation, read_log, reconcile, replay
+from tests.system.chaos.reconciliation import Reconciliation, read_log, reconcile, replay
 
 _REQUEST_TIMEOUT_S = 5.0
 
