@@ -104,7 +104,7 @@ class Cluster:
 
     # -- processes -------------------------------------------------------------------------------
     def flags(self, name: str, **overrides: str) -> list[str]:
-        """Return a node's command-line options. `data_dir="x"` overrides `--data-dir`, and so on."""
+        """Return a node's options. `data_dir="x"` overrides `--data-dir`, and so on."""
         certs = self.directory / "certs"
         options = {
             "name": name,

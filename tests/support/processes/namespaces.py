@@ -33,7 +33,7 @@ def sandbox_skip_reason() -> str:
         return "the sandbox needs root: namespaces, mounts and iptables"
     missing_tools = [tool for tool in _TOOLS if shutil.which(tool) is None]
     if missing_tools:
-        return f"the sandbox needs {', '.join(missing_tools)} (packages iproute2, iptables, util-linux)"
+        return f"the sandbox needs {', '.join(missing_tools)} (from iproute2, iptables, util-linux)"
     return (
         "" if _can_create_sandbox() else "the sandbox needs namespaces, which this container denies"
     )

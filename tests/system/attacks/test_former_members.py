@@ -68,7 +68,7 @@ def forge_envelope_from_disk(data_dir: Path) -> Envelope:
 
 
 def forge_messages(term: int) -> Iterator[Any]:
-    """Yield messages that would write data, change the leader or stop a node if it accepted them."""
+    """Yield messages that would write data, change the leader or stop a node if accepted."""
     put = msgpack.packb({"op": "put", "key": b"k", "value": b"forged"})
     yield Propose(
         batch=1,

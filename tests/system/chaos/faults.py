@@ -80,7 +80,8 @@ class FaultInjector:
         leader_note = f" (led by {self._leader_before_fault})" if self._leader_before_fault else ""
         self._leader_before_fault = ""
         self.timeline.append(
-            f"{offset_s:6.1f} s, {rate:4d}/s{leader_note}: {description}; no write for {write_gap_s:.2f} s"
+            f"{offset_s:6.1f} s, {rate:4d}/s{leader_note}: {description}; "
+            f"no write for {write_gap_s:.2f} s"
         )
 
     # -- victims ---------------------------------------------------------------------------------
@@ -202,7 +203,10 @@ class FaultInjector:
         if exited_nodes:
             self._cluster.start(*exited_nodes)
         description = f", which stopped {' '.join(exited_nodes)}" if exited_nodes else ""
-        return f"disk of {' '.join(victims)} had {free_bytes} bytes free for {duration_s:.1f} s{description}"
+        return (
+            f"disk of {' '.join(victims)} had {free_bytes} bytes free "
+            f"for {duration_s:.1f} s{description}"
+        )
 
     async def _corrupt(self) -> str:
         """Corrupt a file of a node, or sometimes kill an intact node instead.

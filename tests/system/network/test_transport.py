@@ -128,7 +128,7 @@ NEW_IP = "127.0.0.22"
 
 
 class LinkHarness:
-    """The links of n1, with a fake resolver that maps n2.test to `hosts` or fails if it is empty."""
+    """The links of n1, with a fake resolver that maps n2.test to `hosts`, and fails if empty."""
 
     def __init__(self, context: Context) -> None:
         self.context = context

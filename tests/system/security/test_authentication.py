@@ -171,7 +171,7 @@ def test_a_certificate_of_another_authority_has_its_own_error(
 
 
 def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
-    """The library fails before connecting. A client that skips this check is rejected by the node."""
+    """The library fails before connecting. The node rejects a client that skips this check."""
     pair, certificate = issue_expired_certificate(cluster)
     server_key = read_key_pair(cluster, "server").public
     credentials = write_credentials(

@@ -183,8 +183,8 @@ def test_commands_that_open_extra_connections_accept_piped_bundle(
     single_node: Cluster, tmp_path: Path
 ) -> None:
     bundle_command = (
-        f"dkvctl certs client admin --role admin --dir {single_node.directory / 'certs'} --bundle - "
-        f"--endpoint {single_node.endpoints()[0]}"
+        f"dkvctl certs client admin --role admin --dir {single_node.directory / 'certs'} "
+        f"--bundle - --endpoint {single_node.endpoints()[0]}"
     )
     for command in ("bench put --seconds 0.2 --warmup 0", "check hash", "lock a -- true"):
         result = run_shell(f"{bundle_command} | dkvctl --bundle - {command}", tmp_path)
