@@ -28,9 +28,8 @@ def project() -> Iterator[Project]:
         project.compose("up", "--detach")
         project.fetch_certificates()
         project.wait_ready()
-        print(
-            f"\n  image built: {build_end - build_start:.1f} s; up: {time.monotonic() - build_end:.1f} s"
-        )
+        startup_s = time.monotonic() - build_end
+        print(f"\n  image built: {build_end - build_start:.1f} s; up: {startup_s:.1f} s")
         yield project
     finally:
         project.close()

@@ -47,7 +47,7 @@ def _responds_ok(url: str) -> bool:
 
 
 class Project:
-    """Controls the containers. `close` removes everything that was created, except the base image."""
+    """Controls the containers. `close` removes everything they use except the base image."""
 
     def __init__(self, name: str, base: str) -> None:
         self.name = name
@@ -156,8 +156,8 @@ class Project:
         client = RawClient(self.endpoints(node)[0], identity, 10.0)
         with closing(client):
             client.find_server_key()
-            with client.connect() as caller:
-                return caller.send(op)
+            with client.connect() as connection:
+                return connection.send(op)
 
     def wait_ready(self, *nodes: str) -> None:
         """Wait until each node (default: the initial members) serves a linearizable read."""

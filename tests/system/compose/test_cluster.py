@@ -201,7 +201,7 @@ def test_new_operation_is_enabled_once_all_nodes_are_upgraded(project: Project, 
     message = ""
     for node in (*_others(leader), leader):
         for member in INITIAL_MEMBERS:
-            error = project.send(member, "put_new", b"upgrade", b"v").whole or {}
+            error = project.send(member, "put_new", b"upgrade", b"v").message_error or {}
             assert error.get("code") == "unsupported"
             message = error["words"]
         with load.step(f"{node} gets the next release"):
@@ -211,7 +211,7 @@ def test_new_operation_is_enabled_once_all_nodes_are_upgraded(project: Project, 
     print(f"  error before the upgrade: {message}")
 
     def is_supported(node: str) -> bool:
-        return not project.send(node, "put_new", b"upgrade", b"v").whole
+        return not project.send(node, "put_new", b"upgrade", b"v").message_error
 
     with load.step("the operation works at each node"):
         wait_until(

@@ -17,6 +17,7 @@ import msgpack
 from dkv.errors import Code
 from dkv.protocol.frames import PROTOCOL_VERSION, build_error
 from dkv.protocol.ops import OPERATIONS
+from tests.support.result_types import parse_result_type
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
 _SAMPLE_ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}
@@ -66,13 +67,6 @@ _SAMPLE_RESULTS: dict[str, Any] = {
 _ITEMS = [(b"config/a", b"1", 5, 5, 1), (b"config/b", None, 2**40, 6, 2**32)]
 _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
 _FAILED = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
-
-
-def parse_result_type(returns: str) -> list[tuple[str, str]]:
-    """Split `OperationKind.returns` into (name, type) pairs. A scalar has an empty name."""
-    if returns[0] not in "[{":
-        return [("", returns)]
-    return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]
 
 
 def sample_messages() -> Iterator[tuple[str, Any]]:

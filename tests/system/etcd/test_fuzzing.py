@@ -209,9 +209,7 @@ def test_port_survives_fuzzing_and_idle_connections(fresh_node: EtcdCluster, cou
         with fresh_node.grpc() as etcd:
             etcd("KV.Put", key=b"after", value=b"all")
     print(f"\n{dict(counts)}; the port grew by {memory.growth_mib} MiB")
-    print(
-        f"{len(latencies_s):,} puts and gets of dkv's client, the slowest in {max(latencies_s):.2f} s"
-    )
+    print(f"{len(latencies_s):,} native puts and gets, the slowest in {max(latencies_s):.2f} s")
     # Enough mutated requests must have been valid to reach the handlers.
     assert min(counts["gRPC replies"], counts["JSON replies"]) > count // 50
     assert fresh_node.etcd_pid() == etcd_pid

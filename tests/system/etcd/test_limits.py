@@ -27,7 +27,7 @@ from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.raw import PREFACE, frame
-from tests.support.open_calls import wait_until
+from tests.support.waiting import wait_until
 
 RANGE_HEADERS = raw.header_block("KV.Range")
 PUT_HEADERS = raw.header_block("KV.Put")

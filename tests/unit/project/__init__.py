@@ -1,0 +1,1 @@
+"""Checks of the repository itself: documentation, packaging and deployment files."""

@@ -161,7 +161,8 @@ def test_no_table_link_or_path_is_broken() -> None:
 
 
 def test_architecture_tree_lists_existing_paths_and_every_package() -> None:
-    [tree] = [token for token in parse(ROOT / "ARCHITECTURE.md") if token.type == "fence"]
+    fences = [token for token in parse(ROOT / "ARCHITECTURE.md") if token.type == "fence"]
+    [tree] = [fence for fence in fences if fence.info != "mermaid"]
     listed_paths: set[Path] = set()
     directories = [ROOT]
     for indent, names in TREE_LINE.findall(tree.content):

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from dkv import limits as fixed_limits
+from dkv import limits
 from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role
-from tests.system.conformance.vectors import parse_result_type
+from tests.support.result_types import parse_result_type
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
@@ -70,16 +70,16 @@ def test_operation_arguments_and_result_are_documented(name: str) -> None:
 
 # -- limits and rules ----------------------------------------------------------------------------
 def test_documented_cluster_limits_match_defaults() -> None:
-    limits = ClusterLimits()
+    defaults = ClusterLimits()
     expected_values = {
-        "key_bytes_max": f"{limits.key_bytes_max:,}",
-        "value_bytes_max": f"{limits.value_bytes_max / MIB} MiB",
-        "request_bytes_max": f"{limits.request_bytes_max // MIB} MiB",
-        "session_ttl_ms": f"{limits.session_ttl_ms:,}",
+        "key_bytes_max": f"{defaults.key_bytes_max:,}",
+        "value_bytes_max": f"{defaults.value_bytes_max / MIB} MiB",
+        "request_bytes_max": f"{defaults.request_bytes_max // MIB} MiB",
+        "session_ttl_ms": f"{defaults.session_ttl_ms:,}",
         "sessions_max`, `sessions_per_name_max": (
-            f"{limits.sessions_max:,}, {limits.sessions_per_name_max:,}"
+            f"{defaults.sessions_max:,}, {defaults.sessions_per_name_max:,}"
         ),
-        "state_hash_entries": f"{limits.state_hash_entries:,}",
+        "state_hash_entries": f"{defaults.state_hash_entries:,}",
     }
     assert [
         name for name, value in expected_values.items() if f"| `{name}` | {value} | " not in PAGE
@@ -88,18 +88,18 @@ def test_documented_cluster_limits_match_defaults() -> None:
 
 def test_documented_fixed_limits_match_constants() -> None:
     phrases = (
-        f"beyond {fixed_limits.MAX_TXN_LIST_LENGTH} compares",
-        f"{fixed_limits.MAX_TXN_PARTS} of each with nested ones, {fixed_limits.MAX_TXN_DEPTH} levels",
-        f"{fixed_limits.MAX_SUB_REVISIONS:,} changes (a moved key is two), "
-        f"{fixed_limits.MAX_TXN_KEYS:,} existing keys",
-        f"in ms, which is at least {fixed_limits.MIN_LEASE_TTL_MS:,}",
-        f"{fixed_limits.MAX_LEASES:,} leases, each with up to {fixed_limits.MAX_KEYS_PER_LEASE:,} keys",
-        f"{fixed_limits.MAX_WATCHES:,} per node, {fixed_limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
-        f"{fixed_limits.MAX_WATCHES_PER_CONNECTION:,} per connection",
-        f"{fixed_limits.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
-        f"{fixed_limits.MAX_WATCHED_RANGES} other ranges",
-        f"{fixed_limits.MAX_GRANT_BYTES // MIB} MiB of grants, {fixed_limits.MAX_REVOCATIONS:,} revocations",
-        f"or {fixed_limits.MAX_USERS:,} users",
+        f"beyond {limits.MAX_TXN_LIST_LENGTH} compares",
+        f"{limits.MAX_TXN_PARTS} of each with nested ones, {limits.MAX_TXN_DEPTH} levels",
+        f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key is two), "
+        f"{limits.MAX_TXN_KEYS:,} existing keys",
+        f"in ms, which is at least {limits.MIN_LEASE_TTL_MS:,}",
+        f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_KEYS_PER_LEASE:,} keys",
+        f"{limits.MAX_WATCHES:,} per node, {limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
+        f"{limits.MAX_WATCHES_PER_CONNECTION:,} per connection",
+        f"{limits.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
+        f"{limits.MAX_WATCHED_RANGES} other ranges",
+        f"{limits.MAX_GRANT_BYTES // MIB} MiB of grants, {limits.MAX_REVOCATIONS:,} revocations",
+        f"or {limits.MAX_USERS:,} users",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
 
