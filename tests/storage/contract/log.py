@@ -101,7 +101,7 @@ class LogPair:
 
     # -- the present content -----------------------------------------------------------------------
     @property
-    def hard(self) -> HardState:
+    def hard_state(self) -> HardState:
         assert self._disk.hard_state is not None
         return self._disk.hard_state
 

@@ -360,7 +360,7 @@ class Storm:
                 self.open.append(sent)
         self.table.sent.clear()
 
-    def build_reply(self) -> None:
+    def reply(self) -> None:
         self.dice.shuffle(self.open)
         count = self.dice.randint(0, len(self.open))
         now = self.open[:count]
