@@ -1,10 +1,10 @@
-"""`make bench-check`: compares the CPU time per operation with that of an earlier commit.
+"""`make bench-check`: compare the CPU time per operation with that of an earlier commit.
 
     python -m benchmarks.check BASE [--rounds 5] [--seconds 3] [--allow 10]
 
-Throughput on a shared machine says little, so only the CPU time that the nodes spend per operation
-is judged. Both clusters run in interleaved rounds under this tree's load generator. Exits with 0 if
-this tree is not worse, 1 if it is, and 2 if it could not be measured.
+Throughput is noisy on a shared machine, so only the nodes' CPU time per operation is compared. Both
+clusters run in interleaved rounds under the working tree's load generator. The exit code is 0
+without a regression, 1 with a regression, and 2 if the measurement failed.
 """
 
 import argparse
@@ -13,128 +13,135 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
-from benchmarks.compare import one_run
+from benchmarks.compare import measure_run
 from benchmarks.harness import cleanup, machine, results
-from benchmarks.harness.closed_loop import Broken
-from benchmarks.harness.machine import Unfit
-from benchmarks.harness.processes import NotStarted
-from benchmarks.harness.workloads import Work
+from benchmarks.harness.closed_loop import RunFailedError
+from benchmarks.harness.machine import SetupError
+from benchmarks.harness.processes import StartupError
+from benchmarks.harness.workloads import Workload
 from benchmarks.systems.dkv import Dkv
 
-WORKS = (Work("put", 64), Work("put", 256), Work("get", 64))
-_WORSE = 1
-_UNFIT = 2
+WORKLOADS = (Workload("put", 64), Workload("put", 256), Workload("get", 64))
+_EXIT_REGRESSION = 1
+_EXIT_NOT_MEASURED = 2
 _PACKAGES = ("dkv", "actors", "cli")
 
 
-def checked_out(base: str, directory: Path, stack: ExitStack) -> Path:
-    """Check out the base commit until the stack closes. Unfit: there is no such commit."""
+def check_out(base: str, directory: Path, stack: ExitStack) -> Path:
+    """Check out `base` in a git worktree that is removed when `stack` closes."""
 
-    def git(*words: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(["git", *words], cwd=machine.ROOT, capture_output=True, text=True)
+    def git(*args: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(["git", *args], cwd=machine.ROOT, capture_output=True, text=True)
 
     if git("rev-parse", "--verify", "--quiet", f"{base}^{{commit}}").returncode:
-        raise Unfit(f"BASE={base}: this repository has no such commit")
+        raise SetupError(f"BASE={base}: this repository has no such commit")
     tree = directory / "base"
     stack.callback(git, "worktree", "prune")
     stack.callback(git, "worktree", "remove", "--force", str(tree))
-    made = git("worktree", "add", "--detach", str(tree), base)
-    if made.returncode:
-        raise Unfit(f"BASE={base} could not be checked out: {made.stderr.strip()}")
-    lacking = [name for name in _PACKAGES if not (tree / name).is_dir()]
-    if lacking:  # otherwise Python would silently use the installed ones, which are this tree's
-        raise Unfit(f"BASE={base} has no {', '.join(lacking)}: it has no nodes to start")
+    result = git("worktree", "add", "--detach", str(tree), base)
+    if result.returncode:
+        raise SetupError(f"BASE={base} could not be checked out: {result.stderr.strip()}")
+    missing = [name for name in _PACKAGES if not (tree / name).is_dir()]
+    if missing:  # Without this check, Python would silently import the working tree's packages.
+        raise SetupError(f"BASE={base} has no {', '.join(missing)}: it has no nodes to start")
     return tree
 
 
-def started(name: str, directory: Path, source: Path, stack: ExitStack) -> Dkv:
-    """Start a cluster with the code of this tree. Unfit: it does not serve."""
+def start_cluster(name: str, directory: Path, source: Path, stack: ExitStack) -> Dkv:
+    """Start a cluster that runs the source tree `source`, or raise SetupError."""
     nodes = Dkv(directory, source=source)
     stack.callback(nodes.close)
     try:
         nodes.start()
-    except (NotStarted, Broken) as error:
-        raise Unfit(f"the cluster of {name} does not start: {error}") from error
+    except (StartupError, RunFailedError) as error:
+        raise SetupError(f"the cluster of {name} does not start: {error}") from error
     return nodes
 
 
-class Pairs:
-    """CPU microseconds per operation of base and present tree, by round."""
+class Sample(NamedTuple):
+    """The CPU time per operation of the base commit and of the working tree in one round."""
 
-    def __init__(self, base: Dkv, this: Dkv, seconds: float) -> None:
-        self._trees = {"base": base, "this": this}
+    base_us: float
+    current_us: float
+
+
+class Comparison:
+    """Measures two clusters in alternating order and collects samples for each workload."""
+
+    def __init__(self, base: Dkv, current: Dkv, seconds: float) -> None:
+        self._trees = {"base": base, "this": current}
         self._seconds = seconds
-        self.found: dict[str, list[tuple[float, float]]] = {w.name: [] for w in WORKS}
+        self.samples: dict[str, list[Sample]] = {w.name: [] for w in WORKLOADS}
 
     def run(self, rounds: int) -> None:
-        """Run further rounds. Broken: a cluster did not answer."""
-        done = len(self.found[WORKS[0].name])
-        for number in range(done, done + rounds):
+        """Run additional rounds. Raise RunFailedError if a request fails."""
+        completed_rounds = len(self.samples[WORKLOADS[0].name])
+        for number in range(completed_rounds, completed_rounds + rounds):
             order = ["base", "this"] if number % 2 == 0 else ["this", "base"]
-            for work in WORKS:
-                spent = {tree: self._cost_us(tree, work) for tree in order}
-                self.found[work.name].append((spent["base"], spent["this"]))
-                print(
-                    f"  {number + 1}  {work.name:<8} {spent['base']:8.1f} {spent['this']:8.1f} us",
-                    flush=True,
-                )
+            for workload in WORKLOADS:
+                costs_us = {tree: self._cost_us(tree, workload) for tree in order}
+                self.samples[workload.name].append(Sample(costs_us["base"], costs_us["this"]))
+                costs = f"{costs_us['base']:8.1f} {costs_us['this']:8.1f} us"
+                print(f"  {number + 1}  {workload.name:<8} {costs}", flush=True)
 
-    def _cost_us(self, tree: str, work: Work) -> float:
+    def _cost_us(self, tree: str, workload: Workload) -> float:
         nodes = self._trees[tree]
-        record = one_run(nodes, "python", work, self._seconds)
+        record = measure_run(nodes, "python", workload, self._seconds)
         if record["errors"]:
-            raise Broken(f"{tree}: {record['errors']} errors at {work.name}")
+            raise RunFailedError(f"{tree}: {record['errors']} errors at {workload.name}")
         return float(record["cpu_us"])
 
 
-def growth(pairs: list[tuple[float, float]]) -> float:
-    """Return how much more this tree costs, as a share of the base. This is the median over the
-    rounds, so that a disturbed round does not decide."""
-    return median(this / base for base, this in pairs) - 1
+def relative_change(samples: list[Sample]) -> float:
+    """Return the change in cost as a fraction of the base. The median discounts noisy rounds."""
+    return median(sample.current_us / sample.base_us for sample in samples) - 1
 
 
-def verdict(found: dict[str, list[tuple[float, float]]], allow: float) -> tuple[str, bool]:
-    """Return a table, and whether any work costs more than `allow` (a share) more."""
-    rows = [("work", "base us/op", "this us/op", "change", "")]
-    worse = False
-    for work, pairs in found.items():
-        grown = growth(pairs)
-        worse |= grown > allow
-        base = median(b for b, _ in pairs)
-        this = median(t for _, t in pairs)
-        mark = "WORSE" if grown > allow else ""
-        rows.append((work, f"{base:.1f}", f"{this:.1f}", f"{grown:+.1%}", mark))
-    return results.columns(rows), worse
+def has_regression(comparison: Comparison, tolerance: float) -> bool:
+    return any(relative_change(samples) > tolerance for samples in comparison.samples.values())
+
+
+def format_comparison(comparison: Comparison, tolerance: float) -> str:
+    rows = [("workload", "base us/op", "this us/op", "change", "")]
+    for workload, samples in comparison.samples.items():
+        change = relative_change(samples)
+        base_us = median(sample.base_us for sample in samples)
+        current_us = median(sample.current_us for sample in samples)
+        mark = "WORSE" if change > tolerance else ""
+        rows.append((workload, f"{base_us:.1f}", f"{current_us:.1f}", f"{change:+.1%}", mark))
+    return results.format_table(rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.check")
     parser.add_argument("base", help="a commit")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each run")
-    parser.add_argument("--allow", type=float, default=10.0, help="per cent")
-    given = parser.parse_args()
-    if given.rounds < 1 or given.seconds < 1:
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run")
+    parser.add_argument("--allow", type=float, default=10.0, help="tolerated increase in percent")
+    args = parser.parse_args()
+    if args.rounds < 1 or args.seconds < 1:
         parser.error("--rounds and --seconds are at least 1")
+    tolerance = args.allow / 100
     try:
         with ExitStack() as stack:
-            directory = cleanup.scratch(stack)
-            source = checked_out(given.base, directory, stack)
-            base = started(given.base, directory / "base-nodes", source, stack)
-            this = started("this tree", directory / "this-nodes", machine.ROOT, stack)
-            pairs = Pairs(base, this, given.seconds)
-            pairs.run(given.rounds)
-            if verdict(pairs.found, given.allow / 100)[1]:
-                print("worse: as many rounds again, to be sure")
-                pairs.run(given.rounds)
-    except (Unfit, Broken, ValueError) as error:
+            directory = cleanup.create_scratch_directory(stack)
+            source = check_out(args.base, directory, stack)
+            base = start_cluster(args.base, directory / "base-nodes", source, stack)
+            current = start_cluster("this tree", directory / "this-nodes", machine.ROOT, stack)
+            comparison = Comparison(base, current, args.seconds)
+            comparison.run(args.rounds)
+            if has_regression(comparison, tolerance):
+                print("possible regression: repeating the rounds to confirm")
+                comparison.run(args.rounds)
+    except (SetupError, RunFailedError, ValueError) as error:
         print(f"not measured: {error}", file=sys.stderr)
-        sys.exit(_UNFIT)
-    told, worse = verdict(pairs.found, given.allow / 100)
-    print(f"\nCPU time of all nodes per operation, {given.base} and this tree:\n{told}")
-    if worse:
-        sys.exit(_WORSE)
+        sys.exit(_EXIT_NOT_MEASURED)
+    report = format_comparison(comparison, tolerance)
+    print(f"\nCPU time of all nodes per operation, {args.base} and this tree:\n{report}")
+    if has_regression(comparison, tolerance):
+        sys.exit(_EXIT_REGRESSION)
 
 
 if __name__ == "__main__":

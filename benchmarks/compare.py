@@ -1,12 +1,12 @@
-"""`make bench`: both builds of dkv and its etcd port beside etcd, with the same guarantees.
+"""`make bench`: compare dkv, natively and through its etcd port, with etcd and ZooKeeper.
 
-    python -m benchmarks.compare [--rounds 5] [--seconds 2] [--works put@64 …]
+    python -m benchmarks.compare [--rounds 5] [--seconds 2] [--works put@64 ...]
         [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv port etcd zookeeper]
 
-All systems run, but only one is loaded at a time. Each round goes through all works, and each work
-through all systems, in an order that changes with the round. The speed of a machine changes from
-second to second, so one client's wait is measured in many short rounds. Rates need long ones, which
-include the systems' periodic work.
+All systems run with the same durability guarantees, and only one is under load at a time. Each
+round runs every workload on every system, in an order that changes between rounds. A machine's
+speed varies from second to second, so single-client latency is measured in many short rounds.
+Throughput needs long rounds that include the systems' periodic background work.
 """
 
 import argparse
@@ -17,18 +17,25 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from benchmarks.harness import cleanup, machine, results
-from benchmarks.harness.closed_loop import Broken
-from benchmarks.harness.costs import metered
-from benchmarks.harness.machine import Unfit
-from benchmarks.harness.processes import NotStarted
-from benchmarks.harness.workloads import FURTHER_WORKS, KEYS, VALUE_BYTES, WORKS, Measured, Work
+from benchmarks.harness.closed_loop import RunFailedError
+from benchmarks.harness.costs import measure_costs
+from benchmarks.harness.machine import SetupError
+from benchmarks.harness.processes import StartupError
+from benchmarks.harness.workloads import (
+    KEY_COUNT,
+    OPTIONAL_WORKLOADS,
+    VALUE_BYTES,
+    WORKLOADS,
+    RunResult,
+    Workload,
+)
 from benchmarks.systems.dkv import Dkv
 from benchmarks.systems.etcd import Etcd, EtcdPort
 from benchmarks.systems.zookeeper import ZooKeeper
 
 
 class System(Protocol):
-    """A system to measure: three nodes with data in `directory`, filled with the keys."""
+    """A three-node cluster under test, with its data in `directory`."""
 
     name: str
     directory: Path
@@ -36,66 +43,86 @@ class System(Protocol):
     @property
     def pids(self) -> list[int]: ...
 
-    def clients(self, work: Work, /) -> list[str]: ...
-    def version(self) -> str: ...
-    def start(self) -> None: ...
-    def run(self, client: str, work: Work, seconds: float, /) -> Measured: ...
-    def close(self) -> None: ...
+    def clients(self, workload: Workload, /) -> list[str]:
+        """Return the names of the load generators that can run this workload."""
+
+    def version(self) -> str:
+        """Return the system's version or commit."""
+
+    def start(self) -> None:
+        """Start the nodes and write all keys."""
+
+    def run(self, client: str, workload: Workload, seconds: float, /) -> RunResult:
+        """Run a workload with the load generator named `client`."""
+
+    def close(self) -> None:
+        """Kill the nodes."""
 
 
-KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, EtcdPort, Etcd, ZooKeeper)}
+SYSTEMS: dict[str, Any] = {
+    system_class.name: system_class for system_class in (Dkv, EtcdPort, Etcd, ZooKeeper)
+}
 
 
-def one_run(system: System, client: str, work: Work, seconds: float) -> results.Record:
-    return metered(system.pids, system.directory, lambda: system.run(client, work, seconds))
+def measure_run(system: System, client: str, workload: Workload, seconds: float) -> results.Metrics:
+    return measure_costs(
+        system.pids, system.directory, lambda: system.run(client, workload, seconds)
+    )
 
 
 class Comparison:
-    """Rounds of works on running systems."""
+    """Runs rounds of workloads on several systems and collects the results."""
 
     def __init__(self, systems: list[System]) -> None:
         self._systems = systems
         self.rounds: list[results.Round] = []
         self.failures: list[str] = []
 
-    def run(self, works: list[Work], rounds: int, seconds: float) -> None:
-        for number in range(rounds if works else 0):
+    def run(self, workloads: list[Workload], rounds: int, seconds: float) -> None:
+        for number in range(rounds if workloads else 0):
             first = number % len(self._systems)
             order = self._systems[first:] + self._systems[:first]
-            if number % 2 and len(order) > 2:  # so that none always follows the same one
+            if number % 2 and len(order) > 2:  # Vary which system runs before which.
                 order.reverse()
-            self.rounds.append({work.name: self._runs(order, work, seconds) for work in works})
+            self.rounds.append(
+                {
+                    workload.name: self._run_workload(order, workload, seconds)
+                    for workload in workloads
+                }
+            )
             print(f"round {number + 1} of {rounds}: {' '.join(self.rounds[-1])}", flush=True)
 
-    def _runs(self, order: list[System], work: Work, seconds: float) -> dict[str, results.Record]:
-        found = {}
+    def _run_workload(
+        self, order: list[System], workload: Workload, seconds: float
+    ) -> dict[str, results.Metrics]:
+        runs = {}
         for system in order:
-            for client in system.clients(work):
+            for client in system.clients(workload):
                 name = f"{system.name}/{client}"
                 try:
-                    found[name] = one_run(system, client, work, seconds)
-                except (Broken, ValueError, OSError) as error:
-                    self.failures.append(f"{work.name}, {name}: {error}")
+                    runs[name] = measure_run(system, client, workload, seconds)
+                except (RunFailedError, ValueError, OSError) as error:
+                    self.failures.append(f"{workload.name}, {name}: {error}")
                     print(self.failures[-1], file=sys.stderr)
-        return found
+        return runs
 
 
-def start_all(wanted: list[str], directory: Path, stack: ExitStack) -> list[System]:
+def start_systems(names: list[str], directory: Path, stack: ExitStack) -> list[System]:
     """Start the systems that are installed, and print what is missing."""
     systems: list[System] = []
-    for name in wanted:
-        kind = KINDS[name]
-        missing = kind.absent()
+    for name in names:
+        system_class = SYSTEMS[name]
+        missing = system_class.missing_packages()
         if missing:
-            without = "" if kind.can_run() else f"; {name} is left out"
-            print(f"absent: {', '.join(missing)} (apt-get install {' '.join(missing)}){without}")
-        if not kind.can_run():
+            suffix = "" if system_class.can_run() else f"; {name} is left out"
+            print(f"absent: {', '.join(missing)} (apt-get install {' '.join(missing)}){suffix}")
+        if not system_class.can_run():
             continue
-        system: System = kind(directory / name)
+        system: System = system_class(directory / name)
         stack.callback(system.close)
         try:
             system.start()
-        except (NotStarted, Broken, OSError) as error:
+        except (StartupError, RunFailedError, OSError) as error:
             print(f"{name} is left out: {error}", file=sys.stderr)
             system.close()
             continue
@@ -104,80 +131,92 @@ def start_all(wanted: list[str], directory: Path, stack: ExitStack) -> list[Syst
     return systems
 
 
-def report(measured: Comparison, facts: dict[str, Any]) -> dict[str, Any]:
-    middle = results.medians(measured.rounds)
-    others = [name for name in facts["versions"] if name not in results.BUILDS]
-    return facts | {
+def build_report(comparison: Comparison, metadata: dict[str, Any]) -> dict[str, Any]:
+    medians = results.compute_medians(comparison.rounds)
+    baselines = [name for name in metadata["versions"] if name not in results.DKV_SYSTEMS]
+    return metadata | {
         "kind": "compare",
-        "unsynced": results.unsynced(middle),
-        "medians": middle,
-        "ratios": {other: results.ratios(measured.rounds, other) for other in others},
-        "failures": measured.failures,
-        "rounds": measured.rounds,
+        "unsynced": results.find_unsynced_systems(medians),
+        "medians": medians,
+        "ratios": {
+            baseline: results.compute_ratios(comparison.rounds, baseline) for baseline in baselines
+        },
+        "failures": comparison.failures,
+        "rounds": comparison.rounds,
     }
 
 
-def print_report(told: dict[str, Any]) -> None:
-    print("\n" + results.table(told["medians"]) + "\n")
-    if not told["machine"]["flushes_counted"]:
-        print("this disk's flushes are not counted here: nobody is known to sync")
-    for name in told["unsynced"]:
-        print(f"{name} answers puts before the disk has them: it does not count")
-    for failure in told["failures"]:
+def print_report(report: dict[str, Any]) -> None:
+    print("\n" + results.format_medians(report["medians"]) + "\n")
+    if not report["machine"]["flushes_counted"]:
+        print("this disk has no flush counter, so durability was not verified")
+    for name in report["unsynced"]:
+        print(f"{name} is excluded: it acknowledges puts before they are on disk")
+    for failure in report["failures"]:
         print(f"failed: {failure}")
-    for other, found in told["ratios"].items():
-        print(results.ratio_table(found, other))
-        print("For a wait and for p99, less is better. For a rate, more is better.")
+    for baseline, ratios in report["ratios"].items():
+        print(results.format_ratios(ratios, baseline))
+        print("Lower is better for latency and p99. Higher is better for throughput.")
 
 
-def arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.compare")
-    parser.add_argument("--rounds", type=int, default=5, help="for rates")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each run for a rate")
-    parser.add_argument("--wait-rounds", type=int, default=20, help="for one client's wait")
-    parser.add_argument("--wait-seconds", type=float, default=0.25, help="of each run for a wait")
-    parser.add_argument("--only", nargs="+", choices=KINDS, default=[*results.BUILDS, "etcd"])
-    names = [work.name for work in (*WORKS, *FURTHER_WORKS)]
-    parser.add_argument("--works", nargs="+", choices=names, default=names[: len(WORKS)])
+    parser.add_argument("--rounds", type=int, default=5, help="number of throughput rounds")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of a throughput run")
+    parser.add_argument("--wait-rounds", type=int, default=20, help="number of latency rounds")
+    parser.add_argument(
+        "--wait-seconds", type=float, default=0.25, help="duration of a latency run"
+    )
+    parser.add_argument(
+        "--only", nargs="+", choices=SYSTEMS, default=[*results.DKV_SYSTEMS, "etcd"]
+    )
+    names = [workload.name for workload in (*WORKLOADS, *OPTIONAL_WORKLOADS)]
+    parser.add_argument("--works", nargs="+", choices=names, default=names[: len(WORKLOADS)])
     parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench.json")
-    given = parser.parse_args()
-    if min(given.rounds, given.seconds, given.wait_rounds, given.wait_seconds) <= 0:
-        parser.error("rounds and seconds are above 0")
-    return given
+    args = parser.parse_args()
+    if min(args.rounds, args.seconds, args.wait_rounds, args.wait_seconds) <= 0:
+        parser.error("rounds and seconds must be positive")
+    return args
 
 
 def main() -> None:
-    given = arguments()
-    works = [work for work in (*WORKS, *FURTHER_WORKS) if work.name in given.works]
-    waits = [work for work in works if results.is_wait(work.name)]
+    args = parse_arguments()
+    workloads = [
+        workload for workload in (*WORKLOADS, *OPTIONAL_WORKLOADS) if workload.name in args.works
+    ]
+    latency_workloads = [
+        workload for workload in workloads if results.is_latency_workload(workload.name)
+    ]
     try:
         with ExitStack() as stack:
-            directory = cleanup.scratch(stack)
-            facts: dict[str, Any] = {
+            directory = cleanup.create_scratch_directory(stack)
+            metadata: dict[str, Any] = {
                 "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                 "commit": machine.commit(),
-                "machine": machine.facts(directory),
+                "machine": machine.describe(directory),
                 "settings": {
-                    "rounds": given.rounds,
-                    "seconds": given.seconds,
-                    "wait_rounds": given.wait_rounds,
-                    "wait_seconds": given.wait_seconds,
-                    "keys": KEYS,
+                    "rounds": args.rounds,
+                    "seconds": args.seconds,
+                    "wait_rounds": args.wait_rounds,
+                    "wait_seconds": args.wait_seconds,
+                    "keys": KEY_COUNT,
                     "value_bytes": VALUE_BYTES,
                 },
             }
-            systems = start_all(given.only, directory, stack)
+            systems = start_systems(args.only, directory, stack)
             if not systems:
-                raise Unfit("no system is up: nothing to measure")
-            facts["versions"] = {s.name: s.version() for s in systems}
-            measured = Comparison(systems)
-            measured.run(waits, given.wait_rounds, given.wait_seconds)
-            measured.run([w for w in works if w not in waits], given.rounds, given.seconds)
-            told = report(measured, facts)
-    except Unfit as error:
+                raise SetupError("no system is up: nothing to measure")
+            metadata["versions"] = {s.name: s.version() for s in systems}
+            comparison = Comparison(systems)
+            comparison.run(latency_workloads, args.wait_rounds, args.wait_seconds)
+            comparison.run(
+                [w for w in workloads if w not in latency_workloads], args.rounds, args.seconds
+            )
+            report = build_report(comparison, metadata)
+    except SetupError as error:
         sys.exit(str(error))
-    machine.save(given.out, told)
-    print_report(told)
+    machine.save(args.out, report)
+    print_report(report)
 
 
 if __name__ == "__main__":

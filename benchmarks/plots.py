@@ -1,9 +1,9 @@
-"""`make bench-plots`: draws the measurements into docs/plots/.
+"""`make bench-plots`: render benchmark reports as charts in docs/plots/.
 
-    python -m benchmarks.plots [FILE …]
+    python -m benchmarks.plots [FILE ...]
 
-Without FILE it draws those of build/bench.json, bench-scale.json and bench-tail.json that exist.
-Needs matplotlib, from the extra `bench`.
+The default files are bench.json, bench-scale.json and bench-tail.json in build/, where they exist.
+This module requires matplotlib.
 """
 
 import argparse
@@ -21,144 +21,166 @@ from matplotlib.axes import Axes
 
 from benchmarks.harness import machine, results
 
-_OUT = machine.ROOT / "docs" / "plots"
+_OUTPUT_DIRECTORY = machine.ROOT / "docs" / "plots"
 _COLOURS = {
     "dkv": "#6fb1c7",
     "port": "#7fa86b",
     "etcd": "#c97b2e",
     "zookeeper": "#7a7a7a",
 }
-_BUILDS = {"dkv": "dkv", "port": "dkv, etcd port"}
+_LEGEND_LABELS = {"dkv": "dkv", "port": "dkv, etcd port"}
 _SERIES = {
     "keys": "keys in the store",
     "values": "bytes per value",
     "nodes": "nodes",
     "connections": "connections",
 }
-Told = dict[str, Any]
+Report = dict[str, Any]
 
 
-def compare(told: Told) -> list[Path]:
+def plot_comparison(report: Report) -> list[Path]:
     return [
-        _bars(told, "throughput", "operations per second", "per_second", alone=False),
-        _bars(told, "wait", "median wait of one client, ms", "p50_ms", alone=True),
-        _bars(told, "cpu", "CPU of all nodes, us per operation", "cpu_us", alone=False),
+        _bar_chart(
+            report, "throughput", "operations per second", "per_second", single_client=False
+        ),
+        _bar_chart(report, "wait", "median wait of one client, ms", "p50_ms", single_client=True),
+        _bar_chart(
+            report, "cpu", "CPU of all nodes, us per operation", "cpu_us", single_client=False
+        ),
     ]
 
 
-def _bars(told: Told, name: str, words: str, figure: str, *, alone: bool) -> Path:
-    """Draw groups of bars, one per system, for works with one outstanding (`alone`) or all
-    others."""
-    middle = told["medians"]
-    works = [w for w in middle if results.is_wait(w) == alone]
-    systems = [s for s in _COLOURS if any(results.best(middle, s, w) for w in works)]
-    axes = _axes(7.5, 3.5)
+def _bar_chart(
+    report: Report, name: str, axis_label: str, metric: str, *, single_client: bool
+) -> Path:
+    """Plot one bar per system for each latency (`single_client`) or throughput workload."""
+    medians = report["medians"]
+    workloads = [w for w in medians if results.is_latency_workload(w) == single_client]
+    systems = [s for s in _COLOURS if any(results.best_client(medians, s, w) for w in workloads)]
+    axes = _create_axes(7.5, 3.5)
     width = 0.8 / max(len(systems), 1)
-    for place, system in enumerate(systems):
-        found = [(x, results.best(middle, system, work)) for x, work in enumerate(works)]
-        shown = [(x + place * width, middle[works[x]][client]) for x, client in found if client]
+    for index, system in enumerate(systems):
+        clients = [
+            (x, results.best_client(medians, system, workload))
+            for x, workload in enumerate(workloads)
+        ]
+        bars = [
+            (x + index * width, medians[workloads[x]][client]) for x, client in clients if client
+        ]
         ranges = None
-        if figure == "per_second":
-            below = [r[figure] - r["range"][0] for _, r in shown]
-            ranges = [below, [r["range"][1] - r[figure] for _, r in shown]]
+        if metric == "per_second":
+            below = [run[metric] - run["range"][0] for _, run in bars]
+            ranges = [below, [run["range"][1] - run[metric] for _, run in bars]]
         axes.bar(
-            [x for x, _ in shown],
-            [r[figure] for _, r in shown],
+            [x for x, _ in bars],
+            [run[metric] for _, run in bars],
             width,
             yerr=ranges,
-            label=_BUILDS.get(system) or f"{system} {told['versions'][system]}",
+            label=_LEGEND_LABELS.get(system) or f"{system} {report['versions'][system]}",
             color=_COLOURS[system],
             error_kw={"linewidth": 0.8},
         )
     middle_of_group = 0.4 - width / 2
-    axes.set_xticks([x + middle_of_group for x in range(len(works))], works)
-    axes.set_ylabel(words)
+    axes.set_xticks([x + middle_of_group for x in range(len(workloads))], workloads)
+    axes.set_ylabel(axis_label)
     axes.legend(frameon=False, ncols=4, loc="lower left", bbox_to_anchor=(0, 1))
-    return _save(told, f"compare-{name}")
+    return _save(report, f"compare-{name}")
 
 
-def scale(told: Told) -> list[Path]:
+def plot_scale(report: Report) -> list[Path]:
     return [
-        _lines(told, series, words)
-        for series, words in _SERIES.items()
-        if any(p["series"] == series and "cpu_us" in p for p in told["points"])
+        _line_chart(report, series, axis_label)
+        for series, axis_label in _SERIES.items()
+        if any(point["series"] == series and "cpu_us" in point for point in report["points"])
     ]
 
 
-def _lines(told: Told, series: str, words: str) -> Path:
-    axes = _axes(5.0, 3.5)
-    points = [p for p in told["points"] if p["series"] == series and "cpu_us" in p]
-    for what, outstanding in dict.fromkeys((p["what"], p["outstanding"] == 1) for p in points):
-        chosen = [p for p in points if (p["what"], p["outstanding"] == 1) == (what, outstanding)]
-        label = f"{what}, one at a time" if outstanding else what
-        axes.plot([p["at"] for p in chosen], [p["cpu_us"] for p in chosen], "o-", label=label)
+def _line_chart(report: Report, series: str, axis_label: str) -> Path:
+    axes = _create_axes(5.0, 3.5)
+    points = [
+        point for point in report["points"] if point["series"] == series and "cpu_us" in point
+    ]
+    for operation, is_sequential in dict.fromkeys(
+        (point["what"], point["outstanding"] == 1) for point in points
+    ):
+        line = [
+            point
+            for point in points
+            if (point["what"], point["outstanding"] == 1) == (operation, is_sequential)
+        ]
+        label = f"{operation}, one at a time" if is_sequential else operation
+        axes.plot(
+            [point["at"] for point in line], [point["cpu_us"] for point in line], "o-", label=label
+        )
     axes.set_xscale("log")
     axes.set_yscale("log")
-    ticks = sorted({p["at"] for p in points})
+    ticks = sorted({point["at"] for point in points})
     axes.set_xticks(ticks, [f"{t:,}" for t in ticks], minor=False)
     axes.minorticks_off()
-    axes.set_xlabel(words)
+    axes.set_xlabel(axis_label)
     axes.set_ylabel("CPU of all nodes, us per operation")
     axes.legend(frameon=False)
-    return _save(told, f"scale-{series}")
+    return _save(report, f"scale-{series}")
 
 
-def tail(told: Told) -> list[Path]:
-    axes = _axes(7.5, 3.0)
-    seconds = range(len(told["steady_by_second"]))
-    axes.plot(seconds, [longest for _, longest in told["steady_by_second"]], linewidth=0.8)
+def plot_tail(report: Report) -> list[Path]:
+    axes = _create_axes(7.5, 3.0)
+    seconds = range(len(report["steady_by_second"]))
+    axes.plot(seconds, [longest for _, longest in report["steady_by_second"]], linewidth=0.8)
     axes.set_xlabel("second")
     axes.set_ylabel("longest wait in that second, ms")
     axes.set_ylim(bottom=0)
-    return [_save(told, "tail-waits")]
+    return [_save(report, "tail-waits")]
 
 
-def _axes(width: float, height: float) -> Axes:
+def _create_axes(width: float, height: float) -> Axes:
     axes: Axes = pyplot.subplots(figsize=(width, height))[1]
     axes.spines[["top", "right"]].set_visible(False)
     return axes
 
 
-def _save(told: Told, name: str) -> Path:
-    """Save the picture, with machine and commit below it, because figures mean nothing without."""
-    where = told["machine"]
+def _save(report: Report, name: str) -> Path:
+    """Save the current chart, with a caption that identifies the machine and the commit."""
+    host = report["machine"]
     pyplot.figtext(
         0.01,
         0.005,
-        f"{told['commit']}, {told['when'][:10]}, {where['cores']} cores {where['cpu']}",
+        f"{report['commit']}, {report['when'][:10]}, {host['cores']} cores {host['cpu']}",
         fontsize=6,
         color="#555555",
     )
     pyplot.tight_layout(rect=(0, 0.03, 1, 1))
-    path = _OUT / f"{name}.svg"
-    _OUT.mkdir(parents=True, exist_ok=True)
+    path = _OUTPUT_DIRECTORY / f"{name}.svg"
+    _OUTPUT_DIRECTORY.mkdir(parents=True, exist_ok=True)
     pyplot.savefig(path, metadata={"Date": None})
     pyplot.close()
     return path
 
 
-_DRAWN: dict[str, Callable[[Told], list[Path]]] = {
-    "compare": compare,
-    "scale": scale,
-    "tail": tail,
+_PLOTTERS: dict[str, Callable[[Report], list[Path]]] = {
+    "compare": plot_comparison,
+    "scale": plot_scale,
+    "tail": plot_tail,
 }
 
 
 def main() -> None:
-    usual = [machine.ROOT / "build" / f"bench{part}.json" for part in ("", "-scale", "-tail")]
+    default_files = [
+        machine.ROOT / "build" / f"bench{part}.json" for part in ("", "-scale", "-tail")
+    ]
     parser = argparse.ArgumentParser(prog="python -m benchmarks.plots")
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
-    files = parser.parse_args().files or [f for f in usual if f.exists()]
+    files = parser.parse_args().files or [f for f in default_files if f.exists()]
     if not files:
         sys.exit("nothing to draw: run make bench, bench-scale or bench-tail first")
-    matplotlib.rcParams["svg.hashsalt"] = "dkv"  # the same figures give the same bytes
+    matplotlib.rcParams["svg.hashsalt"] = "dkv"  # Makes the SVG output reproducible.
     for file in files:
         try:
-            told = json.loads(file.read_text())
-            draw = _DRAWN[told["kind"]]
+            report = json.loads(file.read_text())
+            plotter = _PLOTTERS[report["kind"]]
         except (OSError, ValueError, KeyError, TypeError) as error:
-            sys.exit(f"{file}: no report of a measurement ({error!r})")
-        for path in draw(told):
+            sys.exit(f"{file} is not a benchmark report ({error!r})")
+        for path in plotter(report):
             print(path.relative_to(machine.ROOT))
 
 

@@ -1,0 +1,1 @@
+"""Workloads, load generation and result processing that all benchmarked systems share."""

@@ -1,4 +1,4 @@
-"""The scratch folder of a measurement, and cleaning up however it ends."""
+"""Ensures that a benchmark stops its nodes and deletes its data, even when interrupted."""
 
 import signal
 import sys
@@ -9,23 +9,25 @@ from pathlib import Path
 
 from benchmarks.harness import machine
 
-_INTERRUPTED = 128 + signal.SIGINT
+_EXIT_INTERRUPTED = 128 + signal.SIGINT
 
 
-def scratch(stack: ExitStack) -> Path:
-    """Create a folder on a disk that is removed when the stack closes. Unfit: it would be in
-    memory."""
+def create_scratch_directory(stack: ExitStack) -> Path:
+    """Create a directory that is removed when `stack` closes.
+
+    Raises:
+        SetupError: The directory is on an in-memory file system.
+    """
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dkv-bench-")))
     machine.check_disk(directory)
     return directory
 
 
 def run(main: Callable[[], None]) -> None:
-    """Run `main`. Ctrl-C and SIGTERM leave through all its contexts, which end nodes and delete
-    data."""
+    """Run `main` so that Ctrl-C and SIGTERM both unwind its context managers."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         main()
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
-        sys.exit(_INTERRUPTED)
+        sys.exit(_EXIT_INTERRUPTED)

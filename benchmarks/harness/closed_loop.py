@@ -1,8 +1,7 @@
-"""A closed loop over plain sockets: a number of pending requests, each answer followed by another.
+"""A closed-loop load generator over TCP: each response triggers the next request.
 
-A `Talk` converts between bytes and the requests and answers of a protocol. The loop is as cheap as
-Python allows (one poll, one receive and one send for all that has arrived), because it shares the
-machine with the servers that it measures.
+The generator shares the machine with the servers that it measures, so it uses as little CPU as
+possible: one poll, one receive and one send for each batch of responses.
 """
 
 import gc
@@ -12,129 +11,143 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from benchmarks.harness.workloads import Measured, measured, scattered
+from benchmarks.harness.workloads import RunResult, scatter, summarize_run
 
 _CONNECTIONS = 8
 _RECEIVE_BYTES = 256 * 1024
-_SILENCE_S = 20.0
+_RESPONSE_TIMEOUT_S = 20.0
 
 
-class Broken(Exception):
-    """A server closed the connection, did not answer, or answered something unexpected."""
+class RunFailedError(Exception):
+    """A server closed the connection, timed out, or sent an unexpected response."""
 
 
-class Talk(Protocol):
+class ClientProtocol(Protocol):
     """The client's side of a protocol, on one connection."""
 
-    def greet(self, sock: socket.socket) -> None:
-        """Send and receive what comes before the first request."""
+    def handshake(self, sock: socket.socket) -> None:
+        """Perform the exchange that precedes the first request."""
 
     def request(self, number: int) -> tuple[int, bytes]:
         """Return an id, and the bytes of a request for the key with this number."""
 
-    def answers(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
-        """Return (id, success) of each answer that is now complete, and bytes to send back."""
+    def parse_responses(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
+        """Return (id, success) for each complete response, and any acknowledgements to send."""
 
 
-class _Line:
-    def __init__(self, port: int, talk: Talk) -> None:
-        self.talk = talk
+class _Connection:
+    def __init__(self, port: int, protocol: ClientProtocol) -> None:
+        self.protocol = protocol
         self.sock = socket.create_connection(("127.0.0.1", port), timeout=10)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.asked_s: dict[int, float] = {}
-        talk.greet(self.sock)
+        # The send time of each outstanding request, by request id.
+        self.sent_s: dict[int, float] = {}
+        protocol.handshake(self.sock)
 
 
-class Loop:
-    """One load. `order` returns the key number of each turn."""
+class ClosedLoop:
+    """Generates the load for a single run.
+
+    Args:
+        client: A name for error messages.
+        protocol_factory: Creates the protocol state of each connection.
+        ports: The server ports on localhost, over which the connections are spread.
+        outstanding: The total number of requests to keep in flight.
+        key_order: Maps a request's sequence number to a key number.
+        connections: The number of connections, or 0 to derive it from `outstanding`.
+    """
 
     def __init__(
         self,
         client: str,
-        make: Callable[[], Talk],
+        protocol_factory: Callable[[], ClientProtocol],
         ports: list[int],
         outstanding: int,
-        order: Callable[[int], int] = scattered,
+        key_order: Callable[[int], int] = scatter,
         connections: int = 0,
     ) -> None:
         self._client = client
-        self._order = order
+        self._key_order = key_order
         count = connections or (1 if outstanding < _CONNECTIONS else _CONNECTIONS)
-        self._each = outstanding // count
-        self._lines: dict[int, _Line] = {}
-        for place in range(count):
-            line = _Line(ports[place % len(ports)], make())
-            self._lines[line.sock.fileno()] = line
-        self._turns = self._answered = self._errors = 0
+        self._outstanding_per_connection = outstanding // count
+        self._connections: dict[int, _Connection] = {}
+        for index in range(count):
+            connection = _Connection(ports[index % len(ports)], protocol_factory())
+            self._connections[connection.sock.fileno()] = connection
+        self._request_count = 0
+        self._response_count = 0
+        self._errors = 0
 
-    def run(self, seconds: float, warmup_s: float) -> Measured:
-        """Run for some time. Errors include those of the warm-up. Broken: a server has failed."""
-        from_s = time.perf_counter() + warmup_s
-        waits = self._go(from_s, from_s + seconds, None)
-        return measured(self._client, waits, seconds, self._errors, self._answered)
+    def run(self, seconds: float, warmup_s: float) -> RunResult:
+        """Warm up, then measure for `seconds`. The error count includes the warm-up."""
+        start_s = time.perf_counter() + warmup_s
+        latencies = self._run_without_gc(start_s, start_s + seconds, None)
+        return summarize_run(self._client, latencies, seconds, self._errors, self._response_count)
 
-    def run_turns(self, turns: int) -> None:
-        """Run each turn once. Broken: a request was refused."""
-        self._go(0.0, float("inf"), turns)
+    def run_requests(self, max_requests: int) -> None:
+        """Send a fixed number of requests. Raise RunFailedError if any of them fails."""
+        self._run_without_gc(0.0, float("inf"), max_requests)
         if self._errors:
-            raise Broken(f"{self._client}: {self._errors} of {turns} were refused")
+            raise RunFailedError(f"{self._client}: {self._errors} of {max_requests} were refused")
 
-    def _go(self, from_s: float, to_s: float, turns: int | None) -> list[float]:
+    def _run_without_gc(
+        self, start_s: float, end_s: float, max_requests: int | None
+    ) -> list[float]:
         gc.collect()
-        gc.disable()  # a collection would count as a wait for the server
+        gc.disable()  # A garbage collection would be measured as server latency.
         try:
-            return self._loop(from_s, to_s, turns)
+            return self._loop(start_s, end_s, max_requests)
         except OSError as error:
-            raise Broken(f"{self._client}: {error}") from error
+            raise RunFailedError(f"{self._client}: {error}") from error
         finally:
             gc.enable()
-            for line in self._lines.values():
-                line.sock.close()
+            for connection in self._connections.values():
+                connection.sock.close()
 
-    def _loop(self, from_s: float, to_s: float, turns: int | None) -> list[float]:
-        waits: list[float] = []
+    def _loop(self, start_s: float, end_s: float, max_requests: int | None) -> list[float]:
+        latencies: list[float] = []
         poll = select.epoll()
-        for number, line in self._lines.items():
-            poll.register(number, select.EPOLLIN)
-            self._ask(line, self._each, turns)
-        while self._answered < self._turns:
-            ready = poll.poll(_SILENCE_S)
+        for fd, connection in self._connections.items():
+            poll.register(fd, select.EPOLLIN)
+            self._send_requests(connection, self._outstanding_per_connection, max_requests)
+        while self._response_count < self._request_count:
+            ready = poll.poll(_RESPONSE_TIMEOUT_S)
             if not ready:
-                under_way = self._turns - self._answered
-                raise Broken(f"{self._client}: no answer for {_SILENCE_S:.0f} s to {under_way}")
-            for number, _ in ready:
-                line = self._lines[number]
-                received = line.sock.recv(_RECEIVE_BYTES)
+                in_flight = self._request_count - self._response_count
+                raise RunFailedError(f"{self._client}: {in_flight} requests timed out")
+            for fd, _ in ready:
+                connection = self._connections[fd]
+                received = connection.sock.recv(_RECEIVE_BYTES)
                 if not received:
-                    raise Broken(f"{self._client}: the server ended the connection")
+                    raise RunFailedError(f"{self._client}: the server closed the connection")
                 now = time.perf_counter()
-                answers, back = line.talk.answers(received)
-                if back:
-                    line.sock.sendall(back)
-                for request, succeeded in answers:
-                    wait = now - line.asked_s.pop(request)
+                responses, acks = connection.protocol.parse_responses(received)
+                if acks:
+                    connection.sock.sendall(acks)
+                for request_id, succeeded in responses:
+                    latency = now - connection.sent_s.pop(request_id)
                     if not succeeded:
                         self._errors += 1
-                    elif from_s <= now < to_s:
-                        waits.append(wait)
-                self._answered += len(answers)
-                if answers and now < to_s:
-                    self._ask(line, len(answers), turns)
+                    elif start_s <= now < end_s:
+                        latencies.append(latency)
+                self._response_count += len(responses)
+                if responses and now < end_s:
+                    self._send_requests(connection, len(responses), max_requests)
         poll.close()
-        return waits
+        return latencies
 
-    def _ask(self, line: _Line, count: int, turns: int | None) -> None:
-        if turns is not None:
-            count = min(count, turns - self._turns)
+    def _send_requests(self, connection: _Connection, count: int, max_requests: int | None) -> None:
+        if max_requests is not None:
+            count = min(count, max_requests - self._request_count)
         parts = []
-        asked_s = line.asked_s
-        request = line.talk.request
-        order = self._order
+        sent_s = connection.sent_s
+        request = connection.protocol.request
+        key_order = self._key_order
         now = time.perf_counter()
-        for turn in range(self._turns, self._turns + count):
-            number, packed = request(order(turn))
-            asked_s[number] = now
+        for sequence in range(self._request_count, self._request_count + count):
+            request_id, packed = request(key_order(sequence))
+            sent_s[request_id] = now
             parts.append(packed)
-        self._turns += count
+        self._request_count += count
         if parts:
-            line.sock.sendall(b"".join(parts))
+            connection.sock.sendall(b"".join(parts))

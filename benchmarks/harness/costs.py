@@ -1,7 +1,7 @@
-"""What a run costs: CPU time and disk flushes, per operation.
+"""Measures the CPU time and disk flushes per operation of a benchmark run.
 
-The counters are read before and after the run, never during it, where that would delay the load.
-So the warm-up counts, both its cost and its operations.
+Counters are only read before and after the run, because reading them would delay the load. Both the
+costs and the operation count therefore include the warm-up.
 """
 
 import os
@@ -10,27 +10,37 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import machine
-from benchmarks.harness.workloads import Measured
+from benchmarks.harness.workloads import RunResult
 
 
-def metered(pids: Sequence[int], directory: Path, run: Callable[[], Measured]) -> dict[str, Any]:
-    """Return the record of `run` with its costs. `pids`: the servers, whose data is in `directory`."""
+def measure_costs(
+    pids: Sequence[int], directory: Path, run: Callable[[], RunResult]
+) -> dict[str, Any]:
+    """Call `run` and return its metrics together with the costs per operation.
+
+    Args:
+        pids: The server processes.
+        directory: A directory on the disk that the servers write to.
+        run: Generates the load.
+    """
 
     def cpu_s() -> tuple[float, float, float]:
         return sum(map(machine.cpu_s, pids)), sum(os.times()[:4]), machine.busy_s()
 
     before = cpu_s()
-    flushed = machine.flushes(directory)
-    done = run()
+    flushes_before = machine.flushes(directory)
+    result = run()
     after = cpu_s()
-    flushes = machine.flushes(directory)
-    servers, client, everyone = (
-        (a - b) * 1e6 / done.answered for a, b in zip(after, before, strict=True)
+    flushes_after = machine.flushes(directory)
+    servers, client, total = (
+        (end - start) * 1e6 / result.answered for end, start in zip(after, before, strict=True)
     )
-    is_counted = flushed is not None and flushes is not None
-    return done.record() | {
+    is_counted = flushes_before is not None and flushes_after is not None
+    return result.to_dict() | {
         "cpu_us": round(servers, 2),
         "client_cpu_us": round(client, 2),
-        "others_cpu_us": round(max(everyone - servers - client, 0.0), 2),
-        "flushes": round((flushes - flushed) / done.answered, 3) if is_counted else None,
+        "others_cpu_us": round(max(total - servers - client, 0.0), 2),
+        "flushes": round((flushes_after - flushes_before) / result.answered, 3)
+        if is_counted
+        else None,
     }

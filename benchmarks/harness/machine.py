@@ -9,25 +9,25 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-_TICKS_S = os.sysconf("SC_CLK_TCK")
-_FLUSHES = 18  # of /proc/diskstats: flush requests completed (Linux 5.5 and newer)
-_IN_MEMORY = ("tmpfs", "ramfs")
+_CLK_TCK = os.sysconf("SC_CLK_TCK")
+_FLUSHES_COLUMN = 18  # Completed flush requests in /proc/diskstats (Linux 5.5 and newer).
+_MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 
 
-class Unfit(Exception):
-    """Nothing can be measured here. The text says what is missing."""
+class SetupError(Exception):
+    """A prerequisite of the benchmark is missing."""
 
 
-def facts(directory: Path) -> dict[str, Any]:
-    """Describe the machine for later readers of the figures. `directory` is where the data goes."""
-    kind, device = _filesystem(directory)
+def describe(directory: Path) -> dict[str, Any]:
+    """Describe the machine, and the disk that holds `directory`, for the report."""
+    fs_type, device = _filesystem(directory)
     return {
         "cpu": _cpu_model(),
         "cores": os.cpu_count(),
         "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30, 1),
         "kernel": platform.release(),
         "python": platform.python_version(),
-        "filesystem": kind,
+        "filesystem": fs_type,
         "disk": device,
         "flushes_counted": flushes(directory) is not None,
         "load_before": round(os.getloadavg()[0], 2),
@@ -37,44 +37,43 @@ def facts(directory: Path) -> dict[str, Any]:
 def commit() -> str:
     """Return this tree's commit, with `+` if it has changes; empty without git or a repository."""
 
-    def git(*words: str) -> str:
+    def git(*args: str) -> str:
         try:
-            done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True)
+            result = subprocess.run(["git", *args], cwd=ROOT, capture_output=True, text=True)
         except FileNotFoundError:
             return ""
-        return done.stdout.strip() if done.returncode == 0 else ""
+        return result.stdout.strip() if result.returncode == 0 else ""
 
     return git("rev-parse", "--short=12", "HEAD") + ("+" if git("status", "--porcelain") else "")
 
 
 def check_disk(directory: Path) -> None:
-    """Raise Unfit if `directory` is in memory, where a sync costs nothing and figures would
-    mislead."""
-    kind, _ = _filesystem(directory)
-    if kind in _IN_MEMORY:
-        raise Unfit(
-            f"{directory} is on {kind}, where a sync costs nothing: set TMPDIR to a folder on a disk"
+    """Raise SetupError if `directory` is in memory, where fsync is unrealistically fast."""
+    fs_type, _ = _filesystem(directory)
+    if fs_type in _MEMORY_FILESYSTEMS:
+        raise SetupError(
+            f"{directory} is on {fs_type}, where fsync is free: set TMPDIR to a directory on a disk"
         )
 
 
-def save(file: Path, told: dict[str, Any]) -> None:
-    """Write a report, as a whole or not at all."""
+def save(file: Path, report: dict[str, Any]) -> None:
+    """Write a JSON report atomically."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    fresh = file.with_suffix(".part")
-    fresh.write_text(json.dumps(told, indent=1) + "\n")
-    fresh.replace(file)
+    temporary = file.with_suffix(".part")
+    temporary.write_text(json.dumps(report, indent=1) + "\n")
+    temporary.replace(file)
 
 
 def _filesystem(directory: Path) -> tuple[str, str]:
     """Return type and device of the mount that holds `directory`."""
-    best = ("", "unknown", "unknown")
+    longest_mount = ""
+    filesystem = ("unknown", "unknown")
     for line in Path("/proc/mounts").read_text().splitlines():
-        device, mount, kind, *_ = line.split()
-        if Path(mount) in (directory.resolve(), *directory.resolve().parents) and len(mount) > len(
-            best[0]
-        ):
-            best = (mount, kind, device)
-    return best[1], best[2]
+        device, mount, fs_type, *_ = line.split()
+        if directory.resolve().is_relative_to(mount) and len(mount) > len(longest_mount):
+            longest_mount = mount
+            filesystem = (fs_type, device)
+    return filesystem
 
 
 def _cpu_model() -> str:
@@ -85,30 +84,35 @@ def _cpu_model() -> str:
 
 
 def flushes(directory: Path) -> int | None:
-    """Return the flushes of the disk under `directory` since the machine's start, or None if they are
-    not counted (an older kernel, a disk without a volatile cache, or no disk of its own)."""
+    """Return the number of flushes since boot of the disk that holds `directory`.
+
+    The result is None if there is no counter: on an old kernel, on a disk without a volatile cache,
+    or on a file system without a block device.
+    """
     device = directory.stat().st_dev
-    wanted = [str(os.major(device)), str(os.minor(device))]
+    device_numbers = [str(os.major(device)), str(os.minor(device))]
     for line in Path("/proc/diskstats").read_text().splitlines():
         fields = line.split()
-        if fields[:2] == wanted:
-            return (int(fields[_FLUSHES]) or None) if len(fields) > _FLUSHES else None
+        if fields[:2] == device_numbers:
+            return (int(fields[_FLUSHES_COLUMN]) or None) if len(fields) > _FLUSHES_COLUMN else None
     return None
 
 
 def cpu_s(pid: int) -> float:
-    """Return user and system time of a process with its ended children; 0 after it has ended."""
+    """Return the CPU time of a process and its exited children, or 0 if the process is gone."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return 0.0
-    return sum(map(int, fields[11:15])) / _TICKS_S
+    # These fields are utime, stime, cutime and cstime; see proc(5).
+    return sum(map(int, fields[11:15])) / _CLK_TCK
 
 
 def busy_s() -> float:
     """Return the CPU time of all cores together. Waiting for a disk counts as idle."""
     fields = [int(f) for f in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
-    return (sum(fields) - fields[3] - fields[4]) / _TICKS_S
+    idle, iowait = fields[3:5]
+    return (sum(fields) - idle - iowait) / _CLK_TCK
 
 
 def memory_mib(pids: Iterable[int]) -> list[float]:
@@ -123,6 +127,6 @@ def disk_mib(directory: Path) -> float:
     for path in directory.rglob("*"):
         try:
             blocks += path.lstat().st_blocks
-        except OSError:  # deleted meanwhile
+        except OSError:  # The file was deleted in the meantime.
             continue
     return round(blocks * 512 / 2**20, 1)

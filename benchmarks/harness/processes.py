@@ -1,23 +1,23 @@
-"""Starts the processes of one system, waits for them, and ends them in any case.
-
-It ends only what it has started, by process id.
-"""
+"""Starts, monitors and kills the server processes of a benchmarked system."""
 
 import os
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 
-_PERIOD_S = 0.05
+from tests.support.waiting import wait_until
+
+_STARTUP_TIMEOUT_S = 60.0
 _TAIL_LINES = 5
 
 
-class NotStarted(Exception):
-    """A system did not start. The text has the last lines that it printed."""
+class StartupError(Exception):
+    """A system failed to start. The message includes the end of its log."""
 
 
 class Processes:
+    """A group of named child processes that write their logs to `directory`."""
+
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         directory.mkdir(parents=True)
@@ -28,35 +28,37 @@ class Processes:
         return [p.pid for p in self._running.values()]
 
     def start(self, name: str, argv: list[str], **environment: str) -> None:
-        with self._lines_file(name).open("ab") as lines:
+        with self._log_path(name).open("ab") as log:
             self._running[name] = subprocess.Popen(
                 argv,
                 stdin=subprocess.DEVNULL,
-                stdout=lines,
-                stderr=lines,
+                stdout=log,
+                stderr=log,
                 cwd=self.directory,
                 env={**os.environ, **environment},
             )
 
-    def wait_until(
-        self, holds: Callable[[], bool], what: str, wait_timeout_s: float = 60.0
-    ) -> None:
-        """Wait until `holds` is true; its OSError means no. NotStarted: a process ended, or time is
-        up."""
-        give_up = time.monotonic() + wait_timeout_s
-        while time.monotonic() < give_up:
+    def wait_until(self, condition: Callable[[], bool], description: str) -> None:
+        """Wait until `condition` returns true, retrying if it raises OSError.
+
+        Raises:
+            StartupError: A process exited or the timeout expired.
+        """
+
+        def is_ready() -> bool:
             for name, process in self._running.items():
-                if process.poll() is not None:
-                    code = process.returncode
-                    raise NotStarted(f"{name} ended with {code}: {self._tail(name)}")
+                if (code := process.poll()) is not None:
+                    raise StartupError(f"{name} exited with code {code}: {self._tail(name)}")
             try:
-                if holds():
-                    return
+                return condition()
             except OSError:
-                pass
-            time.sleep(_PERIOD_S)
-        lines = "; ".join(f"{name}: {self._tail(name)}" for name in self._running)
-        raise NotStarted(f"no {what} within {wait_timeout_s:.0f} s. {lines}")
+                return False
+
+        try:
+            wait_until(is_ready, description, timeout_s=_STARTUP_TIMEOUT_S)
+        except AssertionError as error:
+            logs = "; ".join(f"{name}: {self._tail(name)}" for name in self._running)
+            raise StartupError(f"{error}. {logs}") from error
 
     def kill(self) -> None:
         for process in self._running.values():
@@ -65,9 +67,9 @@ class Processes:
             process.wait()
         self._running.clear()
 
-    def _lines_file(self, name: str) -> Path:
+    def _log_path(self, name: str) -> Path:
         return self.directory / f"{name}.out"
 
     def _tail(self, name: str) -> str:
-        lines = self._lines_file(name).read_text(errors="replace").splitlines()
-        return " | ".join(lines[-_TAIL_LINES:]) or "it printed nothing"
+        lines = self._log_path(name).read_text(errors="replace").splitlines()
+        return " | ".join(lines[-_TAIL_LINES:]) or "no output"

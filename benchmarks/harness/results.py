@@ -1,105 +1,147 @@
-"""From rounds to what is printed: medians, ratios and tables.
+"""Aggregation of benchmark runs into medians, ratios and tables.
 
-`rounds` is a list of rounds. Each maps a work to "system/client" to a record, which `metered` made.
-A ratio is taken within each round, and then its median, so that a slow second decides nothing.
+A run is labelled "system/client", for example "etcd/h2load". Ratios are computed within each round
+before taking the median, so that a temporary slowdown of the machine cancels out.
 """
 
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any
 
-Record = dict[str, Any]
-Round = Mapping[str, Mapping[str, Record]]
-Ratios = dict[str, dict[str, Record]]  # work → build → "figure", "p99" and "rounds"
+# Values by metric name, as in the JSON report. See `costs.measure_costs`.
+Metrics = dict[str, Any]
+# Metrics by workload name and run label.
+Round = Mapping[str, Mapping[str, Metrics]]
+# Ratios by workload name and system name. See `compute_ratios`.
+Ratios = dict[str, dict[str, Metrics]]
 
-BUILDS = ("dkv", "port")  # "port" is dkv through its etcd port
-FLUSHES_A_PUT_MIN = 1.0  # at one outstanding: a put on a majority of the disks needs at least this
-
-
-def system_of(contestant: str) -> str:
-    return contestant.partition("/")[0]
-
-
-def is_wait(work: str) -> bool:
-    """Return whether a work is judged by its median wait, and not by its rate."""
-    return work.partition("/")[0].endswith("@1")
+DKV_SYSTEMS = ("dkv", "port")  # "port" is dkv through its etcd port.
+# Sequential puts cannot share a disk flush, so a durable system needs at least this many.
+MIN_FLUSHES_PER_PUT = 1.0
 
 
-def medians(rounds: Sequence[Round]) -> dict[str, dict[str, Record]]:
-    """Return, by work and contestant, the median of each figure. `rounds` is their number, `range`
-    the lowest and the highest operations per second, `errors` the sum."""
-    found: dict[str, dict[str, list[Record]]] = {}
-    for each in rounds:
-        for work, contestants in each.items():
-            for contestant, record in contestants.items():
-                found.setdefault(work, {}).setdefault(contestant, []).append(record)
-    return {work: {c: _fold(r) for c, r in each.items()} for work, each in found.items()}
+def system_name(label: str) -> str:
+    return label.partition("/")[0]
 
 
-def _fold(records: Sequence[Record]) -> Record:
-    folded: Record = {}
-    for name in records[0]:
-        values = [r[name] for r in records if r.get(name) is not None]
-        folded[name] = median(values) if values else None
-    rates = [r["per_second"] for r in records]
-    errors = sum(r["errors"] for r in records)
-    return folded | {"rounds": len(records), "range": [min(rates), max(rates)], "errors": errors}
+def is_latency_workload(workload: str) -> bool:
+    """Return whether a workload sends one request at a time and is compared by latency."""
+    return workload.partition("/")[0].endswith("@1")
 
 
-def unsynced(middle: Round) -> list[str]:
-    """Return the systems that made fewer disk flushes than puts, one put at a time. They answer
-    before the data is on disk, so they do not count. Empty if flushes are not counted here."""
-    flushes = {c: record.get("flushes") for c, record in middle.get("put@1", {}).items()}
-    few = (c for c, count in flushes.items() if count is not None and count < FLUSHES_A_PUT_MIN)
-    return sorted(set(map(system_of, few)))
+def compute_medians(rounds: Sequence[Round]) -> dict[str, dict[str, Metrics]]:
+    """Return the median of each metric, by workload name and run label.
+
+    Three values are not medians: "rounds" is the number of runs, "range" is the lowest and highest
+    throughput, and "errors" is the total.
+    """
+    history: dict[str, dict[str, list[Metrics]]] = {}
+    for round_results in rounds:
+        for workload, runs in round_results.items():
+            for label, run in runs.items():
+                history.setdefault(workload, {}).setdefault(label, []).append(run)
+    return {
+        workload: {label: _aggregate(runs) for label, runs in runs_by_label.items()}
+        for workload, runs_by_label in history.items()
+    }
 
 
-def best(middle: Round, system: str, work: str) -> str | None:
-    """Return a system's best client at a work: with the shorter wait, or the higher rate."""
-    found = {c: r for c, r in middle.get(work, {}).items() if system_of(c) == system}
-    if is_wait(work):
-        return min(found, key=lambda c: found[c]["p50_ms"], default=None)
-    return max(found, key=lambda c: found[c]["per_second"], default=None)
+def _aggregate(runs: Sequence[Metrics]) -> Metrics:
+    aggregate: Metrics = {}
+    for name in runs[0]:
+        values = [run[name] for run in runs if run.get(name) is not None]
+        aggregate[name] = median(values) if values else None
+    rates = [run["per_second"] for run in runs]
+    errors = sum(run["errors"] for run in runs)
+    return aggregate | {"rounds": len(runs), "range": [min(rates), max(rates)], "errors": errors}
 
 
-def ratios(rounds: Sequence[Round], other: str) -> Ratios:
-    """Return the figures of dkv's builds divided by those of the system `other`. "figure" is the
-    median wait (less is better) or the rate (more is better)."""
-    middle = medians(rounds)
-    found: Ratios = {}
-    for work in middle:
-        for build in BUILDS:
-            ours = best(middle, build, work)
-            theirs = best(middle, other, work)
-            pairs = [r[work] for r in rounds if {ours, theirs} <= r.get(work, {}).keys()]
-            if not pairs or {build, other} & set(unsynced(middle)):
+def find_unsynced_systems(medians: Round) -> list[str]:
+    """Return the systems that flush the disk less than once per sequential put.
+
+    Such a system acknowledges writes before they are durable, so a comparison would be unfair. The
+    result is empty if the disk has no flush counter.
+    """
+    flushes = {label: run.get("flushes") for label, run in medians.get("put@1", {}).items()}
+    unsynced = (
+        label
+        for label, count in flushes.items()
+        if count is not None and count < MIN_FLUSHES_PER_PUT
+    )
+    return sorted(set(map(system_name, unsynced)))
+
+
+def best_client(medians: Round, system: str, workload: str) -> str | None:
+    """Return the label of the system's run with the lowest latency or highest throughput."""
+    runs = {
+        label: run
+        for label, run in medians.get(workload, {}).items()
+        if system_name(label) == system
+    }
+    if is_latency_workload(workload):
+        return min(runs, key=lambda label: runs[label]["p50_ms"], default=None)
+    return max(runs, key=lambda label: runs[label]["per_second"], default=None)
+
+
+def compute_ratios(rounds: Sequence[Round], baseline: str) -> Ratios:
+    """Return dkv's results divided by those of the system `baseline`.
+
+    In each result, "figure" is the ratio of the workload's main metric (median latency or
+    throughput), "p99" is the ratio of the 99th percentiles, and "rounds" is the sample size.
+    """
+    medians = compute_medians(rounds)
+    unsynced = find_unsynced_systems(medians)
+    ratios: Ratios = {}
+    for workload in medians:
+        main_metric = "p50_ms" if is_latency_workload(workload) else "per_second"
+        all_runs = [round_results.get(workload, {}) for round_results in rounds]
+        for system in DKV_SYSTEMS:
+            dkv_label = best_client(medians, system, workload)
+            baseline_label = best_client(medians, baseline, workload)
+            pairs = [
+                (runs[dkv_label], runs[baseline_label])
+                for runs in all_runs
+                if dkv_label in runs and baseline_label in runs
+            ]
+            if not pairs or system in unsynced or baseline in unsynced:
                 continue
-            names = {"figure": "p50_ms" if is_wait(work) else "per_second", "p99": "p99_ms"}
-            found.setdefault(work, {})[build] = {
-                shown: round(median(pair[ours][name] / pair[theirs][name] for pair in pairs), 3)
-                for shown, name in names.items()
-            } | {"rounds": len(pairs)}
-    return found
+            ratios.setdefault(workload, {})[system] = {
+                "figure": _median_ratio(pairs, main_metric),
+                "p99": _median_ratio(pairs, "p99_ms"),
+                "rounds": len(pairs),
+            }
+    return ratios
 
 
-def ratio_table(found: Ratios, other: str) -> str:
-    rows = [[f"over {other}", "", "dkv", "p99", "port", "p99", "rounds"]]
-    for work, builds in found.items():
+def _median_ratio(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> float:
+    return round(median(run[metric] / baseline[metric] for run, baseline in pairs), 3)
+
+
+def format_ratios(ratios: Ratios, baseline: str) -> str:
+    rows = [[f"over {baseline}", "", "dkv", "p99", "port", "p99", "rounds"]]
+    for workload, systems in ratios.items():
         cells = [
-            f"{builds[build][name]:.2f}" if build in builds else "-"
-            for build in BUILDS
+            f"{systems[system][name]:.2f}" if system in systems else "-"
+            for system in DKV_SYSTEMS
             for name in ("figure", "p99")
         ]
-        rounds = min(each["rounds"] for each in builds.values())
-        rows.append([work, "wait" if is_wait(work) else "rate", *cells, str(rounds)])
-    return columns(rows, left=2)
+        rounds = min(ratio["rounds"] for ratio in systems.values())
+        rows.append(
+            [
+                workload,
+                "latency" if is_latency_workload(workload) else "throughput",
+                *cells,
+                str(rounds),
+            ]
+        )
+    return format_table(rows, left_aligned=2)
 
 
 _COLUMNS = (
-    "work",
-    "who",
+    "workload",
+    "system/client",
     "ops/s",
-    "least..most",
+    "min..max",
     "p50 ms",
     "p99 ms",
     "max ms",
@@ -111,35 +153,35 @@ _COLUMNS = (
 )
 
 
-def table(middle: Round) -> str:
+def format_medians(medians: Round) -> str:
     rows = [
         (
-            work,
-            contestant,
-            f"{r['per_second']:,.0f}",
-            f"{r['range'][0]:,.0f}..{r['range'][1]:,.0f}",
-            f"{r['p50_ms']:.2f}",
-            f"{r['p99_ms']:.2f}",
-            f"{r['max_ms']:.1f}",
-            f"{r['cpu_us']:.0f}",
-            f"{r['client_cpu_us']:.0f}",
-            "-" if r["flushes"] is None else f"{r['flushes']:.2f}",
-            f"{r['errors']}",
-            f"{r['rounds']}",
+            workload,
+            label,
+            f"{run['per_second']:,.0f}",
+            f"{run['range'][0]:,.0f}..{run['range'][1]:,.0f}",
+            f"{run['p50_ms']:.2f}",
+            f"{run['p99_ms']:.2f}",
+            f"{run['max_ms']:.1f}",
+            f"{run['cpu_us']:.0f}",
+            f"{run['client_cpu_us']:.0f}",
+            "-" if run["flushes"] is None else f"{run['flushes']:.2f}",
+            f"{run['errors']}",
+            f"{run['rounds']}",
         )
-        for work, contestants in middle.items()
-        for contestant, r in contestants.items()
+        for workload, runs in medians.items()
+        for label, run in runs.items()
     ]
-    return columns((_COLUMNS, *rows), left=2)
+    return format_table((_COLUMNS, *rows), left_aligned=2)
 
 
-def columns(rows: Sequence[Sequence[str]], left: int = 1) -> str:
-    """Return a table. The first `left` columns are left-aligned, the others right-aligned."""
+def format_table(rows: Sequence[Sequence[str]], left_aligned: int = 1) -> str:
+    """Format a table. The first `left_aligned` columns are left-aligned, the rest right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(
         "  ".join(
-            cell.ljust(width) if place < left else cell.rjust(width)
-            for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+            cell.ljust(width) if index < left_aligned else cell.rjust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         ).rstrip()
         for row in rows
     )

@@ -1,69 +1,85 @@
-"""The works that all stores are measured with, their keys and value, and the result of one run."""
+"""The workloads, keys and value used for all systems, and the result of a run."""
 
 import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-KEYS = 10_000
+KEY_COUNT = 10_000
 VALUE = b"dkv bench value " * 16
 VALUE_BYTES = len(VALUE)
 _CONNECTIONS = 8
 
 
-class Work(NamedTuple):
-    """A closed loop with `outstanding` pending requests. Each answer is followed by the next
-    request."""
+class Workload(NamedTuple):
+    """A closed-loop workload: each response triggers the next request.
 
-    operation: str  # "put" or "get"
+    Attributes:
+        operation: "put" or "get".
+        outstanding: The number of requests in flight.
+        consistency: The consistency level of gets.
+        pipelined: Whether operations that are ready at the same time share a message.
+        connections: The number of connections, or 0 to derive it from `outstanding`.
+        at_follower: Whether clients connect to a follower instead of the leader.
+    """
+
+    operation: str
     outstanding: int
-    level: str = "linearizable"  # of a get
-    pipelined: bool = False  # operations that are ready at the same time share a message
-    connections: int = 0  # 0: eight, or one for fewer than eight outstanding
-    at_follower: bool = False  # otherwise at the leader
+    consistency: str = "linearizable"
+    pipelined: bool = False
+    connections: int = 0
+    at_follower: bool = False
 
     @property
     def name(self) -> str:
-        marks = {
-            "serializable": self.level != "linearizable",
-            "pipelined": self.pipelined,
-            f"c{self.connections}": self.connections,
-            "follower": self.at_follower,
-        }
-        return "/".join([f"{self.operation}@{self.outstanding}", *filter(marks.get, marks)])
+        """The name in reports and on the command line, such as "put@64/follower"."""
+        parts = [f"{self.operation}@{self.outstanding}"]
+        if self.consistency != "linearizable":
+            parts.append("serializable")
+        if self.pipelined:
+            parts.append("pipelined")
+        if self.connections:
+            parts.append(f"c{self.connections}")
+        if self.at_follower:
+            parts.append("follower")
+        return "/".join(parts)
 
     @property
-    def lines(self) -> int:
+    def connection_count(self) -> int:
         """The number of connections."""
         return self.connections or (1 if self.outstanding < _CONNECTIONS else _CONNECTIONS)
 
 
-WORKS = (
-    Work("put", 1),
-    Work("get", 1),
-    Work("put", 1, at_follower=True),
-    Work("get", 1, at_follower=True),
-    Work("put", 64),
-    Work("put", 256),
-    Work("put", 64, connections=64),
-    Work("get", 64),
+WORKLOADS = (
+    Workload("put", 1),
+    Workload("get", 1),
+    Workload("put", 1, at_follower=True),
+    Workload("get", 1, at_follower=True),
+    Workload("put", 64),
+    Workload("put", 256),
+    Workload("put", 64, connections=64),
+    Workload("get", 64),
 )
-FURTHER_WORKS = (  # on request
-    Work("get", 256),
-    Work("get", 64, connections=64),
-    Work("get", 64, "serializable"),
-    Work("put", 64, at_follower=True),
-    Work("put", 256, pipelined=True),
-    Work("get", 256, pipelined=True),
+OPTIONAL_WORKLOADS = (  # These only run when selected on the command line.
+    Workload("get", 256),
+    Workload("get", 64, connections=64),
+    Workload("get", 64, "serializable"),
+    Workload("put", 64, at_follower=True),
+    Workload("put", 256, pipelined=True),
+    Workload("get", 256, pipelined=True),
 )
 
 
 def warmup_s(seconds: float) -> float:
-    """Return how long a load runs before the `seconds` that are measured."""
+    """Return the warm-up time for a measurement that lasts `seconds`."""
     return min(seconds / 4, 1.0)
 
 
-class Measured(NamedTuple):
-    """The result of one run. Waits are in milliseconds. `answered` includes the warm-up."""
+class RunResult(NamedTuple):
+    """The throughput and latency of one run. The field names appear in the JSON report.
+
+    `operations` counts the successful operations in the measured period, whereas `answered` counts
+    all responses, including those during the warm-up.
+    """
 
     operations: int
     seconds: float
@@ -78,26 +94,25 @@ class Measured(NamedTuple):
     def per_second(self) -> float:
         return self.operations / self.seconds
 
-    def record(self) -> dict[str, Any]:
-        facts = {name: round(value, 4) for name, value in self._asdict().items()}
-        return facts | {"per_second": round(self.per_second, 1)}
+    def to_dict(self) -> dict[str, Any]:
+        metrics = {name: round(value, 4) for name, value in self._asdict().items()}
+        return metrics | {"per_second": round(self.per_second, 1)}
 
 
-def measured(
-    client: str, waits_s: Iterable[float], seconds: float, errors: int, answered: int
-) -> Measured:
-    """Compute the result from the waits of the measured operations. ValueError: none was
-    answered."""
-    waits_ms = sorted(w * 1000 for w in waits_s)
-    if not waits_ms:
-        raise ValueError(f"{client}: nothing was answered in {seconds:.1f} s ({errors} errors)")
-    p50, p90, p99 = (percentile(waits_ms, share) for share in (0.5, 0.9, 0.99))
-    return Measured(len(waits_ms), seconds, p50, p90, p99, waits_ms[-1], errors, answered)
+def summarize_run(
+    client: str, latencies_s: Iterable[float], seconds: float, errors: int, answered: int
+) -> RunResult:
+    """Compute a run's result from its latencies. Raise ValueError if there are none."""
+    latencies_ms = sorted(latency * 1000 for latency in latencies_s)
+    if not latencies_ms:
+        raise ValueError(f"{client}: no request succeeded in {seconds:.1f} s ({errors} errors)")
+    p50, p90, p99 = (percentile(latencies_ms, fraction) for fraction in (0.5, 0.9, 0.99))
+    return RunResult(len(latencies_ms), seconds, p50, p90, p99, latencies_ms[-1], errors, answered)
 
 
-def percentile(ordered: list[float], share: float) -> float:
-    """Return the lowest value that a `share` (0 to 1) of all values do not exceed."""
-    return ordered[max(math.ceil(share * len(ordered)) - 1, 0)]
+def percentile(ordered: list[float], fraction: float) -> float:
+    """Return the nearest-rank percentile of sorted values. `fraction` is between 0 and 1."""
+    return ordered[max(math.ceil(fraction * len(ordered)) - 1, 0)]
 
 
 def key(number: int) -> bytes:
@@ -105,6 +120,6 @@ def key(number: int) -> bytes:
     return b"bench/%010d" % number
 
 
-def scattered(turn: int, keys: int = KEYS) -> int:
-    """Return the key number of a turn. All keys occur, in an order that no cache likes."""
-    return turn * 7919 % keys
+def scatter(sequence: int, keys: int = KEY_COUNT) -> int:
+    """Map a sequence number to a key number. The prime stride visits all keys out of order."""
+    return sequence * 7919 % keys

@@ -1,2 +1,1 @@
-"""Measurements of parts, started by hand: `python -m benchmarks.scenarios.NAME`. They print
-figures, and do not judge them."""
+"""Standalone measurements of single features: `python -m benchmarks.scenarios.NAME`."""

@@ -1,4 +1,4 @@
-"""A cluster to measure, a load, a process for watchers, and the line that shows a figure."""
+"""Cluster setup, load generation and output that several scenarios share."""
 
 import asyncio
 import multiprocessing
@@ -14,17 +14,17 @@ from benchmarks.harness.machine import cpu_s
 from dkv.client import AsyncClient
 from tests.support.processes.cluster import Cluster
 
-Write = Callable[[AsyncClient, int], Awaitable[object]]
+Operation = Callable[[AsyncClient, int], Awaitable[object]]
 _KEYS = [b"key-%05d" % i for i in range(10_000)]
 
 
 @contextmanager
 def running_cluster() -> Iterator[Cluster]:
-    """Three secured nodes that serve clients."""
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Start a three-node cluster with security enabled and wait until it serves clients."""
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with (
-        tempfile.TemporaryDirectory(prefix="dkv-bar-") as directory,
+        tempfile.TemporaryDirectory(prefix="dkv-bench-") as directory,
         Cluster(Path(directory)) as cluster,
     ):
         cluster.wait_timeout_s = 60.0
@@ -34,46 +34,47 @@ def running_cluster() -> Iterator[Cluster]:
 
 
 @contextmanager
-def forked(work: Callable[..., None], *values: object) -> Iterator[Connection]:
-    """Run `work(pipe, *values)` in a child until the block ends. Yields the pipe's other end."""
-    ours, theirs = multiprocessing.Pipe()
-    child = multiprocessing.get_context("fork").Process(target=work, args=(theirs, *values))
+def forked(target: Callable[..., None], *args: object) -> Iterator[Connection]:
+    """Run `target(pipe, *args)` in a child process, and yield the parent's end of the pipe."""
+    parent_end, child_end = multiprocessing.Pipe()
+    child = multiprocessing.get_context("fork").Process(target=target, args=(child_end, *args))
     child.start()
-    theirs.close()
+    child_end.close()
     try:
-        yield ours
+        yield parent_end
     finally:
         child.kill()
         child.join()
 
 
 def put(client: AsyncClient, number: int) -> Awaitable[object]:
+    """Put one key. Multiplying by a prime visits the keys in a scattered order."""
     return client.put(_KEYS[number * 7919 % len(_KEYS)], b"v" * 256)
 
 
-async def load(
-    client: AsyncClient, outstanding: int, seconds: float, write: Write = put
+async def run_load(
+    client: AsyncClient, outstanding: int, seconds: float, operation: Operation = put
 ) -> tuple[float, list[float]]:
-    """Return writes per second, and their sorted waits in ms."""
-    waits: list[float] = []
+    """Run a closed-loop load. Return operations per second and the sorted latencies in ms."""
+    latencies: list[float] = []
     end = time.perf_counter() + seconds
     number = 0
 
-    async def one() -> None:
+    async def worker() -> None:
         nonlocal number
-        while (began := time.perf_counter()) < end:
+        while (start := time.perf_counter()) < end:
             number += 1
-            await write(client, number)
-            waits.append((time.perf_counter() - began) * 1000)
+            await operation(client, number)
+            latencies.append((time.perf_counter() - start) * 1000)
 
-    began = time.perf_counter()
-    await asyncio.gather(*[one() for _ in range(outstanding)])
-    return len(waits) / (time.perf_counter() - began), sorted(waits)
+    start = time.perf_counter()
+    await asyncio.gather(*[worker() for _ in range(outstanding)])
+    return len(latencies) / (time.perf_counter() - start), sorted(latencies)
 
 
 def nodes_cpu_s(cluster: Cluster) -> float:
-    return sum(cpu_s(process.pid) for process in cluster.processes.values())
+    return sum(cpu_s(process.pid) for process in cluster.processes.args())
 
 
-def show(what: str, figure: str, bar: str = "") -> None:
-    print(f"{what}: {figure}" + (f"    (bar: {bar})" if bar else ""), flush=True)
+def print_result(label: str, value: str, goal: str = "") -> None:
+    print(f"{label}: {value}" + (f"    (goal: {goal})" if goal else ""), flush=True)

@@ -1,10 +1,10 @@
-"""The CPU time of the etcd port's process per put, at 32 callers: framing, and translation.
+"""Split the CPU time per put of dkv's etcd-compatible port into framing and translation.
 
     python -m benchmarks.scenarios.etcd_port [ROUNDS]
 
-Framing is what a second process needs that has the port's HTTP/2 and protobuf, and answers each
-call at once. Translation is all that the real port needs beyond that: admitting the call, the
-handler, and dkv's client with its encryption. Both get the same load in alternating rounds.
+Framing is measured on a stub server that has the port's HTTP/2 and protobuf code but responds
+immediately. Translation is the rest of the real port's time: admission control, the handler, and
+dkv's client with its encryption. Both servers get 32 concurrent puts in alternating rounds.
 """
 
 import asyncio
@@ -18,8 +18,8 @@ from statistics import median
 from typing import Any, cast
 
 from benchmarks.harness import cleanup, machine
-from benchmarks.harness.closed_loop import Loop
-from benchmarks.harness.workloads import Work
+from benchmarks.harness.closed_loop import ClosedLoop
+from benchmarks.harness.workloads import Workload
 from benchmarks.systems import http2
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.dispatcher import CallMetadata, Exchange
@@ -28,15 +28,15 @@ from dkv.etcd.transport.port import Port
 from dkv.limits import ETCD_MAX_REQUEST_BYTES
 from tests.support.etcd.cluster import EtcdCluster
 
-_WORK = Work("put", 32)
-_PUTS = 4_000  # in each round
+_WORKLOAD = Workload("put", 32)
+_PUTS_PER_ROUND = 4_000
 _REPLY = pb.PutResponse(
     header=pb.ResponseHeader(cluster_id=2**62, member_id=2**62, revision=1_000, raft_term=2)
 )
 
 
-class _Idle:
-    """Takes the place of the port's `Dispatcher`."""
+class _StubDispatcher:
+    """Replaces the port's `Dispatcher` and sends a fixed response to every call."""
 
     def __init__(self) -> None:
         self.budgets = Budgets()
@@ -48,32 +48,36 @@ class _Idle:
         await exchange.send(await exchange.encode(_REPLY, self._account))
 
 
-async def _serve_idly(listener: int) -> None:
-    port = Port(socket.socket(fileno=listener), None, cast(Any, _Idle()))
-    gc.freeze()  # as the port does
+async def _serve_stub(listener: int) -> None:
+    port = Port(socket.socket(fileno=listener), None, cast(Any, _StubDispatcher()))
+    gc.freeze()  # The real port does the same.
     await port.accept()
 
 
-def _cpu_ms(pid: int, port: int) -> float:
+def _measure_cpu_ms_per_put(pid: int, port: int) -> float:
     before = machine.cpu_s(pid)
-    Loop("puts", partial(http2.Calls, _WORK), [port], _WORK.outstanding).run_turns(_PUTS)
-    return (machine.cpu_s(pid) - before) * 1_000 / _PUTS
+    ClosedLoop(
+        "puts", partial(http2.GrpcProtocol, _WORKLOAD), [port], _WORKLOAD.outstanding
+    ).run_requests(_PUTS_PER_ROUND)
+    return (machine.cpu_s(pid) - before) * 1_000 / _PUTS_PER_ROUND
 
 
 def main() -> None:
     with ExitStack() as stack:
-        cluster = EtcdCluster(cleanup.scratch(stack), secure=True, options=["--etcd-open"])
+        cluster = EtcdCluster(
+            cleanup.create_scratch_directory(stack), secure=True, options=["--etcd-open"]
+        )
         leader = stack.enter_context(cluster).serve().leader()
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        command = [sys.executable, "-m", __spec__.name, "idle", str(listener.fileno())]
-        idle = stack.enter_context(subprocess.Popen(command, pass_fds=[listener.fileno()]))
-        stack.callback(idle.kill)
+        command = [sys.executable, "-m", __spec__.name, "stub", str(listener.fileno())]
+        stub = stack.enter_context(subprocess.Popen(command, pass_fds=[listener.fileno()]))
+        stack.callback(stub.kill)
         rounds = []
         for number in range(1 + int(sys.argv[1] if sys.argv[1:] else 9)):
-            framing = _cpu_ms(idle.pid, listener.getsockname()[1])
-            whole = _cpu_ms(cluster.etcd_pid(leader), cluster.etcd_ports[leader])
-            if number:  # the first warms up
-                rounds.append((whole, framing, whole - framing))
+            framing = _measure_cpu_ms_per_put(stub.pid, listener.getsockname()[1])
+            total = _measure_cpu_ms_per_put(cluster.etcd_pid(leader), cluster.etcd_ports[leader])
+            if number:  # The first round is a warm-up.
+                rounds.append((total, framing, total - framing))
     for name, values in zip(
         ("all", "framing", "translation"), zip(*rounds, strict=True), strict=True
     ):
@@ -81,7 +85,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["idle"]:
-        asyncio.run(_serve_idly(int(sys.argv[2])))
+    if sys.argv[1:2] == ["stub"]:
+        asyncio.run(_serve_stub(int(sys.argv[2])))
     else:
         cleanup.run(main)

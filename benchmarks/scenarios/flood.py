@@ -1,12 +1,11 @@
-"""How a flooding client affects a modest one.
+"""Measure how a flooding client affects the latency of a well-behaved client.
 
     python -m benchmarks.scenarios.flood [--seconds 10] [--times 10] [--reads]
 
-On three secured nodes it first measures what the cluster can do, with 256 puts (or gets) pending at
-one node. Then a modest client at that node sends one request after the other with pauses of 20 ms:
-alone, and while another connection sends, without waiting for answers, `--times` as much as the
-cluster can do. Prints the modest client's waits and errors, the outcome of the flood, and the
-number of elections.
+The benchmark first measures the put throughput of a three-node cluster. A probe client then sends a
+request every 20 ms: first alone, then while another connection to the same node sends `--times`
+that throughput without waiting for responses. The output has the probe's latencies and errors, the
+response codes of the flood, and the number of elections.
 """
 
 import argparse
@@ -22,72 +21,69 @@ from typing import Any
 
 import zmq
 
-from benchmarks.scenarios.common import load
+from benchmarks.scenarios.common import run_load
 from dkv.client import AsyncClient, RequestError
 from dkv.protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient, reply_code
 from tests.support.processes.cluster import Cluster
 
 _VALUE = b"v" * 256
-_TOGETHER = 16  # operations per message of the flood
+_OPS_PER_MESSAGE = 16
 _PAUSE_S = 0.02
 
 
-# -- the flood -----------------------------------------------------------------------------------
 def flood(directory: Path, node: str, port: int, rate: float, seconds: float, reads: bool) -> None:
-    """Send `rate` requests per second, or as fast as the socket accepts them. Prints the outcomes
-    as JSON."""
-    where: Any = SimpleNamespace(directory=directory, clients={node: port})
+    """Send up to `rate` operations per second and print the count of each outcome as JSON."""
+    cluster_stub: Any = SimpleNamespace(directory=directory, client_ports={node: port})
     op = operation("get", key=b"f") if reads else operation("put", key=b"f", value=_VALUE)
-    outcomes: dict[str, int] = {"sent": 0, "not taken": 0}
-    with ProtocolClient(where, node, "writer", options=[(zmq.SNDHWM, 1_000)]) as caller:
-        began = time.monotonic()
-        while (passed := time.monotonic() - began) < seconds:
-            due = int(rate * passed) - outcomes["sent"] - outcomes["not taken"]
-            for _ in range(due // _TOGETHER):
-                if caller.socket.poll(0, zmq.POLLOUT):
-                    caller.send(*[op] * _TOGETHER)
-                    outcomes["sent"] += _TOGETHER
+    outcomes: dict[str, int] = {"sent": 0, "not sent": 0}
+    with ProtocolClient(cluster_stub, node, "writer", options=[(zmq.SNDHWM, 1_000)]) as client:
+        start = time.monotonic()
+        while (elapsed_s := time.monotonic() - start) < seconds:
+            due = int(rate * elapsed_s) - outcomes["sent"] - outcomes["not sent"]
+            for _ in range(due // _OPS_PER_MESSAGE):
+                if client.socket.poll(0, zmq.POLLOUT):
+                    client.send(*[op] * _OPS_PER_MESSAGE)
+                    outcomes["sent"] += _OPS_PER_MESSAGE
                 else:
-                    outcomes["not taken"] += _TOGETHER
-            _hear(caller, outcomes)
+                    outcomes["not sent"] += _OPS_PER_MESSAGE
+            _count_responses(client, outcomes)
     print(json.dumps(outcomes))
 
 
-def _hear(caller: ProtocolClient, outcomes: dict[str, int]) -> None:
-    """Count the operations that were answered."""
-    caller.socket.poll(1)
-    while caller.has_reply():
-        reply = caller.receive()
-        what = reply_code(reply)
-        outcomes[what] = outcomes.get(what, 0) + (len(reply.results) or _TOGETHER)
+def _count_responses(client: ProtocolClient, outcomes: dict[str, int]) -> None:
+    """Add the responses that have arrived to `outcomes`, counting each operation."""
+    client.socket.poll(1)
+    while client.has_reply():
+        reply = client.receive()
+        code = reply_code(reply)
+        outcomes[code] = outcomes.get(code, 0) + (len(reply.results) or _OPS_PER_MESSAGE)
 
 
 def start_flood(
     cluster: Cluster, node: str, rate: float, seconds: float, reads: bool
 ) -> "subprocess.Popen[str]":
-    given = (cluster.directory, node, cluster.client_ports[node], rate, seconds, int(reads))
-    command = [sys.executable, "-m", "benchmarks.scenarios.flood", "--flood", *map(str, given)]
+    args = (cluster.directory, node, cluster.client_ports[node], rate, seconds, int(reads))
+    command = [sys.executable, "-m", "benchmarks.scenarios.flood", "--flood", *map(str, args)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-# -- the modest client ---------------------------------------------------------------------------
-async def gentle(client: AsyncClient, seconds: float, reads: bool) -> tuple[list[float], int]:
-    """Return the client's waits in ms, sorted, and how often it was refused."""
-    waits = []
-    refused = 0
+async def run_probe(client: AsyncClient, seconds: float, reads: bool) -> tuple[list[float], int]:
+    """Send requests one at a time. Return the sorted latencies in ms and the error count."""
+    latencies = []
+    rejected = 0
     end = time.perf_counter() + seconds
-    while (began := time.perf_counter()) < end:
+    while (start := time.perf_counter()) < end:
         try:
-            await (client.get(b"gentle") if reads else client.put(b"gentle", _VALUE))
+            await (client.get(b"probe") if reads else client.put(b"probe", _VALUE))
         except RequestError:
-            refused += 1
-        waits.append((time.perf_counter() - began) * 1_000)
+            rejected += 1
+        latencies.append((time.perf_counter() - start) * 1_000)
         await asyncio.sleep(_PAUSE_S)
-    return sorted(waits), refused
+    return sorted(latencies), rejected
 
 
-async def elections(cluster: Cluster) -> int:
+async def count_elections(cluster: Cluster) -> int:
     """Return the number of elections since the start."""
     count = 0
     for name in cluster.names:
@@ -97,12 +93,13 @@ async def elections(cluster: Cluster) -> int:
     return count
 
 
-def show(who: str, waits: list[float], refused: int) -> float:
-    p50 = waits[len(waits) // 2]
-    p99 = waits[len(waits) * 99 // 100]
+def print_latencies(label: str, latencies: list[float], rejected: int) -> float:
+    """Print a summary of sorted latencies and return their 99th percentile."""
+    p50 = latencies[len(latencies) // 2]
+    p99 = latencies[len(latencies) * 99 // 100]
     print(
-        f"{who:<8} {len(waits)} requests, {refused} refused; p50 {p50:.2f} ms, "
-        f"p99 {p99:.2f} ms, longest {waits[-1]:.2f} ms"
+        f"{label:<8} {len(latencies)} requests, {rejected} refused; p50 {p50:.2f} ms, "
+        f"p99 {p99:.2f} ms, longest {latencies[-1]:.2f} ms"
     )
     return p99
 
@@ -110,19 +107,19 @@ def show(who: str, waits: list[float], refused: int) -> float:
 async def measure(cluster: Cluster, seconds: float, times: float, reads: bool) -> None:
     node = cluster.leader()
     async with cluster.async_client(node) as client:
-        rate, _waits = await load(client, 256, 3.0)
+        rate, _latencies = await run_load(client, 256, 3.0)
         print(f"the cluster does {rate:,.0f} puts/s for one client with 256 pending")
     async with cluster.async_client(node) as client:
-        await gentle(client, 1.0, reads)
-        before = await elections(cluster)
-        alone = show("alone", *await gentle(client, seconds, reads))
+        await run_probe(client, 1.0, reads)
+        before = await count_elections(cluster)
+        baseline_p99 = print_latencies("alone", *await run_probe(client, seconds, reads))
         process = start_flood(cluster, node, rate * times, seconds + 3, reads)
         await asyncio.sleep(2.0)
-        beside = show("beside", *await gentle(client, seconds, reads))
-        words, _none = await asyncio.to_thread(process.communicate)
-    print(f"the flood, at {rate * times:,.0f} requests/s: {json.loads(words)}")
-    stood = await elections(cluster) - before
-    print(f"p99 beside / alone: {beside / alone:.1f}; elections: {stood}")
+        flooded_p99 = print_latencies("flooded", *await run_probe(client, seconds, reads))
+        output, _stderr = await asyncio.to_thread(process.communicate)
+    print(f"the flood, at {rate * times:,.0f} requests/s: {json.loads(output)}")
+    elections = await count_elections(cluster) - before
+    print(f"p99 flooded / alone: {flooded_p99 / baseline_p99:.1f}; elections: {elections}")
 
 
 def main() -> None:
@@ -134,14 +131,14 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--times", type=float, default=10.0)
     parser.add_argument("--reads", action="store_true")
-    given = parser.parse_args()
+    args = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory(prefix="dkv-bar-") as directory,
+        tempfile.TemporaryDirectory(prefix="dkv-bench-") as directory,
         Cluster(Path(directory)) as cluster,
     ):
         cluster.start()
         cluster.wait_serving()
-        asyncio.run(measure(cluster, given.seconds, given.times, given.reads))
+        asyncio.run(measure(cluster, args.seconds, args.times, args.reads))
         cluster.stop()
 
 

@@ -1,11 +1,11 @@
-"""Upgrades a cluster of an earlier commit to this one, node by node, under load.
+"""Test a rolling upgrade from an earlier commit to the working tree, under load.
 
     python -m benchmarks.scenarios.rolling_upgrade COMMIT
 
-The commit is extracted to a temporary folder and run by this interpreter. It founds the cluster,
-because versions differ in their default limits. After each upgrade, every node leads in turn.
-A client of each version writes, holds locks and watches throughout (rolling_upgrade_load.py). No call may
-fail; each node must have every acknowledged write, and each watch must have told it once, in order.
+The old version bootstraps the cluster, because default limits differ between versions. After each
+node is upgraded, leadership is transferred to every node in turn. Meanwhile a client of each
+version writes, holds locks and watches (see rolling_upgrade_load.py). No call may fail, every node
+must have every acknowledged write, and each watch must deliver every write once and in order.
 """
 
 import argparse
@@ -25,13 +25,13 @@ from tests.support.processes.membership import Operator
 from tests.support.processes.releases import ROOT, MixedVersionCluster, extract_commit
 from tests.support.waiting import wait_until
 
-# How many keys each load adds between two steps, by its kinds of work.
-PROGRESS = {"write": 40, "hold": 20, "contend": 2}
+# The number of keys that each activity of each client must write between two upgrade steps.
+KEYS_PER_STEP = {"write": 40, "hold": 20, "contend": 2}
 
 
 @contextmanager
-def load(cluster: Cluster, name: str, source: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run rolling_upgrade_load.py with the client in the folder `source`."""
+def running_load(cluster: Cluster, name: str, source: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run rolling_upgrade_load.py with the client library from the source tree `source`."""
     options = cluster.client_options("writer") | {"timeout": cluster.wait_timeout_s}
     command = [sys.executable, "-P", Path(__file__).with_name("rolling_upgrade_load.py"), name]
     command += [",".join(cluster.endpoints()), json.dumps(options, default=str)]
@@ -44,8 +44,10 @@ def load(cluster: Cluster, name: str, source: Path) -> Iterator[subprocess.Popen
             process.kill()
 
 
-def let_work(kv: Client) -> None:
-    steps = {f"load/{name}/{kind}/": n for name in ("old", "new") for kind, n in PROGRESS.items()}
+def wait_for_progress(kv: Client) -> None:
+    steps = {
+        f"load/{name}/{kind}/": n for name in ("old", "new") for kind, n in KEYS_PER_STEP.items()
+    }
     goals = {prefix: kv.count(prefix) + step for prefix, step in steps.items()}
     for prefix, goal in goals.items():
         wait_until(lambda prefix=prefix, goal=goal: kv.count(prefix) >= goal, f"keys in {prefix}")
@@ -53,45 +55,50 @@ def let_work(kv: Client) -> None:
 
 def upgrade(cluster: MixedVersionCluster, kv: Client) -> None:
     operator = Operator(cluster)
-    let_work(kv)
+    wait_for_progress(kv)
     for name in cluster.names:
         assert cluster.stop(name) == {name: 0}
-        let_work(kv)
+        wait_for_progress(kv)
         cluster.old_nodes -= {name}
         cluster.start(name)
         cluster.wait_serving(name)
         for leader in cluster.names:
             while cluster.leader() != leader:
                 operator.transfer(leader)
-            let_work(kv)
-        versions = {member: told["version"] for member, told in operator.members().items()}
+            wait_for_progress(kv)
+        versions = {member: info["version"] for member, info in operator.members().items()}
         print(f"{name} is upgraded, and each node has led: {versions}", flush=True)
     wait_until(
-        lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level, "the level rises"
+        lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level,
+        "the feature level is raised",
     )
-    let_work(kv)
+    wait_for_progress(kv)
 
 
-def judge(cluster: Cluster, kv: Client, *loads: subprocess.Popen[bytes]) -> str:
-    """Stop the loads, and compare what they were told with the nodes. Returns the figures."""
+def verify(cluster: Cluster, kv: Client, *loads: subprocess.Popen[bytes]) -> str:
+    """Stop the clients, check their reports against the nodes' data, and return a summary."""
     for process in loads:
         process.stdin.close()
     reports = [json.loads(process.stdout.readline()) for process in loads]
     writes = {key: revision for report in reports for key, revision in report["writes"].items()}
     for name in cluster.names:
-        with cluster.client(name) as one:
-            assert {item.value.decode(): item.key_revision for item in one.list("load/")} == writes
+        with cluster.client(name) as client:
+            assert {
+                item.value.decode(): item.key_revision for item in client.list("load/")
+            } == writes
     kv.put("load/end", "")
-    in_order = sorted(map(list, writes.items()), key=lambda write: write[1])
+    expected_events = sorted(map(list, writes.items()), key=lambda write: write[1])
     for process in loads:
-        assert json.loads(process.stdout.readline()) == in_order, "a watch has told other events"
-    turns = sum("/contend/" in key for key in writes)
-    assert int(kv.get("turns").value) == turns, "two have held the lock at once"
-    by = " and ".join(f"{len(r['writes'])} by client {r['version']}" for r in reports)
+        assert json.loads(process.stdout.readline()) == expected_events, (
+            "watch events differ from the writes"
+        )
+    increments = sum("/contend/" in key for key in writes)
+    assert int(kv.get("counter").value) == increments, "the lock had two holders at once"
+    per_client = " and ".join(f"{len(r['writes'])} by client {r['version']}" for r in reports)
     return (
-        f"{len(writes)} writes ({by}), none failed or lost; both watches told each once and in "
-        f"order; two locks held throughout, {turns} turns at a third; "
-        f"longest put {max(report['wait_s'] for report in reports):.2f} s"
+        f"{len(writes)} writes ({per_client}), none failed or lost; both watches delivered each "
+        f"once and in order; two locks held throughout, a third acquired {increments} times; "
+        f"longest put {max(report['max_latency_s'] for report in reports):.2f} s"
     )
 
 
@@ -105,16 +112,19 @@ def run(commit: str) -> None:
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv:
-            kv.put("turns", "0")
-            before = kv.execute("member_list")["level"]
-            with load(cluster, "old", cluster.old_source) as old, load(cluster, "new", ROOT) as new:
+            kv.put("counter", "0")
+            old_level = kv.execute("member_list")["level"]
+            with (
+                running_load(cluster, "old", cluster.old_source) as old,
+                running_load(cluster, "new", ROOT) as new,
+            ):
                 upgrade(cluster, kv)
-                figures = judge(cluster, kv, old, new)
-        print(f"Upgraded from level {before} to {CURRENT_RELEASE.level}: {figures}.")
+                summary = verify(cluster, kv, old, new)
+        print(f"Upgraded from level {old_level} to {CURRENT_RELEASE.level}: {summary}.")
 
 
 if __name__ == "__main__":
-    raw = argparse.RawTextHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=raw)
+    formatter = argparse.RawTextHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("commit")
     run(parser.parse_args().commit)

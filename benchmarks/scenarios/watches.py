@@ -1,14 +1,14 @@
-"""Delay of events, and the highest put rate, with 10,000 watches on 100 connections.
+"""Measure event delay and put throughput with 10,000 watches on 100 connections.
 
     python -m benchmarks.scenarios.watches prefixes|iterators|feed [--watches 10000]
-                        [--connections 100] [--rate 1000] [--every 1] [--seconds 12]
+        [--connections 100] [--rate 1000] [--every 1] [--seconds 12]
 
-`prefixes`: each watch has its own prefix. `iterators`: all have the same one, so each put is an
-event for each watch. `feed`: one watch has all keys. With `--every N`, only one put in N goes to a
-watched key. A run takes about 45 seconds.
+With `prefixes`, each watch has its own prefix. With `iterators`, all watches share one prefix, so
+every put triggers every watch. With `feed`, a single watch covers all keys. With `--every N`, only
+one put in N goes to a watched key. A run takes about 45 seconds.
 
-All watchers are in one process, which may be the limit, so its CPU time is shown. The delay counts
-from the moment at which the put was due.
+All watchers run in one process. That process can be the bottleneck, so its CPU time is printed too.
+Delays are measured from the time at which the put was scheduled.
 """
 
 import argparse
@@ -21,14 +21,23 @@ from multiprocessing.connection import Connection
 from threading import Thread
 from typing import NamedTuple
 
-from benchmarks.scenarios.common import forked, load, nodes_cpu_s, running_cluster, show
+from benchmarks.scenarios.common import forked, nodes_cpu_s, print_result, run_load, running_cluster
 from dkv.client import AsyncClient, AsyncWatch
 from tests.support.processes.cluster import Cluster
 
 _SETTLE_S = 3.0
 
 
-class Plan(NamedTuple):
+class WatcherStats(NamedTuple):
+    """The CPU time of the watcher process, and its event count for each delay in ms."""
+
+    cpu_s: float
+    delays_ms: dict[int, int]
+
+
+class Scenario(NamedTuple):
+    """The command-line options, and the keys and events that follow from them."""
+
     kind: str
     watches: int
     connections: int
@@ -52,66 +61,73 @@ class Plan(NamedTuple):
         await kv.put(b"%b%d" % (prefix, number % 10_000), (b"%f" % due).ljust(256))
 
 
-def watchers(pipe: Connection, cluster: Cluster, plan: Plan) -> None:
-    """Answer each message in the pipe with the CPU time, and the number of events by delay."""
+def run_watchers(pipe: Connection, cluster: Cluster, scenario: Scenario) -> None:
+    """Consume all watches, and respond to each message on the pipe with `WatcherStats`."""
     delays_ms: Counter[int] = Counter()
-    gc.disable()  # this process stands for 100 programs, and one collection would stop them all
+    # This process simulates 100 programs, and a garbage collection would pause them all.
+    gc.disable()
 
-    def answer() -> None:
+    def serve_stats() -> None:
         while pipe.recv():
-            pipe.send((time.process_time(), dict(delays_ms)))
+            pipe.send(WatcherStats(time.process_time(), dict(delays_ms)))
 
-    async def follow(watch: AsyncWatch) -> None:
+    async def consume(watch: AsyncWatch) -> None:
         async for event in watch:
             if due := float(event.value or 0):
                 delays_ms[int((time.monotonic() - due) * 1e3) + 1] += 1
 
     async def run() -> None:
         async with asyncio.TaskGroup() as group:
-            for first in range(plan.connections):
-                kv = cluster.async_client(cluster.names[first % 3])
-                numbers = range(first, plan.watches, plan.connections)
+            for connection in range(scenario.connections):
+                kv = cluster.async_client(cluster.names[connection % 3])
+                numbers = range(connection, scenario.watches, scenario.connections)
                 for watch in await asyncio.gather(
-                    *[kv.watch(prefix=plan.prefix(n)) for n in numbers]
+                    *[kv.watch(prefix=scenario.prefix(n)) for n in numbers]
                 ):
-                    group.create_task(follow(watch))
+                    group.create_task(consume(watch))
             await asyncio.sleep(_SETTLE_S)
-            Thread(target=answer).start()
+            Thread(target=serve_stats).start()
 
     asyncio.run(run())
 
 
-def ask(pipe: Connection) -> tuple[float, dict[int, int]]:
+def fetch_stats(pipe: Connection) -> WatcherStats:
     pipe.send(True)
-    cpu_s, delays_ms = pipe.recv()
-    return cpu_s, delays_ms
+    stats: WatcherStats = pipe.recv()
+    return stats
 
 
-async def put_steadily(cluster: Cluster, plan: Plan) -> None:
+async def put_at_fixed_rate(cluster: Cluster, scenario: Scenario) -> None:
     async with cluster.async_client(cluster.leader()) as kv, asyncio.TaskGroup() as group:
         await kv.put("session", "")
-        began = time.monotonic()
-        for number in range(plan.rate * plan.seconds):
-            due = began + number / plan.rate
+        start = time.monotonic()
+        for number in range(scenario.rate * scenario.seconds):
+            due = start + number / scenario.rate
             if due > time.monotonic():
                 await asyncio.sleep(due - time.monotonic())
-            group.create_task(plan.put(kv, number, due))
+            group.create_task(scenario.put(kv, number, due))
 
 
-async def highest_rate(cluster: Cluster, plan: Plan, cpu_s: Callable[[], float]) -> float:
-    """Also show the CPU time per put, which a crowded machine distorts less than the rate. `cpu_s`
-    is that of the watchers."""
+async def measure_throughput(
+    cluster: Cluster, scenario: Scenario, watchers_cpu_s: Callable[[], float]
+) -> float:
+    """Return the maximum puts per second.
+
+    The CPU time per put is printed too, because a busy machine distorts it less.
+    """
     async with cluster.async_client(cluster.leader()) as kv:
-        await load(kv, 256, 1.0, plan.put)
-        began_s = cpu_s() + nodes_cpu_s(cluster) + time.process_time()
-        rate = (await load(kv, 256, plan.seconds / 2, plan.put))[0]
-        used_s = cpu_s() + nodes_cpu_s(cluster) + time.process_time() - began_s
-    show(f"CPU of all per put at {rate:,.0f}/s", f"{used_s / rate / plan.seconds * 2e6:.0f} us")
+        await run_load(kv, 256, 1.0, scenario.put)
+        start_s = watchers_cpu_s() + nodes_cpu_s(cluster) + time.process_time()
+        rate, _latencies = await run_load(kv, 256, scenario.seconds / 2, scenario.put)
+        used_s = watchers_cpu_s() + nodes_cpu_s(cluster) + time.process_time() - start_s
+    print_result(
+        f"total CPU per put at {rate:,.0f}/s", f"{used_s / rate / scenario.seconds * 2e6:.0f} us"
+    )
     return rate
 
 
-def delay_of(delays_ms: dict[int, int], events: float) -> str:
-    """Return the time within which so many events were told."""
+def format_delay(delays_ms: dict[int, int], events: float) -> str:
+    """Format the delay within which the fastest `events` events were delivered."""
     for delay, count in sorted(delays_ms.items()):
         events -= count
         if events <= 0:
@@ -119,26 +135,34 @@ def delay_of(delays_ms: dict[int, int], events: float) -> str:
     return "not reached"
 
 
-def measure(cluster: Cluster, plan: Plan) -> None:
-    without = asyncio.run(highest_rate(cluster, plan, lambda: 0.0))
-    with forked(watchers, cluster, plan) as pipe:
-        own_s = ask(pipe)[0]
+def measure(cluster: Cluster, scenario: Scenario) -> None:
+    baseline_rate = asyncio.run(measure_throughput(cluster, scenario, lambda: 0.0))
+    with forked(run_watchers, cluster, scenario) as pipe:
+        watchers_s = fetch_stats(pipe).cpu_s
         nodes_s = nodes_cpu_s(cluster)
-        asyncio.run(put_steadily(cluster, plan))
-        own_s = ask(pipe)[0] - own_s
+        asyncio.run(put_at_fixed_rate(cluster, scenario))
+        watchers_s = fetch_stats(pipe).cpu_s - watchers_s
         nodes_s = nodes_cpu_s(cluster) - nodes_s
         time.sleep(_SETTLE_S)
-        delays = ask(pipe)[1]
-        show("events told", f"{sum(delays.values()):,} of {plan.events:,}")
-        show("cores", f"nodes {nodes_s / plan.seconds:.2f}, watchers {own_s / plan.seconds:.2f}")
-        show("events' p50", delay_of(delays, 0.5 * plan.events))
-        show("events' p99", delay_of(delays, 0.99 * plan.events), "at most 100 ms")
-        rate = asyncio.run(highest_rate(cluster, plan, lambda: ask(pipe)[0]))
+        delays = fetch_stats(pipe).delays_ms
+        print_result("events delivered", f"{sum(delays.values()):,} of {scenario.events:,}")
+        print_result(
+            "cores",
+            f"nodes {nodes_s / scenario.seconds:.2f}, watchers {watchers_s / scenario.seconds:.2f}",
+        )
+        print_result("events' p50", format_delay(delays, 0.5 * scenario.events))
+        print_result("events' p99", format_delay(delays, 0.99 * scenario.events), "at most 100 ms")
+        rate = asyncio.run(measure_throughput(cluster, scenario, lambda: fetch_stats(pipe).cpu_s))
         time.sleep(_SETTLE_S)
-        later = Counter(ask(pipe)[1]) - Counter(delays)
-        show(f"p99 of the {later.total():,} events told", delay_of(later, 0.99 * later.total()))
-    rates = f"{rate:,.0f}/s, without watches {without:,.0f}/s: {rate / without:.2f} times"
-    show("highest put rate", rates, "at least 0.5")
+        saturated_delays = Counter(fetch_stats(pipe).delays_ms) - Counter(delays)
+        print_result(
+            f"p99 of the {saturated_delays.total():,} events delivered",
+            format_delay(saturated_delays, 0.99 * saturated_delays.total()),
+        )
+    rates = (
+        f"{rate:,.0f}/s, without watches {baseline_rate:,.0f}/s: {rate / baseline_rate:.2f} times"
+    )
+    print_result("highest put rate", rates, "at least 0.5")
 
 
 def main() -> None:
@@ -149,11 +173,11 @@ def main() -> None:
     parser.add_argument("--rate", type=int, default=1_000)
     parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--seconds", type=int, default=12)
-    plan = Plan(**vars(parser.parse_args()))
-    if plan.kind == "feed":
-        plan = plan._replace(watches=1, connections=1)
+    scenario = Scenario(**vars(parser.parse_args()))
+    if scenario.kind == "feed":
+        scenario = scenario._replace(watches=1, connections=1)
     with running_cluster() as cluster:
-        measure(cluster, plan)
+        measure(cluster, scenario)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,1 @@
+"""The benchmarked systems (dkv, etcd and ZooKeeper) and minimal clients for them."""

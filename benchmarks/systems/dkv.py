@@ -1,7 +1,7 @@
-"""A cluster of dkv with CURVE and certificates, and the load on it.
+"""A dkv cluster with encryption and certificates enabled, and its load generator.
 
-The load is the generator of `dkvctl bench`, in this process. The nodes may run another tree's code
-(`source`); the load is always this tree's.
+The load comes from the generator of `dkvctl bench`, running in this process. The nodes can run
+another source tree, but the generator is always the working tree's.
 """
 
 import asyncio
@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import machine
-from benchmarks.harness.closed_loop import Broken
-from benchmarks.harness.processes import NotStarted
+from benchmarks.harness.closed_loop import RunFailedError
+from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import (
-    KEYS,
+    KEY_COUNT,
     VALUE_BYTES,
-    Measured,
-    Work,
+    RunResult,
+    Workload,
     key,
-    scattered,
+    scatter,
     warmup_s,
 )
 from dkv.bench import connection
@@ -35,20 +35,20 @@ from dkv.limits import SECOND
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import node_command_for
 
-_FILLING = 256  # pending puts
-_CONNECTING_US = 60 * SECOND
+_FILL_CONCURRENCY = 256
+_CONNECT_TIMEOUT_US = 60 * SECOND
 _TTL_MS = 5_000
 
 
 class Load(NamedTuple):
-    """A work, and what matters only to dkv."""
+    """A workload with the key count and value size, which only dkv's own benchmarks vary."""
 
-    work: Work
-    keys: int = KEYS
+    workload: Workload
+    keys: int = KEY_COUNT
     value_bytes: int = VALUE_BYTES
 
 
-class Nodes(Cluster):
+class SourceTreeCluster(Cluster):
     """A cluster whose nodes run the code of the tree `source`."""
 
     def __init__(self, directory: Path, source: Path, size: int) -> None:
@@ -60,22 +60,24 @@ class Nodes(Cluster):
 
 
 class Dkv:
+    """dkv over its native protocol. Implements `benchmarks.compare.System`."""
+
     name = "dkv"
 
     def __init__(self, directory: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
         self.directory = directory
-        self._turns = count()
-        self.cluster = Nodes(directory, source, size)
+        self._request_numbers = count()
+        self.cluster = SourceTreeCluster(directory, source, size)
 
     @staticmethod
-    def absent() -> list[str]:
+    def missing_packages() -> list[str]:
         return []
 
     @staticmethod
     def can_run() -> bool:
         return True
 
-    def clients(self, _work: Work) -> list[str]:
+    def clients(self, _workload: Workload) -> list[str]:
         return ["python"]
 
     @property
@@ -86,65 +88,68 @@ class Dkv:
         return machine.commit()
 
     def start(self) -> None:
-        """Start the nodes and put all keys. NotStarted: they do not serve."""
+        """Start the nodes and write all keys."""
         self.boot()
-        self.fill(Load(Work("put", _FILLING)))
+        self.fill(Load(Workload("put", _FILL_CONCURRENCY)))
 
     def boot(self) -> None:
-        """Start the nodes and wait until all serve."""
+        """Start the nodes and wait until all serve clients, or raise StartupError."""
         self.cluster.start()
         try:
             self.cluster.wait_serving()
             self.cluster.leader()
         except (DkvError, AssertionError) as error:
-            last = {n: self.cluster.read_log(n).splitlines()[-3:] for n in self.cluster.names}
+            log_tails = {n: self.cluster.read_log(n).splitlines()[-3:] for n in self.cluster.names}
             self.close()
-            raise NotStarted(f"dkv does not serve ({error}). Last lines: {last}") from error
+            raise StartupError(f"dkv does not serve ({error}). Last lines: {log_tails}") from error
 
-    def run(self, _client: str, work: Work, seconds: float) -> Measured:
-        return self.load(Load(work), seconds)
+    def run(self, _client: str, workload: Workload, seconds: float) -> RunResult:
+        return self.load(Load(workload), seconds)
 
-    def load(self, load: Load, seconds: float) -> Measured:
-        """Run a load on keys that `fill` has put. Broken: the cluster does not answer."""
+    def load(self, load: Load, seconds: float) -> RunResult:
+        """Run a load on the keys that `fill` has written, or raise RunFailedError."""
         try:
             generator = self._generator(load)
-        except (DkvError, AssertionError) as error:  # the latter: the cluster has no leader
-            raise Broken(f"dkv, at {load.work.name}: {error}") from error
-        generator.wait_ready(_CONNECTING_US)
-        done = generator.run(warmup_s(seconds), seconds)
-        waits = done.puts if load.work.operation == "put" else done.gets
-        if done.fatal_error or not waits.count:
-            raise Broken(
-                f"dkv, at {load.work.name}: {done.fatal_error or done.errors} {done.down_reason}"
-            )
-        p50, p90, p99, most = (waits.percentile_us(share) / 1000 for share in (0.5, 0.9, 0.99, 1))
-        errors = sum(done.errors.values())
-        answered = done.total_puts + done.total_gets
-        return Measured(waits.count, done.seconds, p50, p90, p99, most, errors, answered)
+        except (DkvError, AssertionError) as error:  # AssertionError means that there is no leader.
+            raise RunFailedError(f"dkv, at {load.workload.name}: {error}") from error
+        generator.wait_ready(_CONNECT_TIMEOUT_US)
+        result = generator.run(warmup_s(seconds), seconds)
+        latencies = result.puts if load.workload.operation == "put" else result.gets
+        if result.fatal_error or not latencies.count:
+            reason = f"{result.fatal_error or result.errors} {result.down_reason}"
+            raise RunFailedError(f"dkv, at {load.workload.name}: {reason}")
+        p50, p90, p99, maximum = (
+            latencies.percentile_us(fraction) / 1000 for fraction in (0.5, 0.9, 0.99, 1)
+        )
+        errors = sum(result.errors.values())
+        answered = result.total_puts + result.total_gets
+        return RunResult(latencies.count, result.seconds, p50, p90, p99, maximum, errors, answered)
 
     def _generator(self, load: Load) -> LoadGenerator:
         cluster = self.cluster
-        work = load.work
-        turns = self._turns
+        workload = load.workload
+        request_numbers = self._request_numbers
         leader = cluster.leader()
-        is_put = work.operation == "put"
-        name = next(name for name in cluster.names if (name != leader) == work.at_follower)
+        is_put = workload.operation == "put"
+        name = next(name for name in cluster.names if (name != leader) == workload.at_follower)
         files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
         keys, certificate = files.load(int(time.time()))
-        sent = connection.Load(
+        connection_load = connection.Load(
             next_operation=lambda: connection.LoadOperation(
-                is_put, key(scattered(next(turns), load.keys))
+                is_put, key(scatter(next(request_numbers), load.keys))
             ),
             on_failure=lambda _operation: None,
             put=build_template("put", key(0), value=bytes(load.value_bytes)),
-            get=build_template("get", key(0), serializable=work.level == "serializable"),
+            get=build_template("get", key(0), serializable=workload.consistency == "serializable"),
             value_bytes=load.value_bytes,
-            batch_size=MAX_GROUP_CALLS if work.pipelined else 1,
+            batch_size=MAX_GROUP_CALLS if workload.pipelined else 1,
             ttl_ms=_TTL_MS,
         )
         target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)
         return LoadGenerator(
-            target, Concurrency(work.lines, work.outstanding, in_session=is_put), sent
+            target,
+            Concurrency(workload.connection_count, workload.outstanding, in_session=is_put),
+            connection_load,
         )
 
     def close(self) -> None:
@@ -158,25 +163,27 @@ class Dkv:
     async def _fill(self, load: Load) -> None:
         value = bytes(load.value_bytes)
         numbers = iter(range(load.keys))
-        async with self.clients_of(load.work.lines) as clients:
+        async with self.connect_clients(load.workload.connection_count) as clients:
 
-            async def work(client: AsyncClient) -> None:
+            async def worker(client: AsyncClient) -> None:
                 for number in numbers:
                     await client.put(key(number), value)
 
             try:
-                each = max(load.work.outstanding // len(clients), 1)
-                await asyncio.gather(*[work(c) for c in clients for _ in range(each)])
+                workers_per_client = max(load.workload.outstanding // len(clients), 1)
+                await asyncio.gather(
+                    *[worker(c) for c in clients for _ in range(workers_per_client)]
+                )
             except RequestError as error:
-                raise Broken(f"dkv, while keys were put: {error}") from error
+                raise RunFailedError(f"dkv, while keys were put: {error}") from error
 
     @asynccontextmanager
-    async def clients_of(self, lines: int) -> AsyncIterator[list[AsyncClient]]:
-        """Return connected clients, all at the leader."""
+    async def connect_clients(self, connection_count: int) -> AsyncIterator[list[AsyncClient]]:
+        """Yield clients that are connected to the leader."""
         leader = self.cluster.leader()
         async with AsyncExitStack() as stack:
-            made = [self.cluster.async_client(leader) for _ in range(lines)]
-            for client in made:
+            clients = [self.cluster.async_client(leader) for _ in range(connection_count)]
+            for client in clients:
                 await stack.enter_async_context(client)
-            await asyncio.gather(*[client.members() for client in made])
-            yield made
+            await asyncio.gather(*[client.members() for client in clients])
+            yield clients

@@ -1,123 +1,133 @@
-"""h2load as a client of etcd: its command line, and its output.
+"""Runs h2load, an HTTP/2 load generator, against etcd's API and parses its output.
 
-A process of h2load always sends the same body, so different keys need several processes. It counts
-every answer of gRPC as a success, so the bytes of the answers are checked.
+An h2load process always sends the same body, so each key needs its own process. h2load counts gRPC
+errors as successes, so the size of the responses is checked instead.
 """
 
+import math
 import re
 import shutil
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.harness.closed_loop import Broken
-from benchmarks.harness.workloads import KEYS, Measured, Work, measured
+from benchmarks.harness.closed_loop import RunFailedError
+from benchmarks.harness.workloads import KEY_COUNT, RunResult, Workload, summarize_run
 from benchmarks.systems import http2
 
 _WARMUP_S = 1
-_PROCESSES_MAX = 8  # also the number of keys
-_PATIENCE_S = 60
+_MAX_PROCESSES = 8  # This also limits the number of distinct keys.
+_EXIT_TIMEOUT_S = 60
 
 
 class Summary(NamedTuple):
-    """`data_bytes` include the warm-up."""
+    """The totals of one h2load process. Only `data_bytes` includes the warm-up."""
 
     succeeded: int
     failed: int
     data_bytes: int
 
 
-class Unreadable(ValueError):
-    """h2load printed something unknown."""
+class ParseError(ValueError):
+    """The output of h2load has an unexpected format."""
 
 
-def is_here() -> bool:
+def is_installed() -> bool:
     return shutil.which("h2load") is not None
 
 
-def read_summary(text: str) -> Summary:
-    """Parse the summary that h2load prints at its end. Unreadable: another version's words, or
-    none."""
+def parse_summary(text: str) -> Summary:
+    """Parse the summary that h2load prints when it exits, or raise ParseError."""
     requests = re.search(
         r"^requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout", text, re.M
     )
     statuses = re.search(r"^status codes: (\d+) 2xx", text, re.M)
     traffic = re.search(r"^traffic: .* \((\d+)\) data$", text, re.M)
     if requests is None or statuses is None or traffic is None:
-        raise Unreadable(f"not a summary of h2load: {text[-200:]!r}")
-    succeeded, *bad = map(int, requests.groups())
-    other = succeeded - int(statuses[1])  # answered with another status than 200
-    return Summary(succeeded - other, sum(bad) + other, int(traffic[1]))
+        raise ParseError(f"not a summary of h2load: {text[-200:]!r}")
+    succeeded, *failures = map(int, requests.groups())
+    http_errors = succeeded - int(statuses[1])
+    return Summary(succeeded - http_errors, sum(failures) + http_errors, int(traffic[1]))
 
 
-def read_waits(lines: str) -> list[float]:
-    """Return the waits (s) in a log file. Each line has start time, HTTP status and duration
-    (us)."""
-    waits = []
-    for line in lines.splitlines():
+def parse_latencies(log: str) -> list[float]:
+    """Return the latencies in seconds of the successful requests in an h2load log."""
+    latencies = []
+    for line in log.splitlines():
         try:
-            _began, status, took = line.split("\t")
+            _start, status, duration_us = line.split("\t")
             if status == "200":
-                waits.append(int(took) / 1e6)
+                latencies.append(int(duration_us) / 1e6)
         except ValueError as error:
-            raise Unreadable(f"not a line of h2load's log: {line!r}") from error
-    return waits
+            raise ParseError(f"not a line of h2load's log: {line!r}") from error
+    return latencies
 
 
-def check_answers(summary: Summary, work: Work) -> None:
-    """Check the size of the answers, whatever their HTTP status. Broken: they are too short."""
-    least = summary.succeeded * http2.answer_bytes_min(work)
-    if summary.data_bytes < least:
-        raise Broken(
-            f"h2load: {summary.succeeded} answers to {work.name} had {summary.data_bytes} bytes, "
-            f"fewer than the {least} of as many successes: etcd refused some"
+def check_response_sizes(summary: Summary, workload: Workload) -> None:
+    """Raise RunFailedError if the responses are too short to have all been successful."""
+    min_bytes = summary.succeeded * http2.min_response_bytes(workload)
+    if summary.data_bytes < min_bytes:
+        raise RunFailedError(
+            f"h2load: {summary.succeeded} responses to {workload.name} had {summary.data_bytes} "
+            f"bytes, expected at least {min_bytes}: some requests failed"
         )
 
 
-def split(outstanding: int) -> tuple[int, int]:
+def split_load(outstanding: int) -> tuple[int, int]:
     """Return the number of processes, and of streams per process."""
-    processes = min(outstanding, _PROCESSES_MAX)
+    processes = min(outstanding, _MAX_PROCESSES)
     return processes, outstanding // processes
 
 
-def run(work: Work, port: int, seconds: float, directory: Path) -> Measured:
-    """Run h2load, which counts whole seconds: `seconds` is rounded up. Broken: it or etcd
-    failed."""
-    whole_s = max(int(-(-seconds // 1)), 1)
-    processes, streams = split(work.outstanding)
-    started = []
+def run(workload: Workload, port: int, seconds: float, directory: Path) -> RunResult:
+    """Run h2load for `seconds`, rounded up to an integer, or raise RunFailedError."""
+    duration_s = max(math.ceil(seconds), 1)
+    processes, streams = split_load(workload.outstanding)
+    children = []
     logs = []
-    for place in range(processes):
-        data = directory / f"h2load-{place}.data"
-        log = directory / f"h2load-{place}.log"
-        data.write_bytes(http2.message(work, place * (KEYS // processes)))
+    for index in range(processes):
+        data = directory / f"h2load-{index}.data"
+        log = directory / f"h2load-{index}.log"
+        data.write_bytes(http2.encode_request(workload, index * (KEY_COUNT // processes)))
         log.unlink(missing_ok=True)
         logs.append(log)
-        argv = _argv(work, port, whole_s, streams, data, log)
-        started.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
+        argv = _argv(workload, port, duration_s, streams, data, log)
+        children.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
     try:
-        printed = [p.communicate(timeout=whole_s + _PATIENCE_S)[0] for p in started]
+        outputs = [p.communicate(timeout=duration_s + _EXIT_TIMEOUT_S)[0] for p in children]
     except subprocess.TimeoutExpired as error:
-        raise Broken(f"h2load has not ended {_PATIENCE_S} s after its time") from error
+        raise RunFailedError(f"h2load did not exit within {_EXIT_TIMEOUT_S} s") from error
     finally:
-        for process in started:
+        for process in children:
             process.kill()
             process.wait()
-    summaries = [read_summary(text) for text in printed]
-    waits = []
+    summaries = [parse_summary(text) for text in outputs]
+    latencies = []
     for summary, log in zip(summaries, logs, strict=True):
-        check_answers(summary, work)
-        waits += read_waits(log.read_text())
+        check_response_sizes(summary, workload)
+        latencies += parse_latencies(log.read_text())
         log.unlink()
     failed = sum(s.failed for s in summaries)
-    answered = len(waits) * (whole_s + _WARMUP_S) // whole_s  # h2load does not count its warm-up
-    return measured("h2load", waits, whole_s, failed, answered)
+    # h2load does not log the requests of its warm-up, so their number is extrapolated.
+    responses = len(latencies) * (duration_s + _WARMUP_S) // duration_s
+    return summarize_run("h2load", latencies, duration_s, failed, responses)
 
 
-def _argv(work: Work, port: int, seconds: int, streams: int, data: Path, log: Path) -> list[str]:
-    address = f"http://127.0.0.1:{port}{http2.path(work)}"
+def _argv(
+    workload: Workload, port: int, seconds: int, streams: int, data: Path, log: Path
+) -> list[str]:
+    address = f"http://127.0.0.1:{port}{http2.method_path(workload)}"
     time_and_warmup = ["-D", str(seconds), "--warm-up-time", str(_WARMUP_S)]
     headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
-    lines = max(work.lines // _PROCESSES_MAX, 1)
-    load = ["-c", str(lines), "-t", "1", "-m", str(streams // lines), "-d", str(data)]
+    connection_count = max(workload.connection_count // _MAX_PROCESSES, 1)
+    load = [
+        "-c",
+        str(connection_count),
+        "-t",
+        "1",
+        "-m",
+        str(streams // connection_count),
+        "-d",
+        str(data),
+    ]
     return ["h2load", *time_and_warmup, *load, *headers, f"--log-file={log}", address]

@@ -1,8 +1,9 @@
-"""Three nodes of ZooKeeper, and a client that speaks its protocol.
+"""A three-node ZooKeeper cluster, and a minimal client for its protocol.
 
-ZooKeeper's defaults sync the transaction log before a write is acknowledged (forceSync). The
-nearest thing to a linearizable read is `sync` followed by a get on the same connection, so this is
-what a get sends here. It is weaker, because a leader answers `sync` without asking a majority.
+By default, ZooKeeper syncs its transaction log before acknowledging a write (forceSync). Its
+closest equivalent of a linearizable read is `sync` followed by a get on the same connection, so
+that is what the benchmark sends. The guarantee is weaker, because the leader responds to `sync`
+without contacting a quorum.
 """
 
 import os
@@ -12,63 +13,67 @@ import struct
 from abc import ABC, abstractmethod
 from pathlib import Path
 
-from benchmarks.harness.closed_loop import Broken, Loop
+from benchmarks.harness.closed_loop import ClosedLoop, RunFailedError
 from benchmarks.harness.processes import Processes
-from benchmarks.harness.workloads import KEYS, VALUE, Measured, Work, warmup_s
+from benchmarks.harness.workloads import KEY_COUNT, VALUE, RunResult, Workload, warmup_s
 from tests.support.processes.ports import free_ports
 
 _NODES = 3
 _JAR = Path(os.environ.get("ZOOKEEPER_JAR", "/usr/share/java/zookeeper.jar"))
-_CONF = Path("/etc/zookeeper/conf")  # its log4j settings
+_CONF = Path("/etc/zookeeper/conf")  # Contains the log4j configuration.
 _CREATE = 1
 _GET = 4
 _PUT = 5
 _SYNC = 9
 _TIMEOUT_MS = 30_000
-_WARMUP_S = 3.0  # the Java virtual machine compiles what runs often
-_REPLY_HEAD_BYTES = 16  # xid, zxid, error
+_WARMUP_S = 3.0  # Gives the JIT compiler time to optimize the hot paths.
+_REPLY_HEADER_BYTES = 16  # xid, zxid, error
 
 
 class ZooKeeper:
+    """A ZooKeeper cluster. Implements `benchmarks.compare.System`."""
+
     name = "zookeeper"
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._processes = Processes(directory)
         ports = free_ports(3 * _NODES)
-        self._clients = ports[:3]
-        self._quorum = ports[3:6]
-        self._election = ports[6:]
+        self._client_ports = ports[:3]
+        self._quorum_ports = ports[3:6]
+        self._election_ports = ports[6:]
 
     @staticmethod
-    def absent() -> list[str]:
-        """Return what is not installed, as packages of Debian and Ubuntu."""
+    def missing_packages() -> list[str]:
+        """Return the Debian packages that still need to be installed."""
         java = [] if shutil.which("java") else ["default-jre-headless"]
         return java + ([] if _JAR.exists() else ["zookeeper"])
 
     @staticmethod
     def can_run() -> bool:
-        return not ZooKeeper.absent()
+        return not ZooKeeper.missing_packages()
 
-    def clients(self, work: Work) -> list[str]:
-        """Every work is pipelined on its connections anyway."""
-        return [] if work.pipelined else ["python"]
+    def clients(self, workload: Workload) -> list[str]:
+        """Return the load generators. ZooKeeper always pipelines, so that variant is skipped."""
+        return [] if workload.pipelined else ["python"]
 
     @property
     def pids(self) -> list[int]:
         return self._processes.pids
 
     def version(self) -> str:
-        text = _four_letters(self._clients[0], b"srvr")
+        text = _send_admin_command(self._client_ports[0], b"srvr")
         return text.partition("version: ")[2].partition(",")[0].partition("-")[0]
 
     def start(self) -> None:
         """Start the nodes, put all keys, and warm up."""
         servers = "".join(
             f"server.{i + 1}=127.0.0.1:{quorum}:{election}\n"
-            for i, (quorum, election) in enumerate(zip(self._quorum, self._election, strict=True))
+            for i, (quorum, election) in enumerate(
+                zip(self._quorum_ports, self._election_ports, strict=True)
+            )
         )
-        for i, port in enumerate(self._clients):
+        for i, port in enumerate(self._client_ports):
             data = self.directory / f"n{i}"
             data.mkdir()
             (data / "myid").write_text(str(i + 1))
@@ -84,44 +89,56 @@ class ZooKeeper:
                 "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(settings),
             ])  # fmt: skip
         self._processes.wait_until(self._all_serve, "leader of ZooKeeper")
-        self._turns(_Create, 1, 1)
-        self._turns(_CreateKey, 64, KEYS)
-        for work in (Work("put", 64), Work("get", 64)):
-            self.run("python", work, _WARMUP_S)
+        self._preload(_CreateParentSession, 1, 1)
+        self._preload(_CreateKeySession, 64, KEY_COUNT)
+        for workload in (Workload("put", 64), Workload("get", 64)):
+            self.run("python", workload, _WARMUP_S)
 
-    def run(self, _client: str, work: Work, seconds: float) -> Measured:
-        make = {"put": Put, "get": SyncAndGet}[work.operation]
-        if work.level == "serializable":
-            make = Get
-        ports = [self._port(work.at_follower)]
-        loop = Loop("python", make, ports, work.outstanding, connections=work.lines)
+    def run(self, _client: str, workload: Workload, seconds: float) -> RunResult:
+        protocol_factory = {"put": PutSession, "get": SyncAndGetSession}[workload.operation]
+        if workload.consistency == "serializable":
+            protocol_factory = GetSession
+        ports = [self._port(workload.at_follower)]
+        loop = ClosedLoop(
+            "python",
+            protocol_factory,
+            ports,
+            workload.outstanding,
+            connections=workload.connection_count,
+        )
         return loop.run(seconds, warmup_s(seconds))
 
     def close(self) -> None:
         self._processes.kill()
 
-    def _turns(self, make: "type[Talk]", outstanding: int, turns: int) -> None:
-        filling = Loop("ZooKeeper's filling", make, [self._port()], outstanding, lambda turn: turn)
-        filling.run_turns(turns)
+    def _preload(self, protocol_factory: "type[Session]", outstanding: int, count: int) -> None:
+        loop = ClosedLoop(
+            "ZooKeeper preload",
+            protocol_factory,
+            [self._port()],
+            outstanding,
+            lambda number: number,
+        )
+        loop.run_requests(count)
 
     def _port(self, at_follower: bool = False) -> int:
         """Return the leader's port, or that of a follower."""
-        leader = self._leader()
+        leader = self._leader_port()
         if leader is None:
-            raise Broken("ZooKeeper has lost its leader")
-        return next(port for port in self._clients if (port != leader) == at_follower)
+            raise RunFailedError("ZooKeeper has lost its leader")
+        return next(port for port in self._client_ports if (port != leader) == at_follower)
 
-    def _leader(self) -> int | None:
-        for port in self._clients:
-            if "Mode: leader" in _four_letters(port, b"srvr"):
+    def _leader_port(self) -> int | None:
+        for port in self._client_ports:
+            if "Mode: leader" in _send_admin_command(port, b"srvr"):
                 return port
         return None
 
     def _all_serve(self) -> bool:
-        return all("Mode: " in _four_letters(port, b"srvr") for port in self._clients)
+        return all("Mode: " in _send_admin_command(port, b"srvr") for port in self._client_ports)
 
 
-def _four_letters(port: int, command: bytes) -> str:
+def _send_admin_command(port: int, command: bytes) -> str:
     with socket.create_connection(("127.0.0.1", port), timeout=2) as sock:
         sock.sendall(command)
         text = b""
@@ -130,110 +147,124 @@ def _four_letters(port: int, command: bytes) -> str:
     return text.decode(errors="replace")
 
 
-# -- the protocol: a length, then jute's big-endian fields ---------------------------------------
+# A packet is a length followed by big-endian fields in Jute, ZooKeeper's serialization format.
 def path(number: int) -> bytes:
     """Return a path of 16 bytes."""
     return b"/bench/%09d" % number
 
 
-def _text(content: bytes) -> bytes:
+def _length_prefixed(content: bytes) -> bytes:
     return struct.pack(">i", len(content)) + content
 
 
 def _packet(content: bytes) -> bytes:
-    return _text(content)
+    return _length_prefixed(content)
 
 
-class Talk(ABC):
-    """A session whose requests have even numbers. A subclass packs the requests."""
+class Session(ABC):
+    """A `closed_loop.ClientProtocol` for ZooKeeper. Each subclass sends one type of request.
+
+    Measured requests have even request ids (xids). Odd ids are reserved for `sync` requests.
+    """
 
     def __init__(self) -> None:
-        self._request = 0
-        self._rest = b""
+        self._xid = 0
+        self._buffer = b""
 
-    def greet(self, sock: socket.socket) -> None:
-        no_session = struct.pack(">iqiq", 0, 0, _TIMEOUT_MS, 0) + _text(bytes(16)) + b"\0"
+    def handshake(self, sock: socket.socket) -> None:
+        no_session = (
+            struct.pack(">iqiq", 0, 0, _TIMEOUT_MS, 0) + _length_prefixed(bytes(16)) + b"\0"
+        )
         sock.sendall(_packet(no_session))
-        (length,) = struct.unpack(">i", _exactly(sock, 4))
-        _exactly(sock, length)
+        (length,) = struct.unpack(">i", _receive_exactly(sock, 4))
+        _receive_exactly(sock, length)
 
     def request(self, number: int) -> tuple[int, bytes]:
-        self._request += 2
-        return self._request, self.ask(self._request, number)
+        self._xid += 2
+        return self._xid, self.encode_request(self._xid, number)
 
     @abstractmethod
-    def ask(self, request: int, number: int) -> bytes:
+    def encode_request(self, xid: int, number: int) -> bytes:
         """Return the bytes of a request for the key with this number."""
 
-    def fits(self, answer: bytes) -> bool:
-        """Return whether the body of a successful answer is what was asked for."""
+    def is_valid_response(self, body: bytes) -> bool:
+        """Return whether a successful response has the expected body."""
         return True
 
-    def answers(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
-        packed = self._rest + received
-        at = 0
-        done: list[tuple[int, bool]] = []
-        while len(packed) - at >= 4:
-            end = at + 4 + int.from_bytes(packed[at : at + 4], "big")
-            if end > len(packed):
+    def parse_responses(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
+        buffer = self._buffer + received
+        offset = 0
+        responses: list[tuple[int, bool]] = []
+        while len(buffer) - offset >= 4:
+            end = offset + 4 + int.from_bytes(buffer[offset : offset + 4], "big")
+            if end > len(buffer):
                 break
-            request, _zxid, error = struct.unpack_from(">iqi", packed, at + 4)
-            if request > 0 and request % 2 == 0:
-                body = packed[at + 4 + _REPLY_HEAD_BYTES : end]
-                done.append((request, error == 0 and self.fits(body)))
-            elif request > 0 and error:
-                raise Broken(f"ZooKeeper refused a sync: {error}")
-            at = end
-        self._rest = packed[at:]
-        return done, b""
+            xid, _zxid, error = struct.unpack_from(">iqi", buffer, offset + 4)
+            if xid > 0 and xid % 2 == 0:
+                body = buffer[offset + 4 + _REPLY_HEADER_BYTES : end]
+                responses.append((xid, error == 0 and self.is_valid_response(body)))
+            elif xid > 0 and error:
+                raise RunFailedError(f"ZooKeeper refused a sync: {error}")
+            offset = end
+        self._buffer = buffer[offset:]
+        return responses, b""
 
 
-class Put(Talk):
-    def ask(self, request: int, number: int) -> bytes:
+class PutSession(Session):
+    def encode_request(self, xid: int, number: int) -> bytes:
         any_version = struct.pack(">i", -1)
-        head = struct.pack(">ii", request, _PUT)
-        return _packet(head + _text(path(number)) + _text(VALUE) + any_version)
+        head = struct.pack(">ii", xid, _PUT)
+        return _packet(
+            head + _length_prefixed(path(number)) + _length_prefixed(VALUE) + any_version
+        )
 
 
-class Get(Talk):
-    def ask(self, request: int, number: int) -> bytes:
+class GetSession(Session):
+    def encode_request(self, xid: int, number: int) -> bytes:
         no_watch = b"\0"
-        return _packet(struct.pack(">ii", request, _GET) + _text(path(number)) + no_watch)
+        return _packet(struct.pack(">ii", xid, _GET) + _length_prefixed(path(number)) + no_watch)
 
-    def fits(self, answer: bytes) -> bool:
-        return answer[4 : 4 + len(VALUE)] == VALUE
-
-
-class SyncAndGet(Get):
-    """Answers come in the order of the requests, so the answer to the get stands for both."""
-
-    def ask(self, request: int, number: int) -> bytes:
-        sync = _packet(struct.pack(">ii", request + 1, _SYNC) + _text(path(number)))
-        return sync + super().ask(request, number)
+    def is_valid_response(self, body: bytes) -> bool:
+        return body[4 : 4 + len(VALUE)] == VALUE
 
 
-class _Create(Talk):
+class SyncAndGetSession(GetSession):
+    """Sends `sync` before each get. Responses are ordered, so the get's latency covers both."""
+
+    def encode_request(self, xid: int, number: int) -> bytes:
+        sync = _packet(struct.pack(">ii", xid + 1, _SYNC) + _length_prefixed(path(number)))
+        return sync + super().encode_request(xid, number)
+
+
+class _CreateParentSession(Session):
     """Creates the parent of all keys."""
 
-    def ask(self, request: int, number: int) -> bytes:
-        anyone = struct.pack(">ii", 1, 31) + _text(b"world") + _text(b"anyone")
-        node = _text(self.node(number)) + _text(VALUE) + anyone + struct.pack(">i", 0)
-        return _packet(struct.pack(">ii", request, _CREATE) + node)
+    def encode_request(self, xid: int, number: int) -> bytes:
+        open_acl = (
+            struct.pack(">ii", 1, 31) + _length_prefixed(b"world") + _length_prefixed(b"anyone")
+        )
+        znode = (
+            _length_prefixed(self.znode(number))
+            + _length_prefixed(VALUE)
+            + open_acl
+            + struct.pack(">i", 0)
+        )
+        return _packet(struct.pack(">ii", xid, _CREATE) + znode)
 
-    def node(self, number: int) -> bytes:
+    def znode(self, number: int) -> bytes:
         return b"/bench"
 
 
-class _CreateKey(_Create):
-    def node(self, number: int) -> bytes:
+class _CreateKeySession(_CreateParentSession):
+    def znode(self, number: int) -> bytes:
         return path(number)
 
 
-def _exactly(sock: socket.socket, count: int) -> bytes:
+def _receive_exactly(sock: socket.socket, count: int) -> bytes:
     received = b""
     while len(received) < count:
         part = sock.recv(count - len(received))
         if not part:
-            raise OSError("ZooKeeper ended the connection")
+            raise OSError("ZooKeeper closed the connection")
         received += part
     return received
