@@ -73,7 +73,7 @@ async def run_load(
 
 
 def nodes_cpu_s(cluster: Cluster) -> float:
-    return sum(cpu_s(process.pid) for process in cluster.processes.args())
+    return sum(cpu_s(process.pid) for process in cluster.processes.values())
 
 
 def print_result(label: str, value: str, goal: str = "") -> None:

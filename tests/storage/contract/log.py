@@ -1,4 +1,4 @@
-"""The log's steps of the contract test: log.db and the watermark file against those in memory."""
+"""Contract test steps that compare log.db and the watermark file with their in-memory fakes."""
 
 import shutil
 from collections.abc import Callable
@@ -20,86 +20,84 @@ from dkv.raft.configuration import pack_members
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
 from dkv_actors.storage.watermark import FileWatermarkStore
-from tests.storage.contract.steps import Step, outcome, same
+from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
-FIRST = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
-_ALL = 2**62
+GENESIS = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
+HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
+_MAX_INDEX = 2**62
 _SIZES = (0, 20, 20, 300, 300, 5_000)
 
 
 def _commit(log_store: Any) -> None:
-    """Commit without comparing the result: how long it took differs."""
+    """Commit and discard the result, a duration that differs between the stores."""
     log_store.commit()
 
 
 class LogPair:
+    """A `steps.StorePair` of log stores. Each step NAME is implemented by the method `_NAME`."""
+
     weights = {
         "append": 24,
         "truncate": 8,
-        "cut": 6,
+        "trim": 6,
         "vote": 10,
         "sync": 20,
         "watermark": 12,
-        "rows": 8,
-        "half_a_read": 4,
-        "tidy": 4,
+        "read": 8,
+        "partial_read": 4,
+        "checkpoint": 4,
         "kill": 4,
         "close": 1,
     }
 
     def __init__(
         self,
-        place: Path,
+        scratch: Path,
         memory: type[MemoryLogStore] = MemoryLogStore,
         real: type[SqliteLogStore] = SqliteLogStore,
     ) -> None:
-        self._place = place
-        self._lives = 0
-        self._kinds = memory, real
+        self._scratch = scratch
+        self._restarts = 0
+        self._store_classes = memory, real
         self._disk = SimDisk()
-        self._directory = place / "0"
+        self._directory = scratch / "0"
         self._directory.mkdir()
         self._open()
 
     def _open(self) -> None:
-        memory, real = self._kinds
-        self.memory, self.real = memory(self._disk), real(self._directory / "log.db")
+        memory, real = self._store_classes
+        self.memory = memory(self._disk)
+        self.real = real(self._directory / "log.db")
         self.watermark_stores = (
             MemoryWatermarkStore(self._disk),
             FileWatermarkStore(self._directory / "watermark"),
         )
 
-    def end(self) -> None:
+    def release(self) -> None:
         self.real._db.close(orderly=False)
         self.watermark_stores[1].close()
 
-    def play(self, step: Step) -> None:
-        dice = Random(step.number)
-        if self._disk.hard_state is None and step.name not in (
-            "kill",
-            "close",
-            "tidy",
-            "watermark",
-        ):
-            self.both("create", lambda log_store: log_store.create(HARD, (FIRST,)))
+    def run_step(self, step: Step) -> None:
+        rng = Random(step.seed)
+        needs_log = step.name not in ("kill", "close", "checkpoint", "watermark")
+        if needs_log and self._disk.hard_state is None:
+            self.compare("create", lambda log_store: log_store.create(HARD_STATE, (GENESIS,)))
         else:
-            getattr(self, f"_{step.name}")(dice)
-        self._observe()
+            getattr(self, f"_{step.name}")(rng)
+        self._compare_contents()
 
-    def both(self, what: str, call: Callable[[Any], Any]) -> Any:
-        found = outcome(lambda: call(self.memory))
-        same(what, found, outcome(lambda: call(self.real)))
-        return found
+    def compare(self, label: str, call: Callable[[Any], Any]) -> Any:
+        result = capture_result(lambda: call(self.memory))
+        assert_same(label, result, capture_result(lambda: call(self.real)))
+        return result
 
-    def _observe(self) -> None:
-        hard = self.both("hard state", lambda log_store: log_store.hard_state())
-        if hard is not None:
-            self.both("rows", lambda log_store: list(log_store.entries(0, _ALL)))
-        same("watermark", *(store.read() for store in self.watermark_stores))
+    def _compare_contents(self) -> None:
+        hard_state = self.compare("hard state", lambda log_store: log_store.hard_state())
+        if hard_state is not None:
+            self.compare("read", lambda log_store: list(log_store.entries(0, _MAX_INDEX)))
+        assert_same("watermark", *(store.read() for store in self.watermark_stores))
 
-    # -- the present content -----------------------------------------------------------------------
     @property
     def hard_state(self) -> HardState:
         assert self._disk.hard_state is not None
@@ -107,110 +105,115 @@ class LogPair:
 
     @property
     def entries(self) -> list[Entry]:
-        return list(self.memory.entries(0, _ALL))
+        return list(self.memory.entries(0, _MAX_INDEX))
 
-    def _more(self, dice: Random, last: LogPosition) -> list[Entry]:
-        found: list[Entry] = []
-        for _ in range(dice.choice((0, 1, 1, 2, 4))):
-            kind = dice.choice(list(EntryKind))
-            payload = dice.randbytes(dice.choice(_SIZES))
+    def _random_entries(self, rng: Random, last: LogPosition) -> list[Entry]:
+        entries: list[Entry] = []
+        for _ in range(rng.choice((0, 1, 1, 2, 4))):
+            kind = rng.choice(list(EntryKind))
+            payload = rng.randbytes(rng.choice(_SIZES))
             if kind == EntryKind.INITIAL_CONFIG:
                 payload = pack_members([("n1", 7)])
-            found.append(
+            entries.append(
                 create_entry(
                     last.checksum,
                     index=last.index + 1,
-                    term=dice.randint(0, 2**40),
+                    term=rng.randint(0, 2**40),
                     kind=kind,
-                    cluster_time_ms=dice.randint(0, 2**50),
+                    cluster_time_ms=rng.randint(0, 2**50),
                     wall_ms=6,
                     payload=payload,
                 )
             )
-            last = entry_position(found[-1])
-        return found
+            last = entry_position(entries[-1])
+        return entries
 
-    # -- steps -------------------------------------------------------------------------------------
-    def _append(self, dice: Random) -> None:
-        held = self.entries
-        more = self._more(dice, entry_position(held[-1]) if held else self.hard_state.base)
-        self.both("append", lambda log_store: log_store.replace(0, more))
+    def _append(self, rng: Random) -> None:
+        entries = self.entries
+        new_entries = self._random_entries(
+            rng, entry_position(entries[-1]) if entries else self.hard_state.base
+        )
+        self.compare("append", lambda log_store: log_store.replace(0, new_entries))
 
-    def _truncate(self, dice: Random) -> None:
-        held = self.entries
-        if held:
-            place = dice.randrange(max(0, len(held) - 6), len(held))
-            before = entry_position(held[place - 1]) if place else self.hard_state.base
-            more = self._more(dice, before)
-            self.both("truncate", lambda log_store: log_store.replace(held[place].index, more))
+    def _truncate(self, rng: Random) -> None:
+        entries = self.entries
+        if entries:
+            offset = rng.randrange(max(0, len(entries) - 6), len(entries))
+            before = entry_position(entries[offset - 1]) if offset else self.hard_state.base
+            new_entries = self._random_entries(rng, before)
+            self.compare(
+                "truncate", lambda log_store: log_store.replace(entries[offset].index, new_entries)
+            )
 
-    def _cut(self, dice: Random) -> None:
-        held = self.entries
-        if held:
-            last = dice.choice(held[:6])
-            hard = self.hard_state._replace(
+    def _trim(self, rng: Random) -> None:
+        entries = self.entries
+        if entries:
+            last = rng.choice(entries[:6])
+            hard_state = self.hard_state._replace(
                 base=entry_position(last), base_cluster_time_ms=last.cluster_time_ms
             )
 
-            def cut(log_store: Any) -> None:
+            def trim(log_store: Any) -> None:
                 log_store.trim(last.index)
-                log_store.set_hard_state(hard)
+                log_store.set_hard_state(hard_state)
 
-            self.both("cut", cut)
+            self.compare("trim", trim)
 
-    def _vote(self, dice: Random) -> None:
-        hard = self.hard_state._replace(
-            term=dice.randint(0, 2**60), voted_for=dice.choice((0, 7, 2**62))
+    def _vote(self, rng: Random) -> None:
+        hard_state = self.hard_state._replace(
+            term=rng.randint(0, 2**60), voted_for=rng.choice((0, 7, 2**62))
         )
-        self.both("vote", lambda log_store: log_store.set_hard_state(hard))
+        self.compare("vote", lambda log_store: log_store.set_hard_state(hard_state))
 
-    def _sync(self, _dice: Random) -> None:
-        self.both("sync", _commit)
+    def _sync(self, _rng: Random) -> None:
+        self.compare("sync", _commit)
 
-    def _watermark(self, dice: Random) -> None:
-        entry = dice.randint(0, 2**60), dice.randint(0, 9), dice.randbytes(8)
+    def _watermark(self, rng: Random) -> None:
+        position = rng.randint(0, 2**60), rng.randint(0, 9), rng.randbytes(8)
         acknowledged = tuple(
-            (dice.randint(1, 2**63 - 1), place) for place in range(dice.randint(0, 9))
+            (rng.randint(1, 2**63 - 1), index) for index in range(rng.randint(0, 9))
         )
-        seen = Watermark(*entry, dice.randint(0, 9), 7, acknowledged)
+        watermark = Watermark(*position, rng.randint(0, 9), 7, acknowledged)
         for watermark_store in self.watermark_stores:
-            watermark_store.write(seen)
+            watermark_store.write(watermark)
 
-    def _rows(self, dice: Random) -> None:
-        first = dice.randint(-1, 30)
-        last = dice.randint(-1, 30)
-        self.both(f"rows {first} to {last}", lambda log_store: list(log_store.entries(first, last)))
+    def _read(self, rng: Random) -> None:
+        first = rng.randint(-1, 30)
+        last = rng.randint(-1, 30)
+        self.compare(
+            f"rows {first} to {last}", lambda log_store: list(log_store.entries(first, last))
+        )
 
-    def _half_a_read(self, dice: Random) -> None:
-        """Stop reading in the middle, as the log does when it has enough."""
-        first = dice.randint(0, 30)
+    def _partial_read(self, rng: Random) -> None:
+        """Abandon an iterator midway, as the log actor does when a batch is full."""
+        first = rng.randint(0, 30)
 
         def read(log_store: Any) -> Any:
-            rows = log_store.entries(first, _ALL)
+            rows = log_store.entries(first, _MAX_INDEX)
             return next(rows, None), next(rows, None)
 
-        self.both(f"two rows from {first}", read)
+        self.compare(f"two rows from {first}", read)
 
-    def _tidy(self, dice: Random) -> None:
-        """Tidy up between transactions, as the log does. The real store is told that it is due."""
-        idle = dice.random() < 0.5
-        self.both("sync", _commit)
-        self.real._dirty_pages += dice.choice((0, CHECKPOINT_PAGES + 1))
-        self.both("tidy", lambda log_store: log_store.maybe_checkpoint(idle=idle))
+    def _checkpoint(self, rng: Random) -> None:
+        """Offer a checkpoint between transactions, sometimes forcing one in the real store."""
+        idle = rng.random() < 0.5
+        self.compare("sync", _commit)
+        self.real._dirty_pages += rng.choice((0, CHECKPOINT_PAGES + 1))
+        self.compare("checkpoint", lambda log_store: log_store.maybe_checkpoint(idle=idle))
 
-    def _kill(self, _dice: Random) -> None:
-        """Leave the files as a killed process does, with their WAL."""
-        self._lives += 1
-        directory = self._place / str(self._lives)
+    def _kill(self, _rng: Random) -> None:
+        """Reopen the files as a killed process would leave them, including the WAL."""
+        self._restarts += 1
+        directory = self._scratch / str(self._restarts)
         shutil.copytree(self._directory, directory)
-        self.end()
+        self.release()
         shutil.rmtree(self._directory)
         self._directory = directory
         self._disk.lose_unsynced()
         self._open()
 
-    def _close(self, _dice: Random) -> None:
-        self.both("close", lambda log_store: log_store.close())
+    def _close(self, _rng: Random) -> None:
+        self.compare("close", lambda log_store: log_store.close())
         for watermark_store in self.watermark_stores:
             watermark_store.close()
         self._disk.lose_unsynced()

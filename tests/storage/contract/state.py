@@ -1,7 +1,8 @@
-"""The state's steps of the contract test: state.db against the store in memory."""
+"""Contract test steps that compare state.db with its in-memory fake."""
 
 import shutil
 from collections.abc import Callable
+from operator import methodcaller
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -11,50 +12,52 @@ from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
-from tests.storage.contract.steps import Step, outcome, same
+from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryStateStore, SimDisk
 
-DISK = 7
+DISK_ID = 7
 KEYS = (b"", b"\0", b"a", b"a\0", b"a\0b", b"ab", b"b", b"long" * 60, b"\x7f", b"\x80", b"\xff\xff")
 _SIZES = (0, 0, 10, 10, 500, 500, 2_000, 6_000, 9_000)
 
 
-def _scanned(read: Callable[[int], list[Any]]) -> list[Any]:
-    """Read everything, slice by slice."""
-    found: list[Any] = []
-    while slice_ := read(found[-1].id if found else -1):
-        found += slice_
-    return found
+def _read_all(read: Callable[[int], list[Any]]) -> list[Any]:
+    """Read all versions, batch by batch."""
+    versions: list[Any] = []
+    while batch := read(versions[-1].id if versions else -1):
+        versions += batch
+    return versions
 
 
-def _spanned(table: Any, after: int, through: int) -> list[Version]:
-    found: list[Version] = []
-    while slice_ := table.scan(found[-1].id if found else after, through=through):
-        found += slice_
-    return found
+def _read_range(state_store: Any, after: int, through: int) -> list[Version]:
+    versions: list[Version] = []
+    while batch := state_store.scan(versions[-1].id if versions else after, through=through):
+        versions += batch
+    return versions
 
 
-def _dropped(table: Any, ids: list[int]) -> int:
-    """Delete ids and return the sum of the deleted ones. A store may delete several at once."""
-    gone = 0
+def _drop_all(state_store: Any, ids: list[int]) -> int:
+    """Delete versions, which may take several calls, and return the sum of the deleted ids."""
+    id_sum = 0
     while ids:
-        count, found = table.drop(ids)
+        count, deleted_sum = state_store.drop(ids)
         ids = ids[count:]
-        gone = gone + found
-    return gone
+        id_sum += deleted_sum
+    return id_sum
 
 
 class StatePair:
+    """A `steps.StorePair` of state stores. Each step NAME is implemented by the method `_NAME`."""
+
     weights = {
         "add": 40,
-        "again": 10,
+        "add_to_revision": 10,
         "commit": 14,
         "version": 12,
-        "span": 6,
+        "scan_range": 6,
         "drop": 8,
         "merge": 10,
-        "settle": 8,
-        "tidy": 3,
+        "await_commit": 8,
+        "checkpoint": 3,
         "kill": 4,
         "close": 1,
         "diverge": 1,
@@ -62,144 +65,159 @@ class StatePair:
 
     def __init__(
         self,
-        place: Path,
+        scratch: Path,
         memory: type[MemoryStateStore] = MemoryStateStore,
         real: type[SqliteStateStore] = SqliteStateStore,
     ) -> None:
-        self._place = place
-        self._lives = 0
-        self._kinds = memory, real
+        self._scratch = scratch
+        self._restarts = 0
+        self._store_classes = memory, real
         self._disk = SimDisk()
-        self._directory = place / "0"
+        self._directory = scratch / "0"
         self._directory.mkdir()
         self._open()
 
     def _open(self) -> None:
-        memory, real = self._kinds
-        self.memory, self.real = memory(self._disk, DISK), real(self._directory / "state.db", DISK)
-        self.both("load", lambda table: _scanned(table.load))
+        memory, real = self._store_classes
+        self.memory = memory(self._disk, DISK_ID)
+        self.real = real(self._directory / "state.db", DISK_ID)
+        self.compare("load", lambda state_store: _read_all(state_store.load))
 
-    def end(self) -> None:
+    def release(self) -> None:
         self.real.close(orderly=False)
 
-    def play(self, step: Step) -> None:
-        self._dice = Random(step.number)
-        getattr(self, f"_{step.name}")(self._dice)
-        self._observe()
+    def run_step(self, step: Step) -> None:
+        self._rng = Random(step.seed)
+        getattr(self, f"_{step.name}")(self._rng)
+        self._compare_contents()
 
-    def both(self, what: str, call: Callable[[Any], Any]) -> Any:
-        found = outcome(lambda: call(self.memory))
-        same(what, found, outcome(lambda: call(self.real)))
-        return found
+    def compare(self, label: str, call: Callable[[Any], Any]) -> Any:
+        result = capture_result(lambda: call(self.memory))
+        assert_same(label, result, capture_result(lambda: call(self.real)))
+        return result
 
-    def _observe(self) -> None:
-        self.both("meta", lambda table: table.meta())
-        if self.real.poll_commit():  # otherwise later steps see a commit that goes on
-            self.both("sessions", lambda table: list(table.records()))
-        self.both("scan", lambda table: _scanned(table.scan))
+    def _compare_contents(self) -> None:
+        self.compare("meta", lambda state_store: state_store.meta())
+        # Do not wait for a running commit, so that later steps can overlap with it.
+        if self.real.poll_commit():
+            self.compare("sessions", lambda state_store: list(state_store.records()))
+        self.compare("scan", lambda state_store: _read_all(state_store.scan))
 
-    # -- steps -------------------------------------------------------------------------------------
-    def _last(self) -> tuple[int, int]:
+    def _last_revision(self) -> tuple[int, int]:
         return divmod(max(self._disk.all_versions, default=0), MAX_SUB_REVISIONS)
 
-    def _add(self, dice: Random) -> None:
-        revision, _sub = self._last()
-        self._put(dice, revision + dice.choice((1, 1, 3)), 0)
+    def _add(self, rng: Random) -> None:
+        revision, _sub = self._last_revision()
+        self._put(rng, revision + rng.choice((1, 1, 3)), 0)
 
-    def _again(self, dice: Random) -> None:
+    def _add_to_revision(self, rng: Random) -> None:
         """Add another version at the same revision."""
-        revision, sub = self._last()
+        revision, sub = self._last_revision()
         if revision and sub + 1 < MAX_SUB_REVISIONS:
-            self._put(dice, revision, sub + 1)
+            self._put(rng, revision, sub + 1)
 
-    def _put(self, dice: Random, revision: int, sub: int) -> None:
-        value = dice.choice((None, *(dice.randbytes(n) for n in _SIZES)))
-        author = dice.choice(("", "anna", "жа", "n" * 90))
-        numbers = [dice.choice((0, 1, dice.randint(0, 2**60))) for _ in range(5)]
-        created, count, lease, tick, wall = numbers
-        key = dice.choice(KEYS)
-        before = [
-            version_id for version_id, (v, _check) in self._disk.versions.items() if v.key == key
+    def _put(self, rng: Random, revision: int, sub: int) -> None:
+        value = rng.choice((None, *(rng.randbytes(n) for n in _SIZES)))
+        author = rng.choice(("", "anna", "жа", "n" * 90))
+        numbers = [rng.choice((0, 1, rng.randint(0, 2**60))) for _ in range(5)]
+        created, count, lease, cluster_time_ms, wall_ms = numbers
+        key = rng.choice(KEYS)
+        earlier_ids = [
+            version_id for version_id, (v, _checksum) in self._disk.versions.items() if v.key == key
         ]
-        previous = max(before, default=0)
+        previous = max(earlier_ids, default=0)
         version_id = id_at(revision, sub)
         version = Version(
-            version_id, key, value, created, count, lease, author, tick, wall, previous
+            version_id,
+            key,
+            value,
+            created,
+            count,
+            lease,
+            author,
+            cluster_time_ms,
+            wall_ms,
+            previous,
         )
-        self.both("add", lambda table: table.add(version))
+        self.compare("add", lambda state_store: state_store.add(version))
 
-    def _settle(self, _dice: Random) -> None:
-        """Wait for the commit, if one goes on. Otherwise it ends in the middle of later steps."""
-        self.both("settle", lambda table: table.poll_commit(wait=True))
+    def _await_commit(self, _rng: Random) -> None:
+        """Wait for the background commit, which would otherwise finish during a later step."""
+        self.compare("await_commit", lambda state_store: state_store.poll_commit(wait=True))
 
-    def _commit(self, dice: Random) -> None:
-        numbers = [dice.randint(1, 6) for _ in range(dice.randint(0, 3))]
-        changed = [(number, dice.randbytes(dice.choice((0, 9, 200)))) for number in numbers]
-        ended = [dice.randint(1, 6) for _ in range(dice.choice((0, 0, 1, 2)))]
-        meta = self._meta(dice)
-        self.both("commit", lambda table: table.commit(meta, changed, ended))
+    def _commit(self, rng: Random) -> None:
+        numbers = [rng.randint(1, 6) for _ in range(rng.randint(0, 3))]
+        changed_sessions = [(number, rng.randbytes(rng.choice((0, 9, 200)))) for number in numbers]
+        closed_sessions = [rng.randint(1, 6) for _ in range(rng.choice((0, 0, 1, 2)))]
+        meta = self._meta(rng)
+        self.compare(
+            "commit",
+            lambda state_store: state_store.commit(meta, changed_sessions, closed_sessions),
+        )
 
-    def _meta(self, dice: Random) -> Meta:
-        sums = [dice.getrandbits(64) for _ in range(2)]
-        applied, term, revision = (dice.randint(0, 2**40) for _ in range(3))
-        return Meta(DISK, applied, term, dice.randbytes(8), revision, 0, *sums, dice.randint(0, 9))
+    def _meta(self, rng: Random) -> Meta:
+        sums = [rng.getrandbits(64) for _ in range(2)]
+        applied, term, revision = (rng.randint(0, 2**40) for _ in range(3))
+        return Meta(DISK_ID, applied, term, rng.randbytes(8), revision, 0, *sums, rng.randint(0, 9))
 
-    def _version(self, dice: Random) -> None:
-        """Read neighbours, too: they share a chunk, and one may be missing in between."""
-        version_id = dice.choice((0, 1, *self._disk.versions))
-        for near in (
+    def _version(self, rng: Random) -> None:
+        """Read a version and its neighbours, which may share its chunk or may not exist."""
+        version_id = rng.choice((0, 1, *self._disk.versions))
+        for neighbour_id in (
             version_id,
             version_id + 1,
             version_id + MAX_SUB_REVISIONS,
             version_id - MAX_SUB_REVISIONS,
         ):
-            self.both(f"version {near}", lambda table: table.version(near))  # noqa: B023
+            self.compare(f"version {neighbour_id}", methodcaller("version", neighbour_id))
 
-    def _span(self, dice: Random) -> None:
-        """Read between any two places, in a chunk or in versions that are not written yet."""
+    def _scan_range(self, rng: Random) -> None:
+        """Scan a random range, whose ends may fall inside a chunk or among unwritten versions."""
         ids = (0, 2**62, *self._disk.versions)
-        after, through = (dice.choice(ids) + dice.choice((-1, 0, 1)) for _ in range(2))
-        self.both(f"span {after} {through}", lambda table: _spanned(table, after, through))
-
-    def _drop(self, dice: Random) -> None:
-        """Delete some existing ids in rising order, and some missing ones."""
-        held = sorted(self._disk.versions)
-        share = dice.choice((0.1, 0.5, 1.0))
-        ids = [version_id for version_id in held if dice.random() < share]
-        ids = sorted(
-            {*ids, *(version_id + dice.choice((0, 1, MAX_SUB_REVISIONS)) for version_id in ids)}
+        after, through = (rng.choice(ids) + rng.choice((-1, 0, 1)) for _ in range(2))
+        self.compare(
+            f"scan_range {after} {through}",
+            lambda state_store: _read_range(state_store, after, through),
         )
-        self.both(f"drop {ids}", lambda table: _dropped(table, ids))
 
-    def _merge(self, _dice: Random) -> None:
-        """Merge thin chunks, also those that the commit which goes on is writing."""
-        self.both("merge", lambda table: table.merge())
+    def _drop(self, rng: Random) -> None:
+        """Delete a mix of existing and missing ids in ascending order."""
+        existing_ids = sorted(self._disk.versions)
+        fraction = rng.choice((0.1, 0.5, 1.0))
+        ids = [version_id for version_id in existing_ids if rng.random() < fraction]
+        ids = sorted(
+            {*ids, *(version_id + rng.choice((0, 1, MAX_SUB_REVISIONS)) for version_id in ids)}
+        )
+        self.compare(f"drop {ids}", lambda state_store: _drop_all(state_store, ids))
 
-    def _tidy(self, dice: Random) -> None:
-        """Let the real store run a checkpoint after its next commit."""
+    def _merge(self, _rng: Random) -> None:
+        """Merge sparse chunks, including any that the background commit is writing."""
+        self.compare("merge", lambda state_store: state_store.merge())
+
+    def _checkpoint(self, rng: Random) -> None:
+        """Commit, and force the real store to run a checkpoint afterwards."""
         self.real._writer.dirty_pages += STATE_CHECKPOINT_PAGES
-        self._commit(dice)
+        self._commit(rng)
 
-    def _kill(self, _dice: Random) -> None:
-        """Leave the files as a killed process does, with their WAL."""
-        self._settle(_dice)
-        self._lives += 1
-        directory = self._place / str(self._lives)
+    def _kill(self, _rng: Random) -> None:
+        """Reopen the files as a killed process would leave them, including the WAL."""
+        self._await_commit(_rng)
+        self._restarts += 1
+        directory = self._scratch / str(self._restarts)
         shutil.copytree(self._directory, directory)
-        self.end()
+        self.release()
         shutil.rmtree(self._directory)
         self._directory = directory
         self._disk.lose_unsynced()
         self._open()
 
-    def _close(self, _dice: Random) -> None:
-        self.both("close", lambda table: table.close())
+    def _close(self, _rng: Random) -> None:
+        self.compare("close", lambda state_store: state_store.close())
         self._disk.lose_unsynced()
         self._open()
 
-    def _diverge(self, dice: Random) -> None:
-        """Mark the state as diverged. The node then stops; an orderly stop would make no
-        difference."""
-        meta = self._meta(dice)._replace(diverged=True)
-        self.both("diverge", lambda table: table.mark_diverged(meta))
-        self._kill(dice)
+    def _diverge(self, rng: Random) -> None:
+        """Mark the state as diverged. The mark must survive without a clean shutdown."""
+        meta = self._meta(rng)._replace(diverged=True)
+        self.compare("diverge", lambda state_store: state_store.mark_diverged(meta))
+        self._kill(rng)

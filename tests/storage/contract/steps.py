@@ -1,105 +1,98 @@
-"""Runs random steps on two implementations of a store, and finds the shortest script that differs.
+"""Differential testing of two store implementations, with shrinking of failures.
 
-A step is a name and a number. What it does follows from these and from the present content, so any
-step can be left out. A `Pair` runs each step on both sides, and raises `Difference` if they differ.
+A step's effect depends only on its name, its seed and the current contents of the store. Any
+subsequence of steps is therefore valid, which makes shrinking possible.
 """
 
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
 from dkv.errors import FatalError
+from tests.support.scratch import scratch_directory
 
 
 class Step(NamedTuple):
     name: str
-    number: int
+    seed: int
 
 
-class Difference(Exception):
-    """The two sides show different things."""
+class MismatchError(Exception):
+    """The two implementations behaved differently."""
 
 
-class Pair(Protocol):
-    """Two implementations of one interface, each beginning in an empty folder."""
+class StorePair(Protocol):
+    """An in-memory store and a real store that both start empty."""
 
-    weights: dict[str, int]
+    weights: dict[str, int]  # The relative frequency of each step, by name.
 
-    def play(self, step: Step) -> None: ...
+    def run_step(self, step: Step) -> None:
+        """Run a step on both stores. Raise MismatchError if they behave differently."""
 
-    def end(self) -> None: ...
+    def release(self) -> None:
+        """Close the real store's files without a clean shutdown."""
 
 
-Make = Callable[[Path], Pair]
+PairFactory = Callable[[Path], StorePair]
 
 
-def outcome(call: Callable[[], Any]) -> Any:
-    """Return the result of a call in a form that both sides share. A fault becomes its ending."""
+def capture_result(call: Callable[[], Any]) -> Any:
+    """Return a call's result in comparable form. A FatalError is reduced to its exit code."""
     try:
         return call()
-    except FatalError as fault:
-        return ("fault", fault.exit_code)
+    except FatalError as error:
+        return ("fatal error", error.exit_code)
     except Exception as error:
-        raise Difference(f"it raised {error!r}") from error
+        raise MismatchError(f"the store raised {error!r}") from error
 
 
-def same(what: str, memory: Any, real: Any) -> None:
+def assert_same(label: str, memory: Any, real: Any) -> None:
     if memory != real:
-        raise Difference(f"{what}\n    memory: {memory!r:.600}\n    real:   {real!r:.600}")
+        raise MismatchError(f"{label}\n    memory: {memory!r:.600}\n    real:   {real!r:.600}")
 
 
-def script(seed: int, weights: dict[str, int], length: int) -> list[Step]:
-    dice = Random(f"contract {seed}")
-    names = dice.choices(list(weights), list(weights.values()), k=length)
-    return [Step(name, dice.getrandbits(32)) for name in names]
+def generate_steps(seed: int, weights: dict[str, int], length: int) -> list[Step]:
+    rng = Random(f"contract {seed}")
+    names = rng.choices(list(weights), list(weights.values()), k=length)
+    return [Step(name, rng.getrandbits(32)) for name in names]
 
 
-@contextmanager
-def directory() -> Iterator[Path]:
-    """Create a folder, in memory if possible: the test decides about crashes, not this disk."""
-    memory = Path("/dev/shm")
-    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as found:
-        yield Path(found)
-
-
-def play(make: Make, steps: list[Step]) -> str:
-    """Run the steps, and describe the first difference. The text is empty if there is none."""
-    with directory() as place:
-        pair = make(place)
+def run_steps(factory: PairFactory, steps: list[Step]) -> str:
+    """Run the steps and describe the first mismatch. Return "" if there is none."""
+    with scratch_directory() as scratch:
+        pair = factory(scratch)
         number = 0
         try:
             for number, step in enumerate(steps):  # noqa: B007
-                pair.play(step)
-        except Difference as difference:
-            return f"after {number + 1} steps: {difference}"
+                pair.run_step(step)
+        except MismatchError as mismatch:
+            return f"after {number + 1} steps: {mismatch}"
         finally:
-            pair.end()
+            pair.release()
     return ""
 
 
-def shrink(make: Make, steps: list[Step]) -> list[Step]:
-    """Return fewer steps that still differ, by leaving out halves, quarters and so on."""
+def shrink(factory: PairFactory, steps: list[Step]) -> list[Step]:
+    """Shorten a failing sequence by removing halves, then quarters, and so on."""
     size = len(steps) // 2
     while size:
-        at = 0
-        while at < len(steps):
-            fewer = steps[:at] + steps[at + size :]
-            if play(make, fewer):
-                steps = fewer
+        offset = 0
+        while offset < len(steps):
+            candidate = steps[:offset] + steps[offset + size :]
+            if run_steps(factory, candidate):
+                steps = candidate
             else:
-                at += size
+                offset += size
         size //= 2
     return steps
 
 
-def differs(make: Make, seed: int, weights: dict[str, int], length: int) -> str:
-    """Run one seed, and return what to print if the sides differ."""
-    steps = script(seed, weights, length)
-    if not play(make, steps):
+def check_seed(factory: PairFactory, seed: int, weights: dict[str, int], length: int) -> str:
+    """Run one random sequence. Return a report of the shrunk failure, or "" if it passes."""
+    steps = generate_steps(seed, weights, length)
+    if not run_steps(factory, steps):
         return ""
-    steps = shrink(make, steps)
-    told = "\n".join(f"    {step}" for step in steps)
-    return f"DKV_SEED={seed}: {play(make, steps)}\n{told}"
+    steps = shrink(factory, steps)
+    listing = "\n".join(f"    {step}" for step in steps)
+    return f"DKV_SEED={seed}: {run_steps(factory, steps)}\n{listing}"

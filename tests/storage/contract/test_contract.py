@@ -1,8 +1,8 @@
-"""The real stores and those of the simulated world behave alike, even if they crash.
+"""The simulator's in-memory stores behave like the real stores, including across crashes.
 
-What the simulator proves about the actors holds for a real node only if the stores in memory behave
-like SQLite and the watermark file. More than 100,000 random steps run on both, and everything
-visible is compared after each. A failure prints its seed and the fewest steps that still differ:
+Simulation results only apply to real nodes if this holds. More than 100,000 random steps run on
+both implementations, and their visible state is compared after each step. A failure prints a
+minimal sequence of steps and the seed that reproduces it:
 
     DKV_SEED=71 pytest tests/storage/contract
 """
@@ -19,39 +19,44 @@ from dkv_actors.storage.state_db import SqliteStateStore
 from tests.simulation.random.pool import cores
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
-from tests.storage.contract.steps import Make, differs
+from tests.storage.contract.steps import PairFactory, check_seed
 from tests.support.sizes import seed_ranges
 from tests.support.stores import MemoryLogStore, MemoryStateStore
 
-LENGTH = 100
-SEEDS = 520  # per pair, in `make test` and `make test-system` together
+STEPS_PER_SEED = 100
+SEEDS = 520  # For each pair of stores, in `make test` and `make test-system` combined.
 
 
-def play(pair: type[LogPair | StatePair], seed: int) -> str:
-    return differs(pair, seed, pair.weights, LENGTH)
+def run_seed(pair: type[LogPair | StatePair], seed: int) -> str:
+    return check_seed(pair, seed, pair.weights, STEPS_PER_SEED)
 
 
-def first_difference(make: Make, weights: dict[str, int], found: range) -> str:
-    return next((words for seed in found if (words := differs(make, seed, weights, LENGTH))), "")
+def find_first_mismatch(factory: PairFactory, weights: dict[str, int], seeds: range) -> str:
+    return next(
+        (
+            report
+            for seed in seeds
+            if (report := check_seed(factory, seed, weights, STEPS_PER_SEED))
+        ),
+        "",
+    )
 
 
 def test_the_number_of_steps_is_large_enough() -> None:
-    assert 2 * SEEDS * LENGTH >= 100_000
+    assert 2 * SEEDS * STEPS_PER_SEED >= 100_000
 
 
 @pytest.mark.parametrize("pair", [LogPair, StatePair], ids=["log and watermark", "state"])
 @pytest.mark.parametrize("seeds", seed_ranges(quick=48, slow=SEEDS, long=4_000))
-def test_a_store_in_memory_behaves_as_the_real_one(
-    pair: type[LogPair | StatePair], seeds: range
-) -> None:
+def test_in_memory_store_matches_real_store(pair: type[LogPair | StatePair], seeds: range) -> None:
     with Pool(cores()) as pool:
-        for words in pool.imap_unordered(partial(play, pair), seeds, chunksize=8):
-            assert words == ""
+        for report in pool.imap_unordered(partial(run_seed, pair), seeds, chunksize=8):
+            assert report == ""
 
 
-# -- stores that differ on purpose -----------------------------------------------------------------
-class _LaterJournal(MemoryLogStore):
-    """Saves a vote only with the next write."""
+# The following stores have deliberate bugs that the contract test must detect.
+class _StaleVoteLogStore(MemoryLogStore):
+    """Keeps the previous vote instead of saving the new vote."""
 
     def set_hard_state(self, hard_state: HardState) -> None:
         super().set_hard_state(
@@ -61,30 +66,32 @@ class _LaterJournal(MemoryLogStore):
         )
 
 
-class _LooseJournal(MemoryLogStore):
-    """Keeps uncommitted changes at a crash."""
+class _DurableTrimLogStore(MemoryLogStore):
+    """Lets uncommitted changes survive a crash after a trim."""
 
     def trim(self, through: int) -> None:
         super().trim(through)
         self.disk.undo.clear()
 
 
-class _EarlyJournal(SqliteLogStore):
+class _NoCommitLogStore(SqliteLogStore):
     """Does not commit."""
 
     def commit(self) -> None:
         pass
 
 
-class _LooseTable(MemoryStateStore):
+class _DurableAddStateStore(MemoryStateStore):
+    """Lets some uncommitted versions survive a crash."""
+
     def _add(self, version: Version) -> None:
         super()._add(version)
         if version.value == b"":
             self.disk.state_undo.clear()
 
 
-class _HastyTable(SqliteStateStore):
-    """Commits some versions that were only added."""
+class _EarlyCommitStateStore(SqliteStateStore):
+    """Commits some versions as soon as they are added."""
 
     def add(self, version: Version) -> None:
         super().add(version)
@@ -92,58 +99,58 @@ class _HastyTable(SqliteStateStore):
             self.commit(self.meta(), (), ())
 
 
-class _BlindTable(SqliteStateStore):
+class _NoBufferReadStateStore(SqliteStateStore):
     """Cannot read versions that are not written yet."""
 
-    def version(self, row: int) -> Version:
-        return self._find(row)
+    def version(self, version_id: int) -> Version:
+        return self._find(version_id)
 
 
-class _HoardingTable(SqliteStateStore):
-    """Does not update a chunk of which some versions are left."""
+class _NoPartialDropStateStore(SqliteStateStore):
+    """Does not update a chunk if only some of its versions are deleted."""
 
-    def drop(self, rows: list[int]) -> tuple[int, int]:
-        found = super().drop(rows)
-        for first in [first for first, left in self._new.chunks.items() if left]:
+    def drop(self, ids: list[int]) -> tuple[int, int]:
+        result = super().drop(ids)
+        for first in [first for first, remaining in self._new.chunks.items() if remaining]:
             del self._new.chunks[first]
-        return found
+        return result
 
 
-class _LastingTable(MemoryStateStore):
-    """Keeps uncommitted deletions at a crash."""
+class _DurableDropStateStore(MemoryStateStore):
+    """Lets uncommitted deletions survive a crash."""
 
-    def drop(self, rows: list[int]) -> tuple[int, int]:
-        found = super().drop(rows)
+    def drop(self, ids: list[int]) -> tuple[int, int]:
+        result = super().drop(ids)
         self.disk.state_undo.clear()
-        return found
+        return result
 
 
 @pytest.mark.parametrize(
     ("make", "weights"),
     [
-        (lambda place: LogPair(place, memory=_LaterJournal), LogPair.weights),
-        (lambda place: LogPair(place, memory=_LooseJournal), LogPair.weights),
-        (lambda place: LogPair(place, real=_EarlyJournal), LogPair.weights),
-        (lambda place: StatePair(place, memory=_LooseTable), StatePair.weights),
-        (lambda place: StatePair(place, real=_HastyTable), StatePair.weights),
-        (lambda place: StatePair(place, real=_BlindTable), StatePair.weights),
-        (lambda place: StatePair(place, real=_HoardingTable), StatePair.weights),
-        (lambda place: StatePair(place, memory=_LastingTable), StatePair.weights),
+        (lambda scratch: LogPair(scratch, memory=_StaleVoteLogStore), LogPair.weights),
+        (lambda scratch: LogPair(scratch, memory=_DurableTrimLogStore), LogPair.weights),
+        (lambda scratch: LogPair(scratch, real=_NoCommitLogStore), LogPair.weights),
+        (lambda scratch: StatePair(scratch, memory=_DurableAddStateStore), StatePair.weights),
+        (lambda scratch: StatePair(scratch, real=_EarlyCommitStateStore), StatePair.weights),
+        (lambda scratch: StatePair(scratch, real=_NoBufferReadStateStore), StatePair.weights),
+        (lambda scratch: StatePair(scratch, real=_NoPartialDropStateStore), StatePair.weights),
+        (lambda scratch: StatePair(scratch, memory=_DurableDropStateStore), StatePair.weights),
     ],
     ids=[
-        "later vote",
-        "loose cut",
+        "stale vote",
+        "durable trim",
         "no commit",
-        "loose add",
-        "hasty commit",
-        "blind",
-        "hoarding",
-        "lasting",
+        "durable add",
+        "early commit",
+        "no buffer read",
+        "no partial drop",
+        "durable drop",
     ],
 )
-def test_a_difference_on_either_side_is_found_and_shrunk(
-    make: Make, weights: dict[str, int]
+def test_bug_in_either_store_is_detected_and_shrunk(
+    factory: PairFactory, weights: dict[str, int]
 ) -> None:
-    words = first_difference(make, weights, range(1, 30))
-    assert "DKV_SEED=" in words
-    assert 1 <= words.count("Step(") <= 12, words
+    report = find_first_mismatch(factory, weights, range(1, 30))
+    assert "DKV_SEED=" in report
+    assert 1 <= report.count("Step(") <= 12, report

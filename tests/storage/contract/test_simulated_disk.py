@@ -1,4 +1,8 @@
-"""The simulated disk: what a crash during a turn leaves, images of a disk, and disk errors."""
+"""The simulated disk: crashes, disk images and I/O errors.
+
+A turn is one call of an actor's `handle`. Its writes are only certain to be durable when it is
+over.
+"""
 
 from collections.abc import Callable
 from random import Random
@@ -12,8 +16,7 @@ from dkv.kv.store import Meta
 from dkv.kv.version import Version, id_at
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import EntryKind, create_entry, genesis
-from dkv_actors.storage import interfaces as ports
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from tests.support.stores import (
     DiskError,
     MemoryLogStore,
@@ -23,116 +26,130 @@ from tests.support.stores import (
 )
 from tests.support.stores.disk import LOG, STATE, WATERMARK
 
-FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-SECOND = create_entry(
-    FIRST.checksum, index=2, term=1, kind=EntryKind.NOOP, cluster_time_ms=0, wall_ms=0, payload=b""
+GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+SECOND_ENTRY = create_entry(
+    GENESIS.checksum,
+    index=2,
+    term=1,
+    kind=EntryKind.NOOP,
+    cluster_time_ms=0,
+    wall_ms=0,
+    payload=b"",
 )
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
-SEEN = ports.Watermark(1, 0, FIRST.checksum, 0, 0)
+HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
+INITIAL_WATERMARK = Watermark(1, 0, GENESIS.checksum, 0, 0)
 VERSION = Version(id_at(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)
 
 
-def made() -> SimDisk:
+def create_disk() -> SimDisk:
     disk = SimDisk()
     watermark_store = MemoryWatermarkStore(disk)
-    watermark_store.write(SEEN)
-    watermark_store.write(SEEN)
-    MemoryLogStore(disk).create(HARD, (FIRST,))
+    watermark_store.write(INITIAL_WATERMARK)
+    watermark_store.write(INITIAL_WATERMARK)
+    MemoryLogStore(disk).create(HARD_STATE, (GENESIS,))
     MemoryStateStore(disk, 7).commit(Meta(7), [], [])
     return disk
 
 
-def turn(disk: SimDisk) -> None:
-    """A turn of the log actor: an entry and a promise, then the watermark."""
+def persist_entry(disk: SimDisk) -> None:
+    """Write as the log actor does: an entry and a new term, and then the watermark."""
     log_store = MemoryLogStore(disk)
     watermark_store = MemoryWatermarkStore(disk)
-    assert watermark_store.read() == SEEN
-    log_store.replace(0, (SECOND,))
-    log_store.set_hard_state(HARD._replace(term=1))
+    assert watermark_store.read() == INITIAL_WATERMARK
+    log_store.replace(0, (SECOND_ENTRY,))
+    log_store.set_hard_state(HARD_STATE._replace(term=1))
     log_store.commit()
-    watermark_store.write(SEEN._replace(current_term=1))
+    watermark_store.write(INITIAL_WATERMARK._replace(current_term=1))
 
 
-def found(disk: SimDisk) -> tuple[bool, int, ports.Watermark | None]:
+def read_log_state(disk: SimDisk) -> tuple[bool, int, Watermark | None]:
+    """Return whether the second entry exists, the current term, and the watermark."""
     assert disk.hard_state is not None
     return 2 in disk.entries, disk.hard_state.term, MemoryWatermarkStore(disk).read()
 
 
-def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
-    seen = set()
-    torn = 0
+def test_crash_during_turn_keeps_commits_atomic_and_ordered() -> None:
+    outcomes = set()
+    torn_writes = 0
     for seed in range(100):
-        disk = made()
+        disk = create_disk()
         disk.begin_turn(LOG)
-        turn(disk)
-        assert not disk.has_durable_entry(2, SECOND.checksum)
+        persist_entry(disk)
+        assert not disk.has_durable_entry(2, SECOND_ENTRY.checksum)
         assert (disk.term, disk.durable_votes()["watermark"]) == (0, (0, 0))
         disk.lose_unsynced(Random(seed))
-        seen.add(found(disk))
-        torn += None in disk.slots
-    nothing = (False, 0, SEEN)
-    log = (True, 1, SEEN)
-    assert seen == {nothing, log, (True, 1, SEEN._replace(current_term=1))}
-    assert torn
+        outcomes.add(read_log_state(disk))
+        torn_writes += None in disk.slots
+    nothing_written = (False, 0, INITIAL_WATERMARK)
+    log_written = (True, 1, INITIAL_WATERMARK)
+    assert outcomes == {
+        nothing_written,
+        log_written,
+        (True, 1, INITIAL_WATERMARK._replace(current_term=1)),
+    }
+    assert torn_writes
 
 
 def test_the_writes_of_a_finished_turn_are_durable() -> None:
-    for ended in (True, False):
-        disk = made()
-        if ended:
+    for explicit_turn in (True, False):
+        disk = create_disk()
+        if explicit_turn:
             disk.begin_turn(LOG)
-        turn(disk)
+        persist_entry(disk)
         disk.end_turn(LOG)
-        assert disk.has_durable_entry(2, SECOND.checksum)
-        assert disk.has_durable_entry(1, FIRST.checksum)
+        assert disk.has_durable_entry(2, SECOND_ENTRY.checksum)
+        assert disk.has_durable_entry(1, GENESIS.checksum)
         disk.lose_unsynced(Random(1))
-        assert found(disk) == (True, 1, SEEN._replace(current_term=1))
+        assert read_log_state(disk) == (True, 1, INITIAL_WATERMARK._replace(current_term=1))
 
 
-def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
-    seen = set()
+def test_state_commit_is_atomic() -> None:
+    outcomes = set()
     for seed in range(20):
-        disk = made()
-        ends: list[Callable[[], None]] = []
-        table = MemoryStateStore(disk, 7, schedule_commit=ends.append)
-        table.add(VERSION)
-        table.commit(Meta(7, applied_index=5), [(3, b"session")], [])
-        assert not table.poll_commit()
-        table.add(replace(VERSION, id=id_at(2, 0)))
+        disk = create_disk()
+        completions: list[Callable[[], None]] = []
+        state_store = MemoryStateStore(disk, 7, schedule_commit=completions.append)
+        state_store.add(VERSION)
+        state_store.commit(Meta(7, applied_index=5), [(3, b"session")], [])
+        assert not state_store.poll_commit()
+        state_store.add(replace(VERSION, id=id_at(2, 0)))
         disk.lose_unsynced(Random(seed))
-        table = MemoryStateStore(disk, 7)
-        seen.add((table.meta().applied_index, len(disk.versions), len(list(table.records()))))
-    assert seen == {(0, 0, 0), (5, 1, 1)}
+        state_store = MemoryStateStore(disk, 7)
+        outcomes.add(
+            (state_store.meta().applied_index, len(disk.versions), len(list(state_store.records())))
+        )
+    assert outcomes == {(0, 0, 0), (5, 1, 1)}
 
 
-def test_a_commit_of_the_state_is_durable_when_it_has_ended() -> None:
-    disk = made()
-    ends: list[Callable[[], None]] = []
-    table = MemoryStateStore(disk, 7, schedule_commit=ends.append)
+def test_completed_state_commit_is_durable() -> None:
+    disk = create_disk()
+    completions: list[Callable[[], None]] = []
+    state_store = MemoryStateStore(disk, 7, schedule_commit=completions.append)
     for revision in (1, 2):
-        table.add(replace(VERSION, id=id_at(revision, 0)))
-        table.commit(Meta(7, applied_index=revision), (), ())  # waits for the one before
-    ends[0]()  # it has ended already
-    assert not table.poll_commit()
-    ends[1]()
-    assert table.poll_commit()
+        state_store.add(replace(VERSION, id=id_at(revision, 0)))
+        # The second commit waits for the first commit.
+        state_store.commit(Meta(7, applied_index=revision), (), ())
+    completions[0]()  # The first commit is already complete, so this has no effect.
+    assert not state_store.poll_commit()
+    completions[1]()
+    assert state_store.poll_commit()
     disk.lose_unsynced(Random(1))
     assert (MemoryStateStore(disk, 7).meta().applied_index, len(disk.versions)) == (2, 2)
 
 
 def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> None:
-    disk = made()
-    MemoryLogStore(disk).replace(0, (SECOND,))
+    disk = create_disk()
+    MemoryLogStore(disk).replace(0, (SECOND_ENTRY,))
     image = disk.copy()
     assert (2 in image.entries, 2 in disk.entries) == (False, True)
     disk.lose_unsynced()
-    turn(disk)
+    persist_entry(disk)
     disk.roll_back(image, (LOG, STATE))
-    assert found(disk) == (False, 0, SEEN._replace(current_term=1))
+    assert read_log_state(disk) == (False, 0, INITIAL_WATERMARK._replace(current_term=1))
     disk.roll_back(image)
-    assert found(disk) == (False, 0, SEEN)
-    turn(disk)
-    assert found(image) == (False, 0, SEEN)
+    assert read_log_state(disk) == (False, 0, INITIAL_WATERMARK)
+    persist_entry(disk)
+    assert read_log_state(image) == (False, 0, INITIAL_WATERMARK)
     disk.wipe((WATERMARK,))
     assert MemoryWatermarkStore(disk).read() is None
     disk.wipe()
@@ -142,51 +159,55 @@ def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> Non
 @pytest.mark.parametrize("part", [LOG, WATERMARK])
 @pytest.mark.parametrize("done", [False, True])
 def test_a_failed_sync_may_have_written_the_data(part: str, done: bool) -> None:
-    disk = made()
+    disk = create_disk()
     disk.fail_sync(part, done=done)
     with pytest.raises((DiskError, FatalError)):
-        turn(disk)
+        persist_entry(disk)
     disk.lose_unsynced()
-    entry, term, watermark = found(disk)
-    assert entry == bool(term) == (part == WATERMARK or done)
-    assert watermark == (SEEN._replace(current_term=1) if done and part == WATERMARK else SEEN)
+    has_entry, term, watermark = read_log_state(disk)
+    assert has_entry == bool(term) == (part == WATERMARK or done)
+    assert watermark == (
+        INITIAL_WATERMARK._replace(current_term=1)
+        if done and part == WATERMARK
+        else INITIAL_WATERMARK
+    )
 
 
 def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
-    disk = made()
+    disk = create_disk()
     disk.full = True
     log_store = MemoryLogStore(disk)
-    entries = [SECOND]
+    entries = [SECOND_ENTRY]
     for write in (
         lambda: log_store.replace(0, entries),
-        lambda: log_store.set_hard_state(HARD),
+        lambda: log_store.set_hard_state(HARD_STATE),
         lambda: MemoryStateStore(disk, 7).add(VERSION),
     ):
         with pytest.raises(DiskError) as caught:
             write()
-        fault = log_store.to_fatal_error(caught.value)
-        assert (fault.exit_code, "the disk is full" in str(fault)) == (
+        error = log_store.to_fatal_error(caught.value)
+        assert (error.exit_code, "the disk is full" in str(error)) == (
             ExitCode.DISK_UNWRITABLE,
             True,
         )
     with pytest.raises(FatalError, match="the disk is full"):
-        MemoryWatermarkStore(disk).write(SEEN)
+        MemoryWatermarkStore(disk).write(INITIAL_WATERMARK)
     disk.full = False
-    turn(disk)
+    persist_entry(disk)
 
 
-def test_damage_stays_in_its_files() -> None:
-    disk = made()
+def test_corruption_is_tracked_per_file() -> None:
+    disk = create_disk()
     image = disk.copy()
     disk.corrupt("hard", Random(1))
     disk.corrupt("meta", Random(1))
-    rotten = disk.copy()
+    corrupt_image = disk.copy()
     disk.roll_back(image, (LOG,))
-    assert MemoryLogStore(disk).hard_state() == HARD
+    assert MemoryLogStore(disk).hard_state() == HARD_STATE
     with pytest.raises(FatalError, match="meta"):
         MemoryStateStore(disk, 7)
     disk.roll_back(image)
     MemoryStateStore(disk, 7)
-    disk.roll_back(rotten, (LOG,))
+    disk.roll_back(corrupt_image, (LOG,))
     with pytest.raises(FatalError, match="term and vote"):
         MemoryLogStore(disk).hard_state()

@@ -1,192 +1,207 @@
-"""Damages the files of a data directory in random ways.
+"""Random corruption of the files in a data directory.
 
-Places are chosen near the headers of SQLite's pages and the slots of the watermark, so that little
-damage hits unused space.
+Offsets are biased towards SQLite's page headers and the two slots of the watermark file, so that
+few changes land in unused space. Each function returns a description of its change.
 """
 
 from collections.abc import Callable
 from random import Random
 
-from tests.storage.corruption.origin import Files, Origin
+from tests.storage.corruption.baseline import Baseline, Files
 
 PAGE_BYTES = 4096
 SECTOR_BYTES = 512
-_HEAD_BYTES = 24  # of a page, a WAL or a frame: here a bit matters most
-_SLOT_BYTES = 100
-_TREE_PAGES = (b"\x02", b"\x05", b"\x0a", b"\x0d")  # the first byte of a b-tree page
-_CELLS_AT = 4  # where such a page has the number of its rows
-_FIRST_BYTES = 10 * PAGE_BYTES
+_HEADER_BYTES = 24  # The start of a page, where a flipped bit has the greatest effect.
+_SLOT_BYTES = 100  # The start of a watermark slot, which holds its data.
+# See https://www.sqlite.org/fileformat.html.
+_DB_HEADER_BYTES = 100
+_WAL_HEADER_BYTES = 32
+_FRAME_HEADER_BYTES = 24
+_BTREE_PAGE_TYPES = (b"\x02", b"\x05", b"\x0a", b"\x0d")
+_CELL_COUNT_OFFSET = 4
+_FILE_START_BYTES = 10 * PAGE_BYTES
 
 
-class Draw:
-    """A random place in the files."""
+class Target:
+    """A copy of a directory's files, one of which is chosen at random to be corrupted."""
 
-    def __init__(self, origin: Origin, dice: Random) -> None:
-        self.files: Files = dict(origin.files)
-        self.older = origin.older
-        self.dice = dice
-        self.name = dice.choice([name for name in sorted(self.files) if self.files[name]])
+    def __init__(self, baseline: Baseline, rng: Random) -> None:
+        self.files: Files = dict(baseline.files)
+        self.old_files = baseline.old_files
+        self.rng = rng
+        self.name = rng.choice([name for name in sorted(self.files) if self.files[name]])
         self.content = bytearray(self.files[self.name])
 
-    def keep(self) -> Files:
+    def corrupted_files(self) -> Files:
         self.files[self.name] = bytes(self.content)
         return self.files
 
-    def page(self, size: int = PAGE_BYTES) -> int:
-        """Choose a page, often one of the first: these have the schema, small tables and tree
-        roots."""
+    def random_page(self, size: int = PAGE_BYTES) -> int:
+        """Return a page offset, favouring the first pages, which hold the schema and roots."""
         count = max(1, len(self.content) // size)
-        if self.dice.random() < 0.4:
-            count = min(count, _FIRST_BYTES // size)
-        return self.dice.randrange(count) * size
+        if self.rng.random() < 0.4:
+            count = min(count, _FILE_START_BYTES // size)
+        return self.rng.randrange(count) * size
 
-    def tree(self) -> int:
-        """Choose a page with rows or an index, if the file is a database."""
+    def random_btree_page(self) -> int:
+        """Return the offset of a b-tree page, or of any page if the file has no b-tree."""
         starts = range(0, len(self.content), PAGE_BYTES)
-        found = [at for at in starts if self.content[at + 100 * (at == 0) :][:1] in _TREE_PAGES]
-        return self.dice.choice(found) if found else self.page()
+        pages = [
+            offset
+            for offset in starts
+            if self.content[offset + _DB_HEADER_BYTES * (offset == 0) :][:1] in _BTREE_PAGE_TYPES
+        ]
+        return self.rng.choice(pages) if pages else self.random_page()
 
-    def flip(self, at: int) -> None:
-        self.content[min(at, len(self.content) - 1)] ^= 1 << self.dice.randrange(8)
+    def flip_bit(self, offset: int) -> None:
+        self.content[min(offset, len(self.content) - 1)] ^= 1 << self.rng.randrange(8)
 
 
-def _flip(draw: Draw) -> str:
+def _flip_bit(target: Target) -> str:
     """Flip one bit anywhere."""
-    at = draw.dice.randrange(len(draw.content))
-    if draw.name == "watermark":
-        at = draw.page() + draw.dice.randrange(_SLOT_BYTES)
-    draw.flip(at)
-    return f"a bit at {at}"
+    offset = target.rng.randrange(len(target.content))
+    if target.name == "watermark":
+        offset = target.random_page() + target.rng.randrange(_SLOT_BYTES)
+    target.flip_bit(offset)
+    return f"a bit at {offset}"
 
 
-def _flip_head(draw: Draw) -> str:
+def _flip_header_bit(target: Target) -> str:
     """Flip one bit in a header."""
-    at = draw.page() + draw.dice.randrange(_HEAD_BYTES)
-    if draw.name.endswith("-wal"):
-        at += 32 + at // PAGE_BYTES * 24
-    elif at < 100 and draw.name != "watermark" and draw.dice.random() < 0.7:
-        at += 100
-    draw.flip(at)
-    return f"a bit at {at}, in a head"
+    offset = target.random_page() + target.rng.randrange(_HEADER_BYTES)
+    if target.name.endswith("-wal"):
+        offset += _WAL_HEADER_BYTES + offset // PAGE_BYTES * _FRAME_HEADER_BYTES
+    elif offset < _DB_HEADER_BYTES and target.name != "watermark" and target.rng.random() < 0.7:
+        offset += _DB_HEADER_BYTES
+    target.flip_bit(offset)
+    return f"a bit at {offset}, in a header"
 
 
-def _hide(draw: Draw) -> str:
+def _change_cell_count(target: Target) -> str:
     """Change the number of rows on a page, so that rows disappear or appear."""
-    at = draw.tree() + _CELLS_AT
-    at += 100 * (at < PAGE_BYTES and not draw.name.endswith("-wal"))
-    if at < len(draw.content):
-        draw.content[at] ^= 1 << draw.dice.randrange(4)
-    return f"the number of rows at {at}"
+    offset = target.random_btree_page() + _CELL_COUNT_OFFSET
+    offset += _DB_HEADER_BYTES * (offset < PAGE_BYTES and not target.name.endswith("-wal"))
+    if offset < len(target.content):
+        target.content[offset] ^= 1 << target.rng.randrange(4)
+    return f"the number of rows at {offset}"
 
 
-def _flip_many(draw: Draw) -> str:
+def _flip_many_bits(target: Target) -> str:
     """Flip a bit in every kilobyte."""
-    for at in range(0, len(draw.content), 1024):
-        draw.flip(at + draw.dice.randrange(1024))
+    for offset in range(0, len(target.content), 1024):
+        target.flip_bit(offset + target.rng.randrange(1024))
     return "a bit of every kilobyte"
 
 
-def _garble(draw: Draw) -> str:
-    at = draw.dice.randrange(len(draw.content))
-    size = draw.dice.randint(2, 64)
-    draw.content[at : at + size] = draw.dice.randbytes(len(draw.content[at : at + size]))
-    return f"{size} bytes at {at}"
+def _overwrite_randomly(target: Target) -> str:
+    offset = target.rng.randrange(len(target.content))
+    size = target.rng.randint(2, 64)
+    target.content[offset : offset + size] = target.rng.randbytes(
+        len(target.content[offset : offset + size])
+    )
+    return f"{size} bytes at {offset}"
 
 
-def _zero(draw: Draw) -> str:
-    size = draw.dice.choice((SECTOR_BYTES, SECTOR_BYTES, PAGE_BYTES))
-    at = draw.page(size)
-    draw.content[at : at + size] = bytes(len(draw.content[at : at + size]))
-    return f"zeros for {size} bytes at {at}"
+def _zero_block(target: Target) -> str:
+    size = target.rng.choice((SECTOR_BYTES, SECTOR_BYTES, PAGE_BYTES))
+    offset = target.random_page(size)
+    target.content[offset : offset + size] = bytes(len(target.content[offset : offset + size]))
+    return f"zeros for {size} bytes at {offset}"
 
 
-def _swap(draw: Draw) -> str:
-    size = draw.dice.choice((SECTOR_BYTES, PAGE_BYTES))
-    a = draw.page(size)
-    b = draw.page(size)
-    one = draw.content[a : a + size]
-    other = draw.content[b : b + size]
-    draw.content[a : a + size] = other[: len(one)]
-    draw.content[b : b + size] = one[: len(other)]
+def _swap_blocks(target: Target) -> str:
+    size = target.rng.choice((SECTOR_BYTES, PAGE_BYTES))
+    a = target.random_page(size)
+    b = target.random_page(size)
+    block_a = target.content[a : a + size]
+    block_b = target.content[b : b + size]
+    target.content[a : a + size] = block_b[: len(block_a)]
+    target.content[b : b + size] = block_a[: len(block_b)]
     return f"{size} bytes at {a} and {b} swapped"
 
 
-def _old_page(draw: Draw) -> str:
-    """Put back an older page, as if a write was lost or went elsewhere."""
-    old = draw.older.get(draw.name, b"")
-    size = draw.dice.choice((SECTOR_BYTES, PAGE_BYTES, PAGE_BYTES))
-    at = draw.tree() if draw.dice.random() < 0.7 else draw.page(size)
-    there = old[at : at + size]
-    draw.content[at : at + len(there)] = there
-    return f"older bytes at {at}, {len(there)} of them"
+def _revert_block(target: Target) -> str:
+    """Revert a block to its earlier contents, as after a lost or misdirected write."""
+    old = target.old_files.get(target.name, b"")
+    size = target.rng.choice((SECTOR_BYTES, PAGE_BYTES, PAGE_BYTES))
+    offset = target.random_btree_page() if target.rng.random() < 0.7 else target.random_page(size)
+    old_block = old[offset : offset + size]
+    target.content[offset : offset + len(old_block)] = old_block
+    return f"older bytes at {offset}, {len(old_block)} of them"
 
 
-def _truncate(draw: Draw) -> str:
-    edge = draw.page(SECTOR_BYTES) + draw.dice.choice((-1, 0, 0, 1))
-    del draw.content[max(edge, 0) :]
-    return f"cut off at {edge}"
+def _truncate(target: Target) -> str:
+    length = target.random_page(SECTOR_BYTES) + target.rng.choice((-1, 0, 0, 1))
+    del target.content[max(length, 0) :]
+    return f"cut off at {length}"
 
 
-def _extend(draw: Draw) -> str:
-    draw.content += draw.dice.randbytes(draw.dice.choice((1, SECTOR_BYTES, 3 * PAGE_BYTES)))
+def _extend(target: Target) -> str:
+    target.content += target.rng.randbytes(target.rng.choice((1, SECTOR_BYTES, 3 * PAGE_BYTES)))
     return "more bytes at its end"
 
 
-DAMAGES: tuple[Callable[[Draw], str], ...] = (
-    *[_flip] * 4,
-    *[_flip_head] * 5,
-    *[_hide] * 3,
-    _flip_many,
-    *[_garble] * 2,
-    *[_zero] * 2,
-    *[_swap] * 2,
-    *[_old_page] * 3,
+# Repetition gives a corruption more weight.
+CONTENT_CORRUPTIONS: tuple[Callable[[Target], str], ...] = (
+    *[_flip_bit] * 4,
+    *[_flip_header_bit] * 5,
+    *[_change_cell_count] * 3,
+    _flip_many_bits,
+    *[_overwrite_randomly] * 2,
+    *[_zero_block] * 2,
+    *[_swap_blocks] * 2,
+    *[_revert_block] * 3,
     *[_truncate] * 3,
     _extend,
 )
 
 
-# -- whole files -----------------------------------------------------------------------------------
-def _gone(draw: Draw) -> str:
-    del draw.files[draw.name]
-    return f"{draw.name} is gone"
+def _delete_file(target: Target) -> str:
+    del target.files[target.name]
+    return f"{target.name} is gone"
 
 
-def _older(draw: Draw) -> str:
-    """Replace one file by an older copy, a database with or without its WAL."""
-    names = [draw.name]
-    if draw.dice.random() < 0.5:
-        stem = draw.name.removesuffix("-wal")
-        names = [name for name in draw.files if name.removesuffix("-wal") == stem]
-    return _replace(draw, names)
+def _revert_file(target: Target) -> str:
+    """Replace one file with an old copy. A database and its WAL may be reverted together."""
+    names = [target.name]
+    if target.rng.random() < 0.5:
+        stem = target.name.removesuffix("-wal")
+        names = [name for name in target.files if name.removesuffix("-wal") == stem]
+    return _revert(target, names)
 
 
-def _older_some(draw: Draw) -> str:
+def _revert_some_files(target: Target) -> str:
     """Replace some or all files by older copies."""
-    return _replace(
-        draw, draw.dice.sample(sorted(draw.files), draw.dice.randint(2, len(draw.files)))
+    return _revert(
+        target, target.rng.sample(sorted(target.files), target.rng.randint(2, len(target.files)))
     )
 
 
-def _older_all(draw: Draw) -> str:
-    return _replace(draw, sorted({*draw.files, *draw.older}))
+def _revert_all_files(target: Target) -> str:
+    return _revert(target, sorted({*target.files, *target.old_files}))
 
 
-def _replace(draw: Draw, names: list[str]) -> str:
+def _revert(target: Target, names: list[str]) -> str:
     for name in names:
-        draw.files.pop(name, None)
-        if name in draw.older:
-            draw.files[name] = draw.older[name]
+        target.files.pop(name, None)
+        if name in target.old_files:
+            target.files[name] = target.old_files[name]
     return f"{', '.join(names)}: older"
 
 
-WHOLE: tuple[Callable[[Draw], str], ...] = (_gone, _older, _older, _older_some, _older_all)
+FILE_CORRUPTIONS: tuple[Callable[[Target], str], ...] = (
+    _delete_file,
+    _revert_file,
+    _revert_file,
+    _revert_some_files,
+    _revert_all_files,
+)
 
 
-def damage(origin: Origin, dice: Random) -> tuple[str, Files]:
-    """Return a description of the damage, and the files."""
-    draw = Draw(origin, dice)
-    if dice.random() < 0.2:
-        return dice.choice(WHOLE)(draw), draw.files
-    words = f"{draw.name}: {dice.choice(DAMAGES)(draw)}"
-    return words, draw.keep()
+def corrupt_directory(baseline: Baseline, rng: Random) -> tuple[str, Files]:
+    """Apply one random corruption. Return its description and the resulting files."""
+    target = Target(baseline, rng)
+    if rng.random() < 0.2:
+        return rng.choice(FILE_CORRUPTIONS)(target), target.files
+    description = f"{target.name}: {rng.choice(CONTENT_CORRUPTIONS)(target)}"
+    return description, target.corrupted_files()

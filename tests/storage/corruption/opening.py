@@ -1,8 +1,9 @@
-"""Starts a node on a damaged directory, and checks what it serves or why it refuses.
+"""Starts a node on a corrupt directory and checks that it serves correct data or refuses.
 
-It uses the real start-up code, the real state machine's reads, and the leader's match index. If
-everything is equally old, or only entries are missing that the watermark does not know yet, the
-files fit each other. No start can notice that, but the first letter of a leader does.
+The node runs the real startup code and state machine. Some losses leave the files consistent with
+each other: all files are equally old, or only entries beyond the watermark (the separately stored
+lower bound on the log) are missing. Startup cannot detect those losses, but the node must detect
+them from the match index in the leader's first heartbeat.
 """
 
 import shutil
@@ -29,16 +30,16 @@ from dkv_actors.assembly import assemble
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.storage.corruption.origin import Files, Origin, write
-from tests.storage.crash.history import alive
-from tests.storage.crash.marks import Promise
-from tests.storage.crash.workload import plan_of
+from tests.storage.corruption.baseline import Baseline, Files, write_files
+from tests.storage.crash.history import live_data
+from tests.storage.crash.marks import LogState
+from tests.storage.crash.workload import build_plan
 from tests.support.replica import SteppedRead
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 STARTED = "started"
 REFUSED = "refused"
-REFUSED_BY_MATCH = "refused by the leader's match"
+REFUSED_AFTER_HEARTBEAT = "refused after the leader's heartbeat"
 _NOW = Instant(1_000_000, 0)
 READS = (
     *(pack((operation("get", key=b"key/%d" % n),)) for n in range(41)),
@@ -49,43 +50,50 @@ READS = (
 )
 
 
-class Wrong(Exception):
-    """The node served a wrong value, or forgot a promise and nobody noticed."""
+class UndetectedCorruptionError(Exception):
+    """The node served wrong data, or lost acknowledged data without noticing."""
 
 
-def verdict(place: Path, origin: Origin, files: Files) -> tuple[str, str]:
-    """Return how the start went, and what the node said. Raises `Wrong` if the node failed the
-    test."""
-    directory = place / "damaged"
+def check_startup(scratch: Path, baseline: Baseline, files: Files) -> tuple[str, str]:
+    """Start a node on `files`, and return the outcome and the node's error message, if any.
+
+    Raises:
+        UndetectedCorruptionError: The node's data differs from `baseline`, but it kept running.
+    """
+    directory = scratch / "corrupt"
     directory.mkdir()
-    write(directory, files)
+    write_files(directory, files)
     try:
         with ExitStack() as open_files:
-            vouched = files.get("watermark") == origin.files["watermark"]
-            return _judge(directory, origin, open_files, vouched=vouched)
+            watermark_intact = files.get("watermark") == baseline.files["watermark"]
+            return _start_and_check(
+                directory, baseline, open_files, watermark_intact=watermark_intact
+            )
     finally:
         shutil.rmtree(directory)
 
 
-def _judge(
-    directory: Path, origin: Origin, open_files: ExitStack, *, vouched: bool
+def _start_and_check(
+    directory: Path, baseline: Baseline, open_files: ExitStack, *, watermark_intact: bool
 ) -> tuple[str, str]:
     try:
         node = Node(directory, open_files)
-        node.serve(origin)
-        node.run_compaction(origin)
-    except (FatalError, Misconfigured) as fault:
-        return REFUSED, f"{fault.exit_code.name}: {fault}"
-    short = node.compare_promise(origin)
-    if short:
-        if vouched:
-            node.compare_watermark_store(origin)
-        return REFUSED_BY_MATCH, node.hear_of(origin, short)
-    node.compare_state(origin)
+        node.replay_and_check_reads(baseline)
+        node.run_compaction(baseline)
+    except (FatalError, Misconfigured) as error:
+        return REFUSED, f"{error.exit_code.name}: {error}"
+    loss = node.describe_log_loss(baseline)
+    if loss:
+        if watermark_intact:
+            node.check_log_covers_watermark(baseline)
+        return REFUSED_AFTER_HEARTBEAT, node.receive_heartbeat(baseline, loss)
+    node.compare_state(baseline)
     return STARTED, ""
 
 
 class Node:
+    """A node's actors on real files, with checks against the baseline's in-memory model."""
+
     def __init__(self, directory: Path, open_files: ExitStack) -> None:
         data_directory = DataDirectory(directory)
         open_files.callback(data_directory.close)
@@ -95,145 +103,163 @@ class Node:
         open_files.callback(self.watermark_store.close)
         self._directory = data_directory
         self._open_files = open_files
-        margin = MemoryDiskSpace(SimDisk())
+        disk_space = MemoryDiskSpace(SimDisk())
         self.actors = assemble(
-            plan_of(directory),
+            build_plan(directory),
             self.log_store,
             self.watermark_store,
-            margin,
+            disk_space,
             self._stores(),
             Random(1),
         )
 
     def _stores(self) -> Any:
-        return SimpleNamespace(state_store=self._open_table, staged=self._directory.staged)
+        return SimpleNamespace(state_store=self._open_state_store, staged=self._directory.staged)
 
-    def _open_table(self, disk: int) -> SqliteStateStore:
-        self.table = self._directory.state_store(disk)
-        self._open_files.callback(self.table.close, orderly=False)
-        return self.table
+    def _open_state_store(self, disk_id: int) -> SqliteStateStore:
+        self.state_store = self._directory.state_store(disk_id)
+        self._open_files.callback(self.state_store.close, orderly=False)
+        return self.state_store
 
-    def _rows(self) -> list[Entry]:
+    def _entries(self) -> list[Entry]:
         return list(self.log_store.entries(0, 2**62))
 
-    # -- what it serves ----------------------------------------------------------------------------
-    def serve(self, origin: Origin) -> None:
+    def replay_and_check_reads(self, baseline: Baseline) -> None:
         """Apply all committed entries of the log, and read everything."""
         applied = self.actors.machine._runner.state.applied_index
-        entries = [e for e in self._rows() if applied < e.index <= origin.handed]
-        reached = entries[-1].index if entries else applied
-        asked: list[Any] = [Apply(tuple(entries))] if entries else []
-        self.read(origin, reached, *asked)
+        entries = [e for e in self._entries() if applied < e.index <= baseline.dispatched_index]
+        applied_index = entries[-1].index if entries else applied
+        messages: list[Any] = [Apply(tuple(entries))] if entries else []
+        self.check_reads(baseline, applied_index, *messages)
 
-    def read(
-        self, origin: Origin, reached: int, *letters: Any, reads: tuple[bytes, ...] = READS
+    def check_reads(
+        self,
+        baseline: Baseline,
+        applied_index: int,
+        *messages: Any,
+        reads: tuple[bytes, ...] = READS,
     ) -> None:
-        """Compare the answers at entry `reached` with those of the model."""
+        """Deliver `messages`, then compare the responses to `reads` with the model's responses."""
         batch = [
-            *letters,
+            *messages,
             Read(
-                1, reached, tuple(ClientRead(b"", NEVER_US, read, NO_CERTIFICATE) for read in reads)
+                1,
+                applied_index,
+                tuple(ClientRead(b"", NEVER_US, read, NO_CERTIFICATE) for read in reads),
             ),
         ]
         while batch or self.actors.machine.deadline == 0:
-            out = self.actors.machine.handle(batch, _NOW)
-            for _to, msg in out:
-                if isinstance(msg, ReadResponse) and reached >= origin.handed:
-                    self._compare_answer(origin, msg, reads)
+            outbox = self.actors.machine.handle(batch, _NOW)
+            for _to, msg in outbox:
+                if isinstance(msg, ReadResponse) and applied_index >= baseline.dispatched_index:
+                    self._compare_responses(baseline, msg, reads)
             batch = []
 
     @staticmethod
-    def _compare_answer(origin: Origin, found: ReadResponse, reads: tuple[bytes, ...]) -> None:
-        for position, answer in zip(found.indexes, found.responses, strict=True):
-            reading = SteppedRead(
-                origin.history.model, unpack_fast(reads[position], use_list=False)
+    def _compare_responses(baseline: Baseline, msg: ReadResponse, reads: tuple[bytes, ...]) -> None:
+        for position, response in zip(msg.indexes, msg.responses, strict=True):
+            model_read = SteppedRead(
+                baseline.history.model, unpack_fast(reads[position], use_list=False)
             )
-            expected = next(x for x in iter(reading.step, 0) if x is not None)
-            if answer != expected:
-                raise Wrong(f"read {position}: {answer!r:.300}, not {expected!r:.300}")
+            expected = next(x for x in iter(model_read.step, 0) if x is not None)
+            if response != expected:
+                raise UndetectedCorruptionError(
+                    f"read {position}: {response!r:.300}, not {expected!r:.300}"
+                )
 
-    def run_compaction(self, origin: Origin) -> None:
-        """Finish compaction in both, because nobody promises how far it has come."""
-        for state in (self.actors.machine._runner.state, origin.history.model):
+    def run_compaction(self, baseline: Baseline) -> None:
+        """Finish compaction in the node and the model, because their progress may differ."""
+        for state in (self.actors.machine._runner.state, baseline.history.model):
             try:
                 sum(compact(state))
-            except state.store.errors as error:  # as the state machine does
+            # The state machine converts errors in the same way.
+            except state.store.errors as error:
                 raise state.store.to_fatal_error(error) from error
 
-    def compare_state(self, origin: Origin) -> None:
+    def compare_state(self, baseline: Baseline) -> None:
         state = self.actors.machine._runner.state
-        model = origin.history.model
+        model = baseline.history.model
         if state.meta()._replace(disk_id=1) != model.meta():
-            raise Wrong(f"the state says {state.meta()}, and should say {model.meta()}")
-        found = _sessions(state)
+            raise UndetectedCorruptionError(f"metadata is {state.meta()}, expected {model.meta()}")
+        actual = _sessions(state)
         expected = _sessions(model)
-        if found != expected:
-            raise Wrong(f"sessions {found!r:.300}, and they should be {expected!r:.300}")
+        if actual != expected:
+            raise UndetectedCorruptionError(
+                f"sessions are {actual!r:.300}, expected {expected!r:.300}"
+            )
         index = dict(model.key_index.items())
         if dict(state.key_index.items()) != index:
-            raise Wrong("a key's newest version is another than was written")
-        if alive(state) != alive(model):
-            raise Wrong("the leases or their keys are others than were written")
+            raise UndetectedCorruptionError("the latest version of a key differs")
+        if live_data(state) != live_data(model):
+            raise UndetectedCorruptionError("the leases or their keys differ")
         if sorted([*state.keys.live.iter_from(b""), *state.keys.deleted.iter_from(b"")]) != sorted(
             index
         ):
-            raise Wrong("the keys are not in order, or not all there")
-        self.compare_versions(origin)
+            raise UndetectedCorruptionError("the sorted key sets differ from the key index")
+        self.compare_versions(baseline)
 
-    def compare_versions(self, origin: Origin) -> None:
+    def compare_versions(self, baseline: Baseline) -> None:
         """Compare all versions of all keys, not only what clients can read now."""
-        if _versions(self.table) != _versions(origin.history.model.store):
-            raise Wrong("versions are missing, or others than were written")
+        if _versions(self.state_store) != _versions(baseline.history.model.store):
+            raise UndetectedCorruptionError("versions are missing or differ")
 
-    # -- what it had promised ----------------------------------------------------------------------
-    def compare_promise(self, origin: Origin) -> str:
-        """Return what the log lacks of its promises, or an empty text."""
-        promised = origin.history.promised
-        assert promised is not None
-        hard = self.log_store.hard_state()
-        rows = self._rows()
-        assert hard is not None
-        last = entry_position(rows[-1]) if rows else hard.base
-        found = Promise(last.index, last.checksum, hard.term, hard.voted_for, hard.base.index)
-        return "" if found == promised else f"{found}, and {promised} was promised"
+    def describe_log_loss(self, baseline: Baseline) -> str:
+        """Describe how the log differs from its acknowledged state, or return ""."""
+        acknowledged_state = baseline.history.acknowledged_state
+        assert acknowledged_state is not None
+        hard_state = self.log_store.hard_state()
+        entries = self._entries()
+        assert hard_state is not None
+        last = entry_position(entries[-1]) if entries else hard_state.base
+        actual = LogState(
+            last.index, last.checksum, hard_state.term, hard_state.voted_for, hard_state.base.index
+        )
+        return "" if actual == acknowledged_state else f"{actual}, expected {acknowledged_state}"
 
-    def compare_watermark_store(self, origin: Origin) -> None:
-        """Check that the start would notice any loss that the watermark knows of."""
-        seen = origin.history.watermark
-        hard = self.log_store.hard_state()
-        rows = self._rows()
-        assert hard is not None
-        last = rows[-1].index if rows else hard.base.index
-        if last < seen.index or hard.term < seen.current_term:
-            raise Wrong(f"started with entry {last} and {hard.term}, and the watermark says {seen}")
+    def check_log_covers_watermark(self, baseline: Baseline) -> None:
+        """Check that startup did not miss a loss that the watermark reveals."""
+        watermark = baseline.history.watermark
+        hard_state = self.log_store.hard_state()
+        entries = self._entries()
+        assert hard_state is not None
+        last = entries[-1].index if entries else hard_state.base.index
+        if last < watermark.index or hard_state.term < watermark.current_term:
+            raise UndetectedCorruptionError(
+                f"started at index {last}, term {hard_state.term}, behind {watermark}"
+            )
 
-    def hear_of(self, origin: Origin, short: str) -> str:
-        """Let the leader to which it had promised send its next heartbeat. Returns the node's
-        words."""
-        promised = origin.history.promised
-        assert promised is not None
-        start = start_checks.verify(self.log_store, self.watermark_store, self.table.meta()).start
+    def receive_heartbeat(self, baseline: Baseline, loss: str) -> str:
+        """Deliver the leader's next heartbeat and return the resulting fatal error as text."""
+        acknowledged_state = baseline.history.acknowledged_state
+        assert acknowledged_state is not None
+        start = start_checks.verify(
+            self.log_store, self.watermark_store, self.state_store.meta()
+        ).start
         leader = Peer("n2", 7, 102)
         raft = Raft(start, 101, RaftSettings(), Random(1))
         raft.peers = {"n2": leader}
         raft.start()
-        heartbeat = Heartbeat(promised.term, 1, 0, match_index=promised.index, min_match_index=0)
+        heartbeat = Heartbeat(
+            acknowledged_state.term, 1, 0, match_index=acknowledged_state.index, min_match_index=0
+        )
         handlers.receive(raft, leader, heartbeat)
-        letters = [x for to, x in raft.outbox if to == Local.LOG and isinstance(x, DeclareDataLost)]
-        if not letters:
-            raise Wrong(f"the log has {short}, and the leader's match does not tell")
+        messages = [
+            x for to, x in raft.outbox if to == Local.LOG and isinstance(x, DeclareDataLost)
+        ]
+        if not messages:
+            raise UndetectedCorruptionError(f"the heartbeat did not reveal the loss: {loss}")
         try:
-            self.actors.log.handle(letters, _NOW)
-        except FatalError as fault:
-            return f"{fault.exit_code.name}: {fault}"
-        raise Wrong("a log that was declared lost continues")
+            self.actors.log.handle(messages, _NOW)
+        except FatalError as error:
+            return f"{error.exit_code.name}: {error}"
+        raise UndetectedCorruptionError("the log actor kept running after DeclareDataLost")
 
 
 def _versions(store: Store) -> list[Version]:
-    found: list[Version] = []
-    while slice_ := store.scan(found[-1].id if found else -1):
-        found += slice_
-    return found
+    versions: list[Version] = []
+    while batch := store.scan(versions[-1].id if versions else -1):
+        versions += batch
+    return versions
 
 
 def _sessions(state: Any) -> dict[int, bytes]:

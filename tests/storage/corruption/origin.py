@@ -1,90 +1,102 @@
-"""Creates data directories with real stores and actors, and records what these had promised.
+"""Creates intact data directories, together with a record of what they must contain.
 
-stopped   an orderly stop: no WAL is left
-quiet     killed after a pause: the watermark knows everything
-hasty     killed during work: the watermark lacks the last acknowledgements
+The directories are written by the real actors, which are shut down in one of three modes:
+
+    stopped   A clean shutdown, which leaves no WAL.
+    idle      Killed after a pause, so the watermark file is up to date with the log.
+    busy      Killed under load, so the watermark file lags behind the log.
 """
 
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-import msgpack
-
 from dkv.limits import MS
 from dkv.messages.messages import Apply, Persist, Stop
 from dkv_actors.log.log import MAINTENANCE_INTERVAL_US
 from tests.storage.crash.history import History
-from tests.storage.crash.marks import Applying, unpack
-from tests.storage.crash.workload import Life
+from tests.storage.crash.marks import ApplyStarted, read_marks
+from tests.storage.crash.workload import Workload
 
-KINDS = ("stopped", "quiet", "hasty")
+SHUTDOWN_MODES = ("stopped", "idle", "busy")
 FILES = ("log.db", "log.db-wal", "state.db", "state.db-wal", "watermark")
-_TURNS = 14  # before the older image, and again after it
+_TURNS = 14  # The workload runs this many turns both before and after `old_files` is copied.
 
 Files = dict[str, bytes]
 
 
-class Origin(NamedTuple):
+class Baseline(NamedTuple):
+    """An intact data directory and its history.
+
+    Attributes:
+        name: A label for failure messages.
+        files: The contents of each file, by name.
+        old_files: The same directory halfway through the workload.
+        history: What the node has acknowledged and applied.
+        dispatched_index: The last committed entry that was sent to the state machine.
+    """
+
     name: str
     files: Files
-    older: Files  # the same directory half way
+    old_files: Files
     history: History
-    handed: int  # the last entry that the state machine received: it was committed
+    dispatched_index: int
 
 
-def make(place: Path, seed: int, kind: str) -> Origin:
-    with tempfile.TemporaryDirectory(dir=place) as found:
-        directory = Path(found)
-        life = Life(directory, seed, 1)
-        life.begin()
-        life.machine_turn()
+def create_baseline(scratch: Path, seed: int, shutdown_mode: str) -> Baseline:
+    with tempfile.TemporaryDirectory(dir=scratch) as path:
+        directory = Path(path)
+        workload = Workload(directory, seed, 1)
+        workload.acknowledge_recovered_log()
+        workload.machine_turn()
         for _ in range(_TURNS):
-            life.turn()
-        older = read(directory)
+            workload.turn()
+        old_files = read_files(directory)
         for _ in range(_TURNS):
-            life.turn()
-        if kind != "hasty":
-            _settle(life)
-        if kind == "stopped":
-            life.machine_turn(Stop())
-            life.log.handle([Stop()], life.instant())
-        files = read(directory)
-        history, handed = _history(directory / "marks")
-        life.abandon()
-    return Origin(f"{kind} {seed}", files, older, history, handed)
+            workload.turn()
+        if shutdown_mode != "busy":
+            _quiesce(workload)
+        if shutdown_mode == "stopped":
+            workload.machine_turn(Stop())
+            workload.log.handle([Stop()], workload.instant())
+        files = read_files(directory)
+        history, dispatched_index = _read_history(directory / "marks")
+        workload.abandon()
+    return Baseline(f"{shutdown_mode} {seed}", files, old_files, history, dispatched_index)
 
 
-def _settle(life: Life) -> None:
+def _quiesce(workload: Workload) -> None:
     """Commit and apply everything, and pause until the watermark is written."""
-    entries = tuple(e for e in life.tail if e.index > life.handed)
-    life.commit = life.handed = life.last.index
+    entries = tuple(e for e in workload.tail if e.index > workload.dispatched_index)
+    workload.commit_index = workload.last.index
+    workload.dispatched_index = workload.last.index
     if entries:
-        life.mark(Applying(entries))
-        life.machine_turn(Apply(entries))
-    life.number += 1
-    life.log_turn(Persist(life.number, 0, (), life.term, life.vote, life.commit, ()))
-    life.now_us += 2 * MAINTENANCE_INTERVAL_US + 100 * MS
-    life.log_turn()
+        workload.mark(ApplyStarted(entries))
+        workload.machine_turn(Apply(entries))
+    workload.persist_id += 1
+    workload.log_turn(
+        Persist(
+            workload.persist_id, 0, (), workload.term, workload.voted_for, workload.commit_index, ()
+        )
+    )
+    workload.now_us += 2 * MAINTENANCE_INTERVAL_US + 100 * MS
+    workload.log_turn()
 
 
-def _history(marks: Path) -> tuple[History, int]:
+def _read_history(marks: Path) -> tuple[History, int]:
     history = History()
-    handed = 0
-    feed = msgpack.Unpacker(use_list=False)
-    feed.feed(marks.read_bytes())
-    for packed in feed:
-        mark = unpack(msgpack.packb(packed))
-        history.take(mark)
-        if isinstance(mark, Applying):
-            handed = mark.entries[-1].index
-    return history, handed
+    dispatched_index = 0
+    for mark in read_marks(marks):
+        history.record(mark)
+        if isinstance(mark, ApplyStarted):
+            dispatched_index = mark.entries[-1].index
+    return history, dispatched_index
 
 
-def read(directory: Path) -> Files:
+def read_files(directory: Path) -> Files:
     return {name: (directory / name).read_bytes() for name in FILES if (directory / name).exists()}
 
 
-def write(directory: Path, files: Files) -> None:
+def write_files(directory: Path, files: Files) -> None:
     for name, content in files.items():
         (directory / name).write_bytes(content)

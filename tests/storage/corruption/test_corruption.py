@@ -1,9 +1,7 @@
-"""A node with a damaged data directory starts with all that it had acknowledged, or refuses.
+"""A node with a corrupt data directory recovers all acknowledged data or refuses to run.
 
-The directories come from real stores and actors. Then bits are flipped, pages zeroed, swapped or
-replaced by older ones, and files cut off, deleted or replaced by older copies. What the node serves
-is compared with what was written. A loss must be noticed by the start or by the leader's first
-letter. A failure prints the number of its variant:
+The tests flip bits, zero, swap or revert pages, and truncate, delete or revert files. Any data loss
+must be detected at startup or on the leader's first heartbeat. A failure prints its seed:
 
     DKV_SEED=71 pytest tests/storage/corruption
 """
@@ -15,77 +13,98 @@ from random import Random
 
 import pytest
 
-from tests.storage.contract.steps import directory
-from tests.storage.corruption.damage import damage
-from tests.storage.corruption.opening import REFUSED, REFUSED_BY_MATCH, STARTED, Wrong, verdict
-from tests.storage.corruption.origin import KINDS, Files, Origin, make
+from tests.storage.corruption.baseline import SHUTDOWN_MODES, Baseline, Files, create_baseline
+from tests.storage.corruption.corrupt_directory import corrupt_directory
+from tests.storage.corruption.opening import (
+    REFUSED,
+    REFUSED_AFTER_HEARTBEAT,
+    STARTED,
+    UndetectedCorruptionError,
+    check_startup,
+)
+from tests.support.scratch import scratch_directory
 from tests.support.sizes import seed_ranges
 
-LIVES = 8  # per kind
-CONTROLS = 100
-REASONS = {"STORAGE_FAULT", "WRONG_DIRECTORY", "NEWER_NEEDED", "DISK_UNWRITABLE", "MISCONFIGURED"}
+BASELINES_PER_MODE = 8
+CONTROL_RUNS = 100
+EXPECTED_EXIT_CODES = {
+    "STORAGE_FAULT",
+    "WRONG_DIRECTORY",
+    "NEWER_NEEDED",
+    "DISK_UNWRITABLE",
+    "MISCONFIGURED",
+}
 
 
 @pytest.fixture(scope="module")
-def place() -> Iterator[Path]:
-    with directory() as found:
-        yield found
+def scratch() -> Iterator[Path]:
+    with scratch_directory() as path:
+        yield path
 
 
 @pytest.fixture(scope="module")
-def origins(place: Path) -> list[Origin]:
-    return [make(place, seed, kind) for seed in range(1, LIVES + 1) for kind in KINDS]
+def baselines(scratch: Path) -> list[Baseline]:
+    return [
+        create_baseline(scratch, seed, shutdown_mode)
+        for seed in range(1, BASELINES_PER_MODE + 1)
+        for shutdown_mode in SHUTDOWN_MODES
+    ]
 
 
-def variant(origins: list[Origin], number: int) -> tuple[Origin, str, Files]:
-    dice = Random(f"corruption {number}")
-    origin = dice.choice(origins)
-    return origin, *damage(origin, dice)
+def generate_case(baselines: list[Baseline], seed: int) -> tuple[Baseline, str, Files]:
+    rng = Random(f"corruption {seed}")
+    baseline = rng.choice(baselines)
+    return baseline, *corrupt_directory(baseline, rng)
 
 
 @pytest.mark.parametrize("numbers", seed_ranges(quick=400, slow=3_000, long=20_000))
-def test_a_damaged_directory_starts_with_everything_or_is_refused(
-    place: Path, origins: list[Origin], numbers: range
+def test_corrupt_directory_recovers_fully_or_is_refused(
+    scratch: Path, baselines: list[Baseline], seeds: range
 ) -> None:
-    found: Counter[str] = Counter()
-    for number in numbers:
-        origin, done, files = variant(origins, number)
+    outcomes: Counter[str] = Counter()
+    for seed in seeds:
+        baseline, corruption, files = generate_case(baselines, seed)
         try:
-            how, words = verdict(place, origin, files)
+            outcome, message = check_startup(scratch, baseline, files)
         except Exception as error:
-            raise AssertionError(f"DKV_SEED={number}: {origin.name}, {done}") from error
-        assert how == STARTED or words.split(":")[0] in REASONS, (number, done, words)
-        found[how] += 1
-    print(f"\n{len(numbers)} damaged directories: {dict(found)}")
-    if len(numbers) > 1:  # the damage is real, but not always fatal
-        assert min(found[STARTED], found[REFUSED]) > len(numbers) // 5
-        assert found[REFUSED_BY_MATCH] > len(numbers) // 100
+            raise AssertionError(f"DKV_SEED={seed}: {baseline.name}, {corruption}") from error
+        assert outcome == STARTED or message.split(":")[0] in EXPECTED_EXIT_CODES, (
+            seed,
+            corruption,
+            message,
+        )
+        outcomes[outcome] += 1
+    print(f"\n{len(seeds)} corrupt directories: {dict(outcomes)}")
+    # Every outcome must be common, or the corruptions are too mild or too severe.
+    if len(seeds) > 1:
+        assert min(outcomes[STARTED], outcomes[REFUSED]) > len(seeds) // 5
+        assert outcomes[REFUSED_AFTER_HEARTBEAT] > len(seeds) // 100
 
 
-def test_an_undamaged_directory_starts(place: Path, origins: list[Origin]) -> None:
-    for number in range(CONTROLS):
-        origin = origins[number % len(origins)]
-        assert verdict(place, origin, origin.files) == (STARTED, "")
+def test_intact_directory_starts(scratch: Path, baselines: list[Baseline]) -> None:
+    for seed in range(CONTROL_RUNS):
+        baseline = baselines[seed % len(baselines)]
+        assert check_startup(scratch, baseline, baseline.files) == (STARTED, "")
 
 
-# -- the test notices what is wrong ----------------------------------------------------------------
-def test_the_check_notices_wrong_values(place: Path, origins: list[Origin]) -> None:
-    """The directory of another node is intact, but not what this node had promised."""
-    one, *_, other = sorted(origins[:: len(KINDS)], key=lambda origin: origin.handed)
-    with pytest.raises(Wrong):
-        verdict(place, one, other.files)
+def test_checker_detects_wrong_values(scratch: Path, baselines: list[Baseline]) -> None:
+    """Another node's directory is intact, but does not match this node's history."""
+    shortest, *_, longest = sorted(
+        baselines[:: len(SHUTDOWN_MODES)], key=lambda baseline: baseline.dispatched_index
+    )
+    with pytest.raises(UndetectedCorruptionError):
+        check_startup(scratch, shortest, longest.files)
 
 
-def test_the_check_notices_a_forgotten_promise(place: Path, origins: list[Origin]) -> None:
-    """All files are older, and the leader has heard of nothing: it stands for one that forgot to
-    say so."""
-    origin = origins[0]
-    promised = origin.history.promised
-    assert promised is not None
-    assert verdict(place, origin, origin.older)[0] == REFUSED_BY_MATCH
-    origin.history.promised = promised._replace(index=0)
+def test_checker_detects_unnoticed_data_loss(scratch: Path, baselines: list[Baseline]) -> None:
+    """Revert all files and simulate a leader that fails to send the match index."""
+    baseline = baselines[0]
+    acknowledged_state = baseline.history.acknowledged_state
+    assert acknowledged_state is not None
+    assert check_startup(scratch, baseline, baseline.old_files)[0] == REFUSED_AFTER_HEARTBEAT
+    baseline.history.acknowledged_state = acknowledged_state._replace(index=0)
     try:
-        with pytest.raises(Wrong, match="does not tell"):
-            verdict(place, origin, origin.older)
+        with pytest.raises(UndetectedCorruptionError, match="did not reveal"):
+            check_startup(scratch, baseline, baseline.old_files)
     finally:
-        origin.history.promised = promised
+        baseline.history.acknowledged_state = acknowledged_state

@@ -1,8 +1,8 @@
-"""A running state machine whose files are damaged reads correct data, or refuses.
+"""If state.db is corrupted while a node runs, reads return correct data or fail.
 
-SQLite's cache hides damage until a page is read again, so the cache is emptied each time. Missing
-rows must be noticed, because a list, a sum by prefix or a backup that is too short is wrong. A
-failure prints the number of its variant:
+SQLite's page cache would hide the corruption, so it is cleared before each read. Missing rows must
+be detected too, because they would silently truncate lists, usage totals and backups. A failure
+prints its seed:
 
     DKV_SEED=71 pytest tests/storage/corruption
 """
@@ -20,85 +20,88 @@ from dkv.errors import FatalError
 from dkv.packing import pack
 from dkv.protocol.ops import operation
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.storage.contract.steps import directory
-from tests.storage.corruption.damage import DAMAGES, Draw
+from tests.storage.corruption.baseline import Baseline, Files, create_baseline, write_files
+from tests.storage.corruption.corrupt_directory import CONTENT_CORRUPTIONS, Target
 from tests.storage.corruption.opening import READS, Node
-from tests.storage.corruption.origin import Files, Origin, make, write
+from tests.support.scratch import scratch_directory
 from tests.support.sizes import IS_LONG
 
-LIVES = 3
-VARIANTS = 2_000 if IS_LONG else 120  # per life
-NAMES = ("state.db", "state.db-wal")
+BASELINES = 3
+CASES_PER_BASELINE = 2_000 if IS_LONG else 120
+STATE_FILES = ("state.db", "state.db-wal")
 
 
-class Running:
+class RunningNode:
     """A node that has applied everything, and whose caches can be emptied."""
 
-    def __init__(self, place: Path, origin: Origin, opened: ExitStack) -> None:
-        self.directory = place
-        self.origin = origin
-        write(place, origin.files)
-        self._node = Node(place, opened)
-        self._node.serve(origin)
-        self._node.sweep(origin)
+    def __init__(self, scratch: Path, baseline: Baseline, open_files: ExitStack) -> None:
+        self.directory = scratch
+        self.baseline = baseline
+        write_files(scratch, baseline.files)
+        self._node = Node(scratch, open_files)
+        self._node.replay_and_check_reads(baseline)
+        self._node.run_compaction(baseline)
         self._state = self._node.actors.machine._runner.state
         self._state.commit()
         self._state.store.poll_commit(wait=True)
-        self.sound: Files = {name: (place / name).read_bytes() for name in NAMES}
+        self.intact_files: Files = {name: (scratch / name).read_bytes() for name in STATE_FILES}
 
     def read_all(self) -> None:
-        """Read everything. Raises `Fault` if the node refuses, and `Wrong` if it should have."""
-        self._node.table._read("PRAGMA shrink_memory")
-        self._node.table._last_read = []
-        self._node.compare_versions(self.origin)
-        self._node.read(
-            self.origin, self._state.applied_index, reads=(*READS, pack((operation("space"),)))
+        """Clear the caches, read everything and compare the results with the model."""
+        self._node.state_store._read("PRAGMA shrink_memory")
+        self._node.state_store._last_read = []
+        self._node.compare_versions(self.baseline)
+        self._node.check_reads(
+            self.baseline, self._state.applied_index, reads=(*READS, pack((operation("space"),)))
         )
 
-    def put(self, files: Files) -> None:
-        """Overwrite the same files, as a disk would."""
+    def overwrite(self, files: Files) -> None:
+        """Overwrite the files in place, so that the open database sees the change."""
         for name, content in files.items():
             with (self.directory / name).open("r+b") as file:
-                file.write(content)
+                file.write_files(content)
                 file.truncate()
 
 
-def damaged(running: Running, dice: Random) -> tuple[str, Files]:
-    draw = Draw(running.origin._replace(files=running.sound), dice)
-    words = f"{draw.name}: {dice.choice(DAMAGES)(draw)}"
-    return words, draw.keep()
+def generate_corruption(node: RunningNode, rng: Random) -> tuple[str, Files]:
+    target = Target(node.baseline._replace(files=node.intact_files), rng)
+    description = f"{target.name}: {rng.choice(CONTENT_CORRUPTIONS)(target)}"
+    return description, target.corrupted_files()
 
 
 @pytest.fixture(scope="module")
-def place() -> Iterator[Path]:
-    with directory() as found:
-        yield found
+def scratch() -> Iterator[Path]:
+    with scratch_directory() as path:
+        yield path
 
 
-@pytest.mark.parametrize("life", range(1, LIVES + 1))
+@pytest.mark.parametrize("baseline_seed", range(1, BASELINES + 1))
 @pytest.mark.scalable
-def test_reads_from_damaged_files_are_correct_or_refused(place: Path, life: int) -> None:
-    found: Counter[str] = Counter()
-    one = os.environ.get("DKV_SEED")
-    (place / str(life)).mkdir()
-    with ExitStack() as opened:
-        running = Running(place / str(life), make(place, life, "quiet"), opened)
-        running.read_all()
-        for number in [int(one)] if one else range(VARIANTS):
-            words, files = damaged(running, Random(f"running {number}"))
-            running.put(files)
+def test_reads_from_corrupt_files_are_correct_or_fail(scratch: Path, baseline_seed: int) -> None:
+    outcomes: Counter[str] = Counter()
+    fixed_seed = os.environ.get("DKV_SEED")
+    (scratch / str(baseline_seed)).mkdir()
+    with ExitStack() as open_files:
+        node = RunningNode(
+            scratch / str(baseline_seed),
+            create_baseline(scratch, baseline_seed, "idle"),
+            open_files,
+        )
+        node.read_all()
+        for seed in [int(fixed_seed)] if fixed_seed else range(CASES_PER_BASELINE):
+            description, files = generate_corruption(node, Random(f"running {seed}"))
+            node.overwrite(files)
             try:
-                running.read_all()
-                found["right"] += 1
-            except (
-                FatalError,
-                SqliteStateStore.errors,
-            ):  # the state machine makes a fault of these, too
-                found["refused"] += 1
+                node.read_all()
+                outcomes["correct"] += 1
+            except (FatalError, SqliteStateStore.errors):
+                # The state machine also treats SQLite errors as fatal.
+                outcomes["refused"] += 1
             except Exception as error:
-                raise AssertionError(f"DKV_SEED={number}: {words}") from error
+                raise AssertionError(f"DKV_SEED={seed}: {description}") from error
             finally:
-                running.put(running.sound)
-        running.read_all()  # no damage has remained
-    if not one:  # the damage is real, but not always noticed
-        assert min(found.values()) > VARIANTS // 20, found
+                node.overwrite(node.intact_files)
+        node.read_all()  # The restored files must be readable again.
+    # Both outcomes must be common, or the corruptions are too mild or too severe.
+    if not fixed_seed:
+        assert min(outcomes.values()) > CASES_PER_BASELINE // 20, outcomes

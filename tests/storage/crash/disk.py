@@ -1,82 +1,101 @@
-"""The crash model: what a power cut may leave of the files of a folder.
+"""The crash model: what a power cut may leave of the files in a directory.
 
-Contents: each file is written back independently. Of what was written since its last sync, any
-512-byte sectors may have reached the disk, in any order. Names: files that were created, removed or
-renamed since the last sync of the folder may be as before, the newest changes first.
+Each file is written back independently, and any subset of the 512-byte sectors written since its
+last sync may survive. Creations, deletions and renames since the last sync of the directory may be
+lost, newest first.
 """
 
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
-from tests.storage.crash.recording import Event
+from tests.storage.crash.recording import Event, EventKind
 
 SECTOR_BYTES = 512
-CUTS = ("kept", "lost", "sectors", "torn", "mixed")
+# What happens to unsynced writes.
+CRASH_MODES = (
+    "kept",  # All writes survive.
+    "lost",  # No write survives.
+    "sectors",  # A random subset of sectors survives.
+    "torn",  # Writes survive in order, up to a point in the middle of a write.
+    "mixed",  # Each file gets one of the other modes.
+)
 
-Change = tuple[int, bytes | None]  # offset and bytes; or the new size and None
+
+class Change(NamedTuple):
+    """A write of `data` at `offset`, or a resize to `offset` bytes if `data` is None."""
+
+    offset: int
+    data: bytes | None
 
 
 class File:
+    """A file's durable contents, and its changes since the last sync."""
+
     def __init__(self) -> None:
         self.durable = bytearray()
         self.unsynced: list[Change] = []
 
     def sync(self) -> None:
         for change in self.unsynced:
-            _change(self.durable, change)
+            _apply_change(self.durable, change)
         self.unsynced.clear()
 
-    def after(self, cut: str, rng: Random) -> bytearray:
-        if cut == "mixed":
-            cut = rng.choice(CUTS[:-1])
-        found = bytearray(self.durable)
-        for change in _surviving(self.unsynced, cut, rng):
-            _change(found, change)
-        return found
+    def contents_after_crash(self, crash_mode: str, rng: Random) -> bytearray:
+        if crash_mode == "mixed":
+            crash_mode = rng.choice(CRASH_MODES[:-1])
+        content = bytearray(self.durable)
+        for change in _surviving_changes(self.unsynced, crash_mode, rng):
+            _apply_change(content, change)
+        return content
 
 
 class Disk:
+    """A model of one directory, built from recorded system calls."""
+
     def __init__(self) -> None:
         self._names: dict[str, File] = {}
         self._durable: dict[str, File] = {}
         self._unsynced: list[dict[str, File | None]] = []
 
-    def take(self, event: Event) -> None:
+    def apply(self, event: Event) -> None:
         kind, name, offset, content = event
         match kind:
-            case "C":
+            case EventKind.CREATE:
                 self._rename({name: File()})
-            case "U":
+            case EventKind.UNLINK:
                 self._rename({name: None})
-            case "R":
+            case EventKind.RENAME:
                 self._rename({name: None, content.decode(): self._names[name]})
-            case "F":
+            case EventKind.SYNC_DIRECTORY:
                 for change in self._unsynced:
                     _rename(self._durable, change)
                 self._unsynced.clear()
-            case "W":
-                self._names[name].unsynced.append((offset, content))
-            case "T":
-                self._names[name].unsynced.append((offset, None))
-            case "S":
+            case EventKind.WRITE:
+                self._names[name].unsynced.append(Change(offset, content))
+            case EventKind.TRUNCATE:
+                self._names[name].unsynced.append(Change(offset, None))
+            case EventKind.SYNC:
                 self._names[name].sync()
-            case "E":  # the kernel reports this once, and discards what it could not write
+            case (
+                EventKind.FAILED_SYNC
+            ):  # Linux reports a failed sync once, and then discards the dirty pages.
                 self._names[name].unsynced.clear()
 
     def _rename(self, change: dict[str, File | None]) -> None:
         self._unsynced.append(change)
         _rename(self._names, change)
 
-    def leave(self, directory: Path, cut: str, rng: Random) -> None:
-        """Fill an empty folder with what is there after the power has returned."""
+    def write_crash_image(self, directory: Path, crash_mode: str, rng: Random) -> None:
+        """Fill an empty directory with the files that a power cut at this point could leave."""
         names = dict(self._durable)
-        survived = {"kept": len(self._unsynced), "lost": 0}.get(cut)
-        if survived is None:
-            survived = rng.randint(0, len(self._unsynced))
-        for change in self._unsynced[:survived]:
+        surviving_count = {"kept": len(self._unsynced), "lost": 0}.get(crash_mode)
+        if surviving_count is None:
+            surviving_count = rng.randint(0, len(self._unsynced))
+        for change in self._unsynced[:surviving_count]:
             _rename(names, change)
         for name, file in names.items():
-            (directory / name).write_bytes(file.after(cut, rng))
+            (directory / name).write_bytes(file.contents_after_crash(crash_mode, rng))
 
 
 def _rename(names: dict[str, File], change: dict[str, File | None]) -> None:
@@ -87,38 +106,46 @@ def _rename(names: dict[str, File], change: dict[str, File | None]) -> None:
             names[name] = file
 
 
-def _change(content: bytearray, change: Change) -> None:
-    offset, written = change
-    if written is None:
+def _apply_change(content: bytearray, change: Change) -> None:
+    offset, data = change
+    if data is None:
         del content[offset:]
         content.extend(bytes(offset - len(content)))
         return
     content.extend(bytes(max(0, offset - len(content))))
-    content[offset : offset + len(written)] = written
+    content[offset : offset + len(data)] = data
 
 
-def _surviving(changes: list[Change], cut: str, rng: Random) -> list[Change]:
-    match cut:
+def _surviving_changes(changes: list[Change], crash_mode: str, rng: Random) -> list[Change]:
+    match crash_mode:
         case "kept":
             return changes
         case "lost":
             return []
         case "sectors":
-            some = rng.random()
-            return [part for whole in changes for part in _sectors(whole) if rng.random() < some]
-    ended = rng.randint(0, len(changes))  # torn: in order, and cut off in the middle of one
-    parts = _sectors(changes[ended]) if ended < len(changes) else []
-    return changes[:ended] + parts[: rng.randint(0, len(parts))]
+            probability = rng.random()
+            return [
+                part
+                for change in changes
+                for part in _split_into_sectors(change)
+                if rng.random() < probability
+            ]
+    complete_count = rng.randint(0, len(changes))  # The remaining mode is "torn".
+    parts = _split_into_sectors(changes[complete_count]) if complete_count < len(changes) else []
+    return changes[:complete_count] + parts[: rng.randint(0, len(parts))]
 
 
-def _sectors(change: Change) -> list[Change]:
-    """Split a write as the disk does. A change of size is not divided."""
-    offset, written = change
-    if written is None:
+def _split_into_sectors(change: Change) -> list[Change]:
+    """Split a write at sector boundaries. A resize is atomic."""
+    offset, data = change
+    if data is None:
         return [change]
     first = offset - offset % SECTOR_BYTES
-    edges = range(first, offset + len(written), SECTOR_BYTES)
+    sector_starts = range(first, offset + len(data), SECTOR_BYTES)
     return [
-        (max(edge, offset), written[max(edge - offset, 0) : edge + SECTOR_BYTES - offset])
-        for edge in edges
+        Change(
+            max(sector_start, offset),
+            data[max(sector_start - offset, 0) : sector_start + SECTOR_BYTES - offset],
+        )
+        for sector_start in sector_starts
     ]

@@ -1,7 +1,4 @@
-"""Starts a node on what a power cut has left, and checks that everything it promised is there.
-
-It uses the real start-up code.
-"""
+"""Runs the real startup code on a crash image and checks that no acknowledged data is lost."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,24 +12,24 @@ from dkv.messages.entries import Entry, entry_position
 from dkv_actors.assembly import assemble
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.storage.crash.history import History, alive
-from tests.storage.crash.marks import Promise
-from tests.storage.crash.workload import WAL_BYTES, plan_of
+from tests.storage.crash.history import History, live_data
+from tests.storage.crash.marks import LogState
+from tests.storage.crash.workload import WAL_BYTES, build_plan
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 _NOW = Instant(1_000_000, 0)
 
 
-def verdict(directory: Path, history: History) -> str:
-    """Return what is wrong with the directory, or an empty text."""
+def check_recovery(directory: Path, history: History) -> str:
+    """Describe what is wrong with the directory, or return "" if it recovers correctly."""
     with ExitStack() as files:
         try:
-            return _Found(directory, files).compare(history)
-        except FatalError as fault:
-            return f"it does not start: {fault}"
+            return _RecoveredNode(directory, files).compare(history)
+        except FatalError as error:
+            return f"startup failed: {error}"
 
 
-class _Found:
+class _RecoveredNode:
     def __init__(self, directory: Path, files: ExitStack) -> None:
         data_directory = DataDirectory(directory)
         files.callback(data_directory.close)
@@ -42,12 +39,12 @@ class _Found:
         files.callback(self.watermark_store.close)
         self._directory = data_directory
         self._files = files
-        margin = MemoryDiskSpace(SimDisk())
+        disk_space = MemoryDiskSpace(SimDisk())
         self.actors = assemble(
-            plan_of(directory),
+            build_plan(directory),
             self.log_store,
             self.watermark_store,
-            margin,
+            disk_space,
             self._stores(),
             Random(1),
         )
@@ -55,64 +52,66 @@ class _Found:
         self._scan()
 
     def _stores(self) -> Any:
-        return SimpleNamespace(state_store=self._open_table, staged=self._directory.staged)
+        return SimpleNamespace(state_store=self._open_state_store, staged=self._directory.staged)
 
-    def _open_table(self, disk: int) -> SqliteStateStore:
-        self.table = self._directory.state_store(disk)
-        self._files.callback(self.table.close, orderly=False)
-        return self.table
+    def _open_state_store(self, disk_id: int) -> SqliteStateStore:
+        self.state_store = self._directory.state_store(disk_id)
+        self._files.callback(self.state_store.close, orderly=False)
+        return self.state_store
 
     def _scan(self) -> None:
-        """Let the state machine read all its rows, as it does before anything else."""
+        """Run the state machine until it has finished its startup scan of state.db."""
         while self.actors.machine.deadline == 0:
             self.actors.machine.handle([], _NOW)
 
     def compare(self, history: History) -> str:
-        if history.promised is None:
-            return ""  # nothing had left this node, so it only has to start
+        if history.acknowledged_state is None:
+            return ""  # The node had not acknowledged anything, so it only has to start.
         return (
             self._compare_log(history)
-            or self._compare_watermark_store(history)
-            or self._compare(history)
+            or self._compare_watermark(history)
+            or self._compare_state(history)
         )
 
     def _compare_log(self, history: History) -> str:
-        hard = self.log_store.hard_state()
-        assert hard is not None
-        entries: list[Entry] = list(self.log_store.entries(hard.base.index + 1, 2**62))
-        last = entry_position(entries[-1]) if entries else hard.base
-        found = Promise(last.index, last.checksum, hard.term, hard.voted_for, hard.base.index)
-        if found in history.possible:
+        hard_state = self.log_store.hard_state()
+        assert hard_state is not None
+        entries: list[Entry] = list(self.log_store.entries(hard_state.base.index + 1, 2**62))
+        last = entry_position(entries[-1]) if entries else hard_state.base
+        actual = LogState(
+            last.index, last.checksum, hard_state.term, hard_state.voted_for, hard_state.base.index
+        )
+        if actual in history.allowed_states:
             return ""
-        return f"the log has {found}, and one of {history.possible} was promised"
+        return f"the log has {actual}, but one of {history.allowed_states} was acknowledged"
 
-    def _compare_watermark_store(self, history: History) -> str:
-        found = self.watermark_store.read()
-        before = history.watermark
-        assert found is not None
-        if found.index < before.index:
-            return f"the watermark is {found}, and it had been {before}"
-        if (found.current_term, found.voted_for) not in {
-            (p.term, p.vote) for p in history.possible
+    def _compare_watermark(self, history: History) -> str:
+        actual = self.watermark_store.read()
+        previous = history.watermark
+        assert actual is not None
+        if actual.index < previous.index:
+            return f"the watermark went back from {previous} to {actual}"
+        if (actual.current_term, actual.voted_for) not in {
+            (state.term, state.voted_for) for state in history.allowed_states
         }:
-            return f"the watermark is {found}, and one of {history.possible} was promised"
+            return f"the watermark is {actual}, but {history.allowed_states} was acknowledged"
         return ""
 
-    def _compare(self, history: History) -> str:
-        meta = self.table.meta()
-        if meta.applied_index < history.kept:
-            return f"state.db ends at {meta.applied_index}, and {history.kept} was reported durable"
+    def _compare_state(self, history: History) -> str:
+        meta = self.state_store.meta()
+        if meta.applied_index < history.durable_index:
+            return f"state.db ends at {meta.applied_index}, expected {history.durable_index}"
+        if not meta.applied_index:
+            return ""
         expected = history.metas.get(meta.applied_index)
-        if not meta.applied_index or expected is None:
-            return (
-                "" if not meta.applied_index else f"state.db says {meta}, which was never applied"
-            )
-        # Nobody promises how many old versions have been deleted. The startup check has compared
-        # `held` with what is there, and no deleted key may have returned.
+        if expected is None:
+            return f"state.db has {meta}, which was never applied"
+        # Compaction may have made any amount of progress, so its fields are ignored. The startup
+        # scan has verified `id_sum`, and the next check ensures that no deleted key has reappeared.
         if expected != meta._replace(
             disk_id=1, id_sum=expected.id_sum, purged_id=expected.purged_id
         ):
-            return f"state.db says {meta}, and at this entry it should say {expected}"
-        if alive(self.actors.machine._runner.state) != history.alive[meta.applied_index]:
-            return f"at {meta.applied_index} other keys or leases exist than should"
+            return f"state.db has {meta}, expected {expected}"
+        if live_data(self.actors.machine._runner.state) != history.live_data[meta.applied_index]:
+            return f"the keys or leases differ at index {meta.applied_index}"
         return ""

@@ -1,10 +1,10 @@
-"""Marks with which a workload tells, in the middle of a recording, what it promises.
+"""Marks: notes in which a workload records its progress.
 
-To the recorder, a mark is a write to the file `marks`.
+Marks are appended to the file `marks` in the data directory. The recorder traces these writes like
+any others, which orders the marks relative to the node's writes and syncs.
 """
 
-# A field `index` hides a method of tuple.
-# mypy: disable-error-code="assignment"
+# Fields named `index` shadow `tuple.index`.
 
 from pathlib import Path
 from typing import NamedTuple
@@ -13,75 +13,94 @@ from msgspec.msgpack import encode
 
 from dkv import packing
 from dkv.messages.entries import Entry
+from dkv_actors.storage.interfaces import Watermark
 
 
-class Promise(NamedTuple):
-    """What a log has promised: its last entry, whose checksum covers all before it, and its
-    vote."""
+class LogState(NamedTuple):
+    """A summary of the log's durable state.
+
+    Attributes:
+        index: The index of the last entry.
+        checksum: The checksum of the last entry, which also covers all earlier entries.
+        term: The current term.
+        voted_for: The vote in the current term.
+        base: The index of the last entry that was trimmed.
+    """
 
     index: int
     checksum: bytes
     term: int
-    vote: int
+    voted_for: int
     base: int
 
 
-class Intended(NamedTuple):
-    """A turn begins. If it ends, this is promised."""
+class PersistStarted(NamedTuple):
+    """The log actor is about to write `log_state`."""
 
-    promise: Promise
-
-
-class Promised(NamedTuple):
-    """The turn has ended, and its sealed letters leave. The other fields are the watermark's."""
-
-    promise: Promise
-    index: int
-    term: int
-    checksum: bytes
-    current_term: int
-    vote: int
-    acknowledged: tuple[tuple[int, ...], ...] = ()
+    log_state: LogState
 
 
-class Applying(NamedTuple):
-    """These committed entries go to the state machine."""
+class PersistCompleted(NamedTuple):
+    """The log actor has written `log_state`, and may now acknowledge it to other nodes."""
+
+    log_state: LogState
+    watermark: Watermark
+
+
+class ApplyStarted(NamedTuple):
+    """These committed entries are about to be sent to the state machine."""
 
     entries: tuple[Entry, ...]
 
 
-class Kept(NamedTuple):
+class StateDurable(NamedTuple):
     """The state machine has reported that state.db holds everything up to this index."""
 
     index: int
 
 
-class Faulted(NamedTuple):
-    """The log or the state machine has ended with a fault."""
+class FatalErrorRaised(NamedTuple):
+    """The log actor or the state machine has stopped with a fatal error."""
 
     message: str
 
 
-Mark = Intended | Promised | Applying | Kept | Faulted
-_KINDS: tuple[type, ...] = (Intended, Promised, Applying, Kept, Faulted)
+Mark = PersistStarted | PersistCompleted | ApplyStarted | StateDurable | FatalErrorRaised
+_KINDS: tuple[type, ...] = (
+    PersistStarted,
+    PersistCompleted,
+    ApplyStarted,
+    StateDurable,
+    FatalErrorRaised,
+)
 
 
 def pack(mark: Mark) -> bytes:
     return encode((_KINDS.index(type(mark)), *mark))
 
 
-def handed(path: Path) -> int:
-    """Return the last entry that the state machine received, and which was therefore committed."""
-    marks = packing.Unpacker(use_list=False)
-    marks.feed(path.read_bytes())
-    applying = _KINDS.index(Applying)
-    return max((mark[1][-1][0] for mark in marks if mark[0] == applying), default=0)
+def read_marks(path: Path) -> list[Mark]:
+    unpacker = packing.Unpacker(use_list=False)
+    unpacker.feed(path.read_bytes())
+    return [unpack(packing.pack(fields)) for fields in unpacker]
+
+
+def read_dispatched_index(path: Path) -> int:
+    """Return the index of the last committed entry that was sent to the state machine."""
+    batches = [mark.entries for mark in read_marks(path) if isinstance(mark, ApplyStarted)]
+    return max((entries[-1].index for entries in batches), default=0)
 
 
 def unpack(packed: bytes) -> Mark:
-    kind, *fields = packing.unpack(packed, use_list=False)
-    if _KINDS[kind] in (Intended, Promised):
-        fields[0] = Promise(*fields[0])
-    elif _KINDS[kind] is Applying:
-        fields[0] = tuple(Entry(*entry) for entry in fields[0])
-    return _KINDS[kind](*fields)  # type: ignore[no-any-return]
+    tag, *fields = packing.unpack(packed, use_list=False)
+    kind = _KINDS[tag]
+    if kind is PersistStarted:
+        [log_state] = fields
+        return PersistStarted(LogState(*log_state))
+    if kind is PersistCompleted:
+        log_state, watermark = fields
+        return PersistCompleted(LogState(*log_state), Watermark(*watermark))
+    if kind is ApplyStarted:
+        [entries] = fields
+        return ApplyStarted(tuple(Entry(*entry) for entry in entries))
+    return kind(*fields)  # type: ignore[no-any-return]

@@ -1,40 +1,47 @@
-"""Runs a workload under the recorder, and reads the recorded calls.
-
-The recorder is built with this machine's C compiler.
-"""
+"""Builds recorder.c, runs workload.py under it, and parses the trace of system calls."""
 
 import os
-import shutil
 import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-_HEAD = struct.Struct("<cqII")
+from tests.support.c_compiler import find_c_compiler
+
+_HEADER = struct.Struct("<cqII")
 _PROJECT = Path(__file__).parents[3]
-# exit codes of a workload that did not end orderly
-_FAULTED = 3
-_KILLED = 137
+_EXIT_FATAL_ERROR = 3
+_EXIT_KILLED = 137
+
+
+class EventKind(StrEnum):
+    """The type of a traced call, as encoded by recorder.c."""
+
+    CREATE = "C"
+    WRITE = "W"
+    TRUNCATE = "T"
+    SYNC = "S"
+    SYNC_DIRECTORY = "F"
+    UNLINK = "U"
+    RENAME = "R"
+    FAILED_SYNC = "E"
+    FAILED_WRITE = "H"
 
 
 class Event(NamedTuple):
-    """One call: Create, Write, Truncate, Sync, Folder-sync, Unlink, Rename (to the name in
-    `content`); or, if ordered, an Error of a sync or a write that is Halted."""
+    """A traced call on the file `name`. For a rename, `content` is the new name."""
 
-    kind: str
+    kind: EventKind
     name: str
     offset: int
     content: bytes
 
 
-def compiler() -> str | None:
-    return shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
-
-
 def build_recorder(directory: Path) -> Path:
-    command = compiler()
+    command = find_c_compiler()
     assert command is not None
     library = directory / "recorder.so"
     source = Path(__file__).with_name("recorder.c")
@@ -45,47 +52,52 @@ def build_recorder(directory: Path) -> Path:
 class Recording:
     """The whole history of a data directory: several runs in one trace."""
 
-    def __init__(self, recorder: Path, place: Path, seed: int) -> None:
-        self.directory = place / "recorded"
+    def __init__(self, recorder: Path, scratch: Path, seed: int) -> None:
+        self.directory = scratch / "recorded"
         self.directory.mkdir(parents=True)
-        self._trace = place / "trace"
+        self._trace = scratch / "trace"
         self._recorder = recorder
         self._seed = seed
-        self._lives = 0
+        self._runs = 0
 
-    def live(self, mode: str = "full", **orders: int) -> bool:
-        """Run the workload once more. Returns whether it ended orderly. `orders`: see
-        recorder.c."""
-        self._lives += 1
-        told = (str(self.directory), str(self._seed), str(self._lives), mode)
-        ended = subprocess.run(
-            [sys.executable, "-m", "tests.storage.crash.workload", *told],
+    def run(self, mode: str = "concurrent", **faults: int) -> bool:
+        """Run the workload once more, and return whether it shut down cleanly.
+
+        Args:
+            mode: One of the modes described in workload.py.
+            **faults: `fail_sync`, `fail_write` or `kill_sync`, as described in recorder.c.
+        """
+        self._runs += 1
+        args = (str(self.directory), str(self._seed), str(self._runs), mode)
+        result = subprocess.run(
+            [sys.executable, "-m", "tests.storage.crash.workload", *args],
             env={
                 **os.environ,
                 "LD_PRELOAD": str(self._recorder),
-                "DKV_RECORD_FOLDER": str(self.directory),
+                "DKV_RECORD_DIRECTORY": str(self.directory),
                 "DKV_RECORD_TRACE": str(self._trace),
-                **{f"DKV_{order.upper()}": str(number) for order, number in orders.items()},
+                **{f"DKV_{fault.upper()}": str(number) for fault, number in faults.items()},
             },
             cwd=_PROJECT,
             capture_output=True,
             text=True,
             check=False,
         )
-        words = f"seed {self._seed}, life {self._lives}: {ended.returncode} {ended.stderr}"
-        assert ended.returncode in (0, _FAULTED, _KILLED), words
-        return ended.returncode == 0
+        message = f"seed {self._seed}, run {self._runs}: {result.returncode} {result.stderr}"
+        assert result.returncode in (0, _EXIT_FATAL_ERROR, _EXIT_KILLED), message
+        return result.returncode == 0
 
     def events(self) -> list[Event]:
-        return list(_read(self._trace.read_bytes()))
+        return list(_parse_trace(self._trace.read_bytes()))
 
 
-def _read(trace: bytes) -> Iterator[Event]:
-    at = 0
-    while at < len(trace):
-        kind, offset, name_bytes, content_bytes = _HEAD.unpack_from(trace, at)
-        at += _HEAD.size
-        name = trace[at : at + name_bytes].decode()
-        at += name_bytes
-        yield Event(kind.decode(), name, offset, trace[at : at + content_bytes])
-        at += content_bytes
+def _parse_trace(trace: bytes) -> Iterator[Event]:
+    position = 0
+    while position < len(trace):
+        kind, offset, name_bytes, content_bytes = _HEADER.unpack_from(trace, position)
+        position += _HEADER.size
+        name = trace[position : position + name_bytes].decode()
+        position += name_bytes
+        content = trace[position : position + content_bytes]
+        yield Event(EventKind(kind.decode()), name, offset, content)
+        position += content_bytes

@@ -1,4 +1,4 @@
-"""Replays a recording on a disk that can lose its power, and judges what is left."""
+"""Replays a trace on the disk model and checks recovery from simulated power cuts."""
 
 import shutil
 from pathlib import Path
@@ -6,22 +6,26 @@ from random import Random
 
 from tests.storage.crash.disk import Disk
 from tests.storage.crash.history import History
-from tests.storage.crash.inspection import verdict
+from tests.storage.crash.inspection import check_recovery
 from tests.storage.crash.marks import unpack
-from tests.storage.crash.recording import Event
+from tests.storage.crash.recording import Event, EventKind
 
 
-def take(event: Event, disk: Disk, history: History) -> None:
+def replay_event(event: Event, disk: Disk, history: History) -> None:
+    """Pass a workload's progress mark to `history`, or a file operation to `disk`."""
     if event.name == "marks":
-        if event.kind == "W":
-            history.take(unpack(event.content))
+        if event.kind == EventKind.WRITE:
+            history.record(unpack(event.content))
     elif not event.name.endswith("-shm"):
-        disk.take(event)
+        disk.apply(event)
 
 
-def judge_image(directory: Path, disk: Disk, history: History, how: str, rng: Random) -> str:
+def check_crash_image(
+    directory: Path, disk: Disk, history: History, crash_mode: str, rng: Random
+) -> str:
+    """Simulate a power cut and start a node. Describe any problem, or return ""."""
     directory.mkdir()
-    disk.leave(directory, how, rng)
-    found = verdict(directory, history)
+    disk.write_crash_image(directory, crash_mode, rng)
+    problem = check_recovery(directory, history)
     shutil.rmtree(directory)
-    return found
+    return problem

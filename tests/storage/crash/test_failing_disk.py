@@ -1,4 +1,4 @@
-"""If a sync fails or a write ends halfway, the node ends and promises nothing more."""
+"""After a failed sync or a partial write, a node exits without acknowledging anything more."""
 
 from pathlib import Path
 from random import Random
@@ -7,15 +7,22 @@ import pytest
 
 from tests.storage.crash.disk import Disk
 from tests.storage.crash.history import History
-from tests.storage.crash.marks import Faulted, Kept, Promised, unpack
-from tests.storage.crash.recording import Event, Recording, build_recorder, compiler
-from tests.storage.crash.replay import judge_image, take
+from tests.storage.crash.marks import FatalErrorRaised, PersistCompleted, StateDurable, unpack
+from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
+from tests.storage.crash.replay import check_crash_image, replay_event
+from tests.support.c_compiler import find_c_compiler
 
 SEED = 5
 FILES = ("watermark", "log.db", "log.db-wal", "state.db", "state.db-wal")
-ORDERS = {"fail_sync": ("S", "E"), "fail_write": ("W", "H")}
+# For each fault, the call that it affects and the event that records the failure.
+FAULTS = {
+    "fail_sync": (EventKind.SYNC, EventKind.FAILED_SYNC),
+    "fail_write": (EventKind.WRITE, EventKind.FAILED_WRITE),
+}
 
-pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler to build the recorder")
+pytestmark = pytest.mark.skipif(
+    find_c_compiler() is None, reason="no C compiler to build the recorder"
+)
 
 
 @pytest.fixture(scope="module")
@@ -24,40 +31,45 @@ def recorder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(recorder: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Event]:
+def baseline_events(recorder: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Event]:
     """Record the same run without a failure, to know when each file is written and synced."""
-    recording = Recording(recorder, tmp_path_factory.mktemp("undisturbed").resolve(), SEED)
-    assert recording.live("steady")
+    recording = Recording(recorder, tmp_path_factory.mktemp("baseline").resolve(), SEED)
+    assert recording.run("sequential")
     return recording.events()
 
 
-def number_of(events: list[Event], kind: str, name: str, when: float) -> int:
-    """Return the number of the call of this kind that concerns this file, `when` of the way in."""
+def find_call_number(events: list[Event], kind: str, name: str, fraction: float) -> int:
+    """Pick the call `fraction` of the way through a file's calls. Return its overall number."""
     calls = [e.name for e in events if e.kind == kind and e.name != "marks"]
-    own = [number for number, file in enumerate(calls, 1) if file == name]
-    return own[int(when * len(own))]
+    file_calls = [number for number, file in enumerate(calls, 1) if file == name]
+    return file_calls[int(fraction * len(file_calls))]
 
 
 @pytest.mark.parametrize("name", FILES)
-@pytest.mark.parametrize("order", ORDERS)
-@pytest.mark.parametrize("when", [0.0, 0.6])
-def test_a_node_ends_after_a_disk_failure_without_further_promises(
-    recorder: Path, undisturbed: list[Event], tmp_path: Path, order: str, name: str, when: float
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fraction", [0.0, 0.6])
+def test_node_exits_after_disk_failure_without_further_acknowledgements(
+    recorder: Path,
+    baseline_events: list[Event],
+    tmp_path: Path,
+    fault: str,
+    name: str,
+    fraction: float,
 ) -> None:
-    kind, failing = ORDERS[order]
+    kind, failure_kind = FAULTS[fault]
     recording = Recording(recorder, tmp_path.resolve(), SEED)
-    orders = {order: number_of(undisturbed, kind, name, when)}
-    assert not recording.live("steady", **orders)
+    faults = {fault: find_call_number(baseline_events, kind, name, fraction)}
+    assert not recording.run("sequential", **faults)
     disk = Disk()
     history = History()
-    kinds = []
+    marks_after_failure = []
     failed = False
     for event in recording.events():
-        failed |= (event.kind, event.name) == (failing, name)
-        if failed and (event.kind, event.name) == ("W", "marks"):
-            kinds.append(type(unpack(event.content)))
-        take(event, disk, history)
-    assert kinds[-1:] == [Faulted]
-    assert not {Promised, Kept} & set(kinds), kinds
-    for how in ("lost", "kept"):
-        assert not judge_image(tmp_path / "image", disk, history, how, Random(SEED))
+        failed |= (event.kind, event.name) == (failure_kind, name)
+        if failed and (event.kind, event.name) == (EventKind.WRITE, "marks"):
+            marks_after_failure.append(type(unpack(event.content)))
+        replay_event(event, disk, history)
+    assert marks_after_failure[-1:] == [FatalErrorRaised]
+    assert not {PersistCompleted, StateDurable} & set(marks_after_failure), marks_after_failure
+    for crash_mode in ("lost", "kept"):
+        assert not check_crash_image(tmp_path / "image", disk, history, crash_mode, Random(SEED))

@@ -1,13 +1,13 @@
-"""After a power cut at any moment the node starts, and has everything that it promised.
+"""After a power cut at any point, a node restarts with everything that it has acknowledged.
 
-The two real stores run under a recorder of their system calls. From its trace, thousands of
-directories are created as a power cut could have left them. The real start-up code opens each.
+The real stores run while their system calls are traced. The trace is used to build thousands of
+crash images: directories as a power cut could have left them. The real startup code then opens each
+image.
 
     DKV_SEED=7 DKV_IMAGES=100000 pytest tests/storage/crash
 """
 
 import os
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -16,89 +16,102 @@ import pytest
 
 from dkv.messages.messages import StateCommitted
 from dkv_actors.storage.sqlite import PAGE_BYTES
-from tests.storage.crash.disk import CUTS, Disk
+from tests.storage.crash.disk import CRASH_MODES, Disk
 from tests.storage.crash.history import History
-from tests.storage.crash.marks import Promised, unpack
-from tests.storage.crash.recording import Event, Recording, build_recorder, compiler
-from tests.storage.crash.replay import judge_image, take
-from tests.storage.crash.workload import WAL_BYTES, Life
+from tests.storage.crash.marks import PersistCompleted, unpack
+from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
+from tests.storage.crash.replay import check_crash_image, replay_event
+from tests.storage.crash.workload import WAL_BYTES, Workload
+from tests.support.c_compiler import find_c_compiler
+from tests.support.scratch import scratch_directory
 from tests.support.sizes import IS_LONG
 
 SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
 IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))
 QUICK_IMAGES = 300
 CONTROL_IMAGES = 200
-DIRECTORIES = 4  # each with its own history, from its own seed
-LIVES = 6
-GROWTH_IMAGES = 50  # at least, each time that the WAL is made longer
-_BEFORE_GROWTH = 6  # the number of a sync at a start after an orderly stop
+DIRECTORIES = 4  # Each directory is recorded with a different seed.
+RUNS_PER_DIRECTORY = 6
+MIN_IMAGES_PER_PREALLOCATION = 50
+_SYNC_BEFORE_PREALLOCATION = 6  # Counted from a startup that follows a clean shutdown.
 
-pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler to build the recorder")
+pytestmark = pytest.mark.skipif(
+    find_c_compiler() is None, reason="no C compiler to build the recorder"
+)
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
-    """Create a folder, in memory if possible: the test decides what is durable, not this disk."""
-    memory = Path("/dev/shm")
-    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as directory:
-        yield Path(directory).resolve()
+def scratch() -> Iterator[Path]:
+    with scratch_directory() as directory:
+        yield directory
 
 
-def record(place: Path, seed: int, mode: str) -> list[Event]:
-    """Record several runs of one directory, most of them killed in the middle of a turn."""
-    recording = Recording(build_recorder(place), place, seed)
+def record_runs(scratch: Path, seed: int, mode: str) -> list[Event]:
+    """Record several runs on one directory, most of which are killed during a write."""
+    recording = Recording(build_recorder(scratch), scratch, seed)
     rng = Random(seed)
-    for _ in range(LIVES):
-        recording.live(mode, kill_sync=rng.randint(1, 80))
+    for _ in range(RUNS_PER_DIRECTORY):
+        recording.run(mode, kill_sync=rng.randint(1, 80))
     return recording.events()
 
 
-def moments(events: list[Event], seed: int, images: int) -> list[int]:
-    """Choose the events after which the power is cut. A third are any events, a third are promises,
-    and a third are the first promises after a start, because these cover what an earlier run has
-    written."""
+def choose_crash_points(events: list[Event], seed: int, images: int) -> list[int]:
+    """Choose the events after which the power is cut.
+
+    A third are arbitrary events and a third are acknowledgements. The rest are the first
+    acknowledgements after a restart, which cover data that the previous run wrote.
+    """
     rng = Random(seed)
-    promised = []
-    first = []
-    fresh = True
+    acks = []
+    first_acks = []
+    just_started = True
     for number, event in enumerate(events):
-        fresh |= event.name == "lock"
-        if (event.kind, event.name) == ("W", "marks") and type(unpack(event.content)) is Promised:
-            promised.append(number)
-            first += [number] * fresh
-            fresh = False
-    return sorted(rng.choice((range(len(events)), promised, first)[n % 3]) for n in range(images))
+        just_started |= event.name == "lock"
+        if (event.kind, event.name) == (EventKind.WRITE, "marks") and type(
+            unpack(event.content)
+        ) is PersistCompleted:
+            acks.append(number)
+            if just_started:
+                first_acks.append(number)
+            just_started = False
+    return sorted(rng.choice((range(len(events)), acks, first_acks)[n % 3]) for n in range(images))
 
 
-def growths(events: list[Event]) -> list[range]:
-    """Return, for each start that made the log's WAL longer, the events in which it did so."""
-    found = []
-    began = 0
+def find_wal_preallocations(events: list[Event]) -> list[range]:
+    """Return the ranges of events in which a startup extended the WAL of log.db."""
+    spans = []
+    start = 0
     for number, event in enumerate(events):
-        if event.name == "log.db" and event.kind == "S":  # the checkpoint before it
-            began = number
-        elif event.name == "marks" and began:
-            if number - began > WAL_BYTES // PAGE_BYTES:
-                found.append(range(began, number))
-            began = 0
-    return found
+        if (
+            event.name == "log.db" and event.kind == EventKind.SYNC
+        ):  # A checkpoint precedes the preallocation.
+            start = number
+        elif event.name == "marks" and start:
+            if number - start > WAL_BYTES // PAGE_BYTES:
+                spans.append(range(start, number))
+            start = 0
+    return spans
 
 
-def judge(events: list[Event], place: Path, seed: int, cuts: list[int]) -> list[str]:
-    """Cut the power after each of these events, and return what was wrong afterwards."""
+def check_crash_points(
+    events: list[Event], scratch: Path, seed: int, crash_points: list[int]
+) -> list[str]:
+    """Cut the power after each of these events, and return all recovery problems."""
     disk = Disk()
     history = History()
-    wrong = []
-    at = 0
-    for number, moment in enumerate(cuts):
-        for event in events[at : moment + 1]:
-            take(event, disk, history)
-        at = moment + 1
-        how = CUTS[number % len(CUTS)]
-        found = judge_image(place / "image", disk, history, how, Random(f"{seed}/{number}"))
-        if found:
-            wrong.append(f"seed {seed}, after event {moment} ({how}): {found}")
-    return wrong
+    problems = []
+    offset = 0
+    for number, crash_point in enumerate(crash_points):
+        for event in events[offset : crash_point + 1]:
+            replay_event(event, disk, history)
+        offset = crash_point + 1
+        crash_mode = CRASH_MODES[number % len(CRASH_MODES)]
+        problem = check_crash_image(
+            scratch / "image", disk, history, crash_mode, Random(f"{seed}/{number}")
+        )
+        if problem:
+            problems.append(f"seed {seed}, after event {crash_point} ({crash_mode}): {problem}")
+    return problems
 
 
 @pytest.mark.parametrize(
@@ -113,45 +126,48 @@ def judge(events: list[Event], place: Path, seed: int, cuts: list[int]) -> list[
         ),
     ],
 )
-def test_a_node_has_all_that_it_promised_after_a_power_cut(
-    place: Path, directory: int, images: int
-) -> None:
+def test_acknowledged_data_survives_power_cut(scratch: Path, directory: int, images: int) -> None:
     seed = SEED + directory
-    events = record(place, seed, "full")
-    wrong = judge(events, place, seed, moments(events, seed, images))
-    assert not wrong, f"{len(wrong)} of {images} images:\n" + "\n".join(wrong[:10])
+    events = record_runs(scratch, seed, "concurrent")
+    problems = check_crash_points(events, scratch, seed, choose_crash_points(events, seed, images))
+    assert not problems, f"{len(problems)} of {images} images:\n" + "\n".join(problems[:10])
 
 
 @pytest.mark.slow
-def test_a_power_cut_while_the_wal_is_prepared_loses_nothing(place: Path) -> None:
-    recording = Recording(build_recorder(place), place, SEED)
-    assert recording.live()
-    assert not recording.live(kill_sync=_BEFORE_GROWTH)  # after an orderly stop
-    assert recording.live()  # after a kill
-    assert recording.live()  # after an orderly stop
+def test_power_cut_during_wal_preallocation_loses_nothing(scratch: Path) -> None:
+    recording = Recording(build_recorder(scratch), scratch, SEED)
+    assert recording.run()
+    assert not recording.run(kill_sync=_SYNC_BEFORE_PREALLOCATION)  # Follows a clean shutdown.
+    assert recording.run()  # Follows a kill.
+    assert recording.run()  # Follows a clean shutdown.
     events = recording.events()
-    found = growths(events)
-    assert len(found) == 3
-    cuts = [number for growth in found for number in growth[:: len(growth) // GROWTH_IMAGES]]
-    wrong = judge(events, place, SEED, cuts)
-    assert not wrong, f"{len(wrong)} of {len(cuts)} images:\n" + "\n".join(wrong[:10])
+    spans = find_wal_preallocations(events)
+    assert len(spans) == 3
+    crash_points = [
+        number for span in spans for number in span[:: len(span) // MIN_IMAGES_PER_PREALLOCATION]
+    ]
+    problems = check_crash_points(events, scratch, SEED, crash_points)
+    assert not problems, f"{len(problems)} of {len(crash_points)} images:\n" + "\n".join(
+        problems[:10]
+    )
 
 
 @pytest.mark.slow
-def test_the_recorder_notices_losses_if_commits_do_not_sync(place: Path) -> None:
-    events = record(place, SEED, "normal")
-    wrong = judge(events, place, SEED, moments(events, SEED, CONTROL_IMAGES))
-    assert any("promised" in words or "acknowledged" in words for words in wrong), f"seed {SEED}"
+def test_checker_detects_data_loss_if_commits_do_not_sync(scratch: Path) -> None:
+    events = record_runs(scratch, SEED, "unsynced")
+    problems = check_crash_points(
+        events, scratch, SEED, choose_crash_points(events, SEED, CONTROL_IMAGES)
+    )
+    assert any("acknowledged" in problem for problem in problems), f"seed {SEED}"
 
 
-def test_a_commit_is_reported_although_the_store_has_noticed_its_end_first(place: Path) -> None:
-    life = Life(place, 1, 1, "full")
-    life.begin()
-    while (index := life.machine._commits.in_flight_index) is None:
-        life.turn()
-    life.table.poll_commit(
-        wait=True
-    )  # as compaction does, before it deletes a version of that commit
-    life.machine_turn(StateCommitted())
-    assert life.durable == index
-    life.live()
+def test_commit_is_reported_even_if_store_polled_it_first(scratch: Path) -> None:
+    workload = Workload(scratch, 1, 1, "concurrent")
+    workload.acknowledge_recovered_log()
+    while (index := workload.machine._commits.in_flight_index) is None:
+        workload.turn()
+    # Compaction waits like this before it deletes a version that belongs to the running commit.
+    workload.state_store.poll_commit(wait=True)
+    workload.machine_turn(StateCommitted())
+    assert workload.durable_index == index
+    workload.run()

@@ -1,14 +1,16 @@
-"""The process whose power is cut: a node's log and state machine, working on real files.
+"""The process under test: a node's log actor and state machine, running on real files.
 
-It runs one life of a data directory, from the start-up code to an orderly stop or a kill. It takes
-the role of consensus: it tells the real log what to write, replace, promise and delete, and the
-real state machine what to apply, all from a seed. Before and after each turn it writes a mark to a
-file in the same folder, so that the recorder sees both in one order.
+Each run goes from startup to a clean shutdown or a kill. The workload replaces the consensus actor
+and sends random messages to the other two actors. Around each turn (one call of an actor's
+`handle`) it records its progress in marks; see marks.py.
 
-    python -m tests.storage.crash.workload FOLDER SEED LIFE (full | steady | normal)
+    python -m tests.storage.crash.workload DIRECTORY SEED RUN_NUMBER MODE
 
-A commit of state.db goes on while the log works. In the mode `steady` it does not, so that each run
-makes the same system calls in the same order.
+MODE is one of these values:
+
+    concurrent   state.db commits in the background while the log actor works, as in a node.
+    sequential   Each commit is awaited, so that the order of system calls is reproducible.
+    unsynced     log.db does not sync its commits. The tests must detect this deliberate bug.
 """
 
 import faulthandler
@@ -54,29 +56,31 @@ from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES
 from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from tests.storage.crash.marks import (
-    Applying,
-    Faulted,
-    Intended,
-    Kept,
+    ApplyStarted,
+    FatalErrorRaised,
+    LogState,
     Mark,
-    Promise,
-    Promised,
-    handed,
+    PersistCompleted,
+    PersistStarted,
+    StateDurable,
     pack,
+    read_dispatched_index,
 )
 from tests.support.requests import txn
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 NAMES = ("n1", "n2", "n3")
 TURNS = 25
-WAL_BYTES = 256 * KIB  # prepared at each opening; less than in a node, so that it is used up
-_SMALL = (0, 60, 700, 6_000)
-_ENTRY_MS = 200  # of cluster time per entry, so that leases expire
+# The preallocated WAL is smaller than in a real node, so that the workload outgrows it.
+WAL_BYTES = 256 * KIB
+_VALUE_SIZES = (0, 60, 700, 6_000)
+_ENTRY_MS = 200  # Cluster time advances this much per entry, so that leases expire.
 _LEASES = (1, 2, 3, 4)
-_HUNG_S = 150  # before pytest times out, so that the failure shows the seed and the stacks
+# Shorter than pytest's timeout, so that a hang reports the seed and stack traces.
+_HANG_TIMEOUT_S = 150
 
 
-def plan_of(directory: Path) -> Plan:
+def build_plan(directory: Path) -> Plan:
     peer_list = PeerList(
         tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
     )
@@ -84,23 +88,28 @@ def plan_of(directory: Path) -> Plan:
     return Plan(Settings("n1", directory), seed, peer_list)
 
 
-class Life:
-    def __init__(self, directory: Path, seed: int, life: int, mode: str = "steady") -> None:
-        self.rng = Random(f"{seed}/{life}")
-        self.life = life
-        self.now_us = 1_000_000 * (life + 1)
-        self._marks = os.open(directory / "marks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self._directory = directory
-        self._is_steady = mode == "steady"
+class Workload:
+    """One run of a node on a data directory, driven by seeded random choices."""
+
+    def __init__(
+        self, directory: Path, seed: int, run_number: int, mode: str = "sequential"
+    ) -> None:
+        self.rng = Random(f"{seed}/{run_number}")
+        self.run_number = run_number
+        self.now_us = 1_000_000 * (run_number + 1)
+        self._marks_path = directory / "marks"
+        self._marks = os.open(self._marks_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        self._is_sequential = mode == "sequential"
         self._woken = Event()
-        self._directory = data_directory = DataDirectory(directory, wake=self._woken.set)
+        data_directory = DataDirectory(directory, wake=self._woken.set)
+        self._directory = data_directory
         self.log_store = data_directory.log_store()
         watermark_store = data_directory.watermark_store()
-        if mode == "normal":  # for the control test: as if a pragma had been forgotten
+        if mode == "unsynced":
             self.log_store._db.execute("PRAGMA synchronous=NORMAL")
         self.watermark_store = watermark_store
         actors = assemble(
-            plan_of(directory),
+            build_plan(directory),
             self.log_store,
             watermark_store,
             MemoryDiskSpace(SimDisk()),
@@ -110,68 +119,78 @@ class Life:
         self.log_store.preallocate_wal(WAL_BYTES)
         self.log = actors.log
         self.machine = actors.machine
-        self._believe()
+        self._load_recovered_state()
 
     def _stores(self, data_directory: DataDirectory) -> Any:
-        def open_table(disk: int) -> Any:
-            self.table = data_directory.state_store(disk)
-            return self.table
+        def open_state_store(disk_id: int) -> Any:
+            self.state_store = data_directory.state_store(disk_id)
+            return self.state_store
 
-        return SimpleNamespace(state_store=open_table, staged=data_directory.staged)
+        return SimpleNamespace(state_store=open_state_store, staged=data_directory.staged)
 
     def abandon(self) -> None:
-        """Close the files without an orderly end."""
+        """Close the files without a clean shutdown."""
         self.log_store._db.close(orderly=False)
-        self.table.close(orderly=False)
+        self.state_store.close(orderly=False)
         self._directory.close()
         os.close(self._marks)
 
-    def _believe(self) -> None:
-        """Continue from what the start-up code has found, and promise that."""
-        hard = self.log_store.hard_state()
+    def _load_recovered_state(self) -> None:
+        """Continue from the state that the startup code has recovered."""
+        hard_state = self.log_store.hard_state()
         watermark = self.watermark_store.read()
-        meta = self.table.meta()
-        assert hard is not None
+        meta = self.state_store.meta()
+        assert hard_state is not None
         assert watermark is not None
-        self.base = hard.base
-        self.term = hard.term
-        self.vote = hard.voted_for
+        self.base = hard_state.base
+        self.term = hard_state.term
+        self.voted_for = hard_state.voted_for
         self.tail: list[Entry] = list(self.log_store.entries(self.base.index + 1, 2**62))
-        self.commit = max(watermark.index, meta.applied_index, handed(self._directory / "marks"))
-        self.handed = meta.applied_index
-        self.durable = meta.applied_index
-        self.number = 0
+        self.commit_index = max(
+            watermark.index, meta.applied_index, read_dispatched_index(self._marks_path)
+        )
+        self.dispatched_index = meta.applied_index
+        self.durable_index = meta.applied_index
+        self.persist_id = 0
 
-    # -- marks -----------------------------------------------------------------------------------
     def mark(self, mark: Mark) -> None:
         os.write(self._marks, pack(mark))
 
-    def promise(self) -> Promise:
+    def log_state(self) -> LogState:
         last = self.last
-        return Promise(last.index, last.checksum, self.term, self.vote, self.base.index)
+        return LogState(last.index, last.checksum, self.term, self.voted_for, self.base.index)
 
-    # -- the log ---------------------------------------------------------------------------------
     @property
     def last(self) -> LogPosition:
         return entry_position(self.tail[-1]) if self.tail else self.base
 
-    def write(self) -> Persist:
-        """Return what consensus may ask for: more entries, replaced ones, a promise, or nothing."""
-        draw = self.rng.random()
-        cut_from = 0
-        if draw < 0.2:
+    def random_persist(self) -> Persist:
+        """Return a message that may append entries, overwrite entries or change the vote."""
+        roll = self.rng.random()
+        truncate_from = 0
+        if roll < 0.2:
             self.term += self.rng.randint(1, 2)
-            self.vote = self.rng.choice((0, 7, 8))
-        elif draw < 0.4 and self.last.index > self.commit:
-            cut_from = self.rng.randint(self.commit + 1, self.last.index)
-            del self.tail[cut_from - self.last.index - 1 :]
+            self.voted_for = self.rng.choice((0, 7, 8))
+        elif roll < 0.4 and self.last.index > self.commit_index:
+            truncate_from = self.rng.randint(self.commit_index + 1, self.last.index)
+            del self.tail[truncate_from - self.last.index - 1 :]
             self.term += 1
-            self.vote = 0
-        entries = tuple(self._entry() for _ in range(self.rng.choice((0, 1, 1, 2, 5))))
-        self.number += 1
-        return Persist(self.number, cut_from, entries, self.term, self.vote, self.commit, ())
+            self.voted_for = 0
+        entries = tuple(
+            self._append_random_entry() for _ in range(self.rng.choice((0, 1, 1, 2, 5)))
+        )
+        self.persist_id += 1
+        return Persist(
+            self.persist_id,
+            truncate_from,
+            entries,
+            self.term,
+            self.voted_for,
+            self.commit_index,
+            (),
+        )
 
-    def _entry(self) -> Entry:
+    def _append_random_entry(self) -> Entry:
         index = self.last.index + 1
         rng = self.rng
         kind = EntryKind.COMMANDS
@@ -185,7 +204,7 @@ class Life:
         elif rng.random() < 0.1:
             kind = EntryKind.EXPIRE
         else:
-            payload = self._requests(index)
+            payload = self._random_batch(index)
         self.tail.append(
             create_entry(
                 self.last.checksum,
@@ -199,39 +218,40 @@ class Life:
         )
         return self.tail[-1]
 
-    def _requests(self, index: int) -> bytes:
-        requests = tuple(self._request(index, n) for n in range(self.rng.randint(1, 4)))
+    def _random_batch(self, index: int) -> bytes:
+        requests = tuple(self._random_request(index, n) for n in range(self.rng.randint(1, 4)))
         return pack_batch("n1", 1, index, requests)
 
-    def _request(self, index: int, number: int) -> bytes:
-        """One or two writes, sometimes in a session."""
-        draw = self.rng.random()
-        if draw < 0.1:
+    def _random_request(self, index: int, number: int) -> bytes:
+        """Return a request that opens a session or has one or two writes."""
+        roll = self.rng.random()
+        if roll < 0.1:
             return pack_request("", 0, 0, 0, (operation("open_session"),))
         session = self.rng.choice((0, 1, 2))
-        first = 8 * index + 2 * number if session else 0
-        ops = tuple(self._write_of_key() for _ in range(self.rng.choice((1, 1, 2))))
-        return pack_request("", session, first, first, ops)
+        sequence = 8 * index + 2 * number if session else 0
+        ops = tuple(self._random_write() for _ in range(self.rng.choice((1, 1, 2))))
+        return pack_request("", session, sequence, sequence, ops)
 
-    def _write_of_key(self) -> RawOp:
+    def _random_write(self) -> RawOp:
         rng = self.rng
         key = b"key/%d" % rng.randrange(40)
-        draw = rng.random()
-        if draw < 0.2:
+        roll = rng.random()
+        if roll < 0.2:
             return operation("delete", key=key)
-        if draw < 0.23:
+        if roll < 0.23:
             return operation("compact", keep=rng.choice((0, 0, 5)))
-        if draw < 0.5:
-            return self._write_of_level_2(key)
-        size = rng.choice(_SMALL) if rng.random() < 0.98 else 40_000
+        if roll < 0.5:
+            return self._random_txn_or_lease_write(key)
+        size = rng.choice(_VALUE_SIZES) if rng.random() < 0.98 else 40_000
         return operation("put", key=key, value=rng.randbytes(size))
 
-    def _write_of_level_2(self, key: bytes) -> RawOp:
+    def _random_txn_or_lease_write(self, key: bytes) -> RawOp:
         rng = self.rng
         lease = rng.choice(_LEASES)
         ttl_ms = rng.choice((2_000, 20_000))
-        value = rng.randbytes(rng.choice(_SMALL))  # large ones spread a revision over chunks
-        puts = [("put", each, value, None, lease) for each in (key, key + b"0")]
+        # Large values spread a revision over several chunks of state.db.
+        value = rng.randbytes(rng.choice(_VALUE_SIZES))
+        puts = [("put", put_key, value, None, lease) for put_key in (key, key + b"0")]
         grant = txn(("grant", lease, ttl_ms), *puts)
         choice = txn(
             ("add", b"sum"), ("delete", key), when=[("count", "=", 1, key)], otherwise=puts
@@ -248,90 +268,97 @@ class Life:
         )
         return rng.choice(ops)
 
-    def cut(self) -> AdvanceBase | None:
-        """Delete the head of the log, at most up to what state.db holds."""
-        through = self.durable - self.rng.randint(0, 20)
-        if through <= max(self.base.index, 1):  # the first configuration is deleted with it
+    def random_trim(self) -> AdvanceBase | None:
+        """Return a message that trims the log, at most up to what is durable in state.db."""
+        through = self.durable_index - self.rng.randint(0, 20)
+        # The first trim must include the initial configuration at index 2.
+        if through <= max(self.base.index, 1):
             return None
-        place = through - self.base.index
-        self.base = entry_position(self.tail[place - 1])
-        del self.tail[:place]
+        count = through - self.base.index
+        self.base = entry_position(self.tail[count - 1])
+        del self.tail[:count]
         return AdvanceBase(through)
 
-    def log_turn(self, *letters: Any) -> None:
-        """Run one batch, which is one transaction. Its promise is marked when `handle` has
-        returned."""
-        self.mark(Intended(self.promise()))
-        self.log.handle(list(letters), self.instant())
-        self.mark(Promised(self.promise(), *(self.watermark_store.read() or ())))
+    def log_turn(self, *messages: Any) -> None:
+        """Let the log actor persist one batch, with a mark before and after."""
+        self.mark(PersistStarted(self.log_state()))
+        self.log.handle(list(messages), self.instant())
+        watermark = self.watermark_store.read()
+        assert watermark is not None
+        self.mark(PersistCompleted(self.log_state(), watermark))
 
-    def begin(self) -> None:
-        """Promise what the last run left. This needs no write any more."""
-        self.number += 1
-        self.log_turn(Persist(self.number, 0, (), self.term, self.vote, self.commit, ()))
+    def acknowledge_recovered_log(self) -> None:
+        """Acknowledge what the previous run left in the log, without writing anything new."""
+        self.persist_id += 1
+        self.log_turn(
+            Persist(self.persist_id, 0, (), self.term, self.voted_for, self.commit_index, ())
+        )
 
-    # -- the state machine -----------------------------------------------------------------------
     def apply(self) -> None:
-        self.commit = self.rng.randint(self.commit, self.last.index)
-        entries = tuple(e for e in self.tail if self.handed < e.index <= self.commit)
+        self.commit_index = self.rng.randint(self.commit_index, self.last.index)
+        entries = tuple(
+            e for e in self.tail if self.dispatched_index < e.index <= self.commit_index
+        )
         if entries:
-            self.mark(Applying(entries))
-            self.handed = self.commit
+            self.mark(ApplyStarted(entries))
+            self.dispatched_index = self.commit_index
         self.machine_turn(*([Apply(entries)] if entries else []))
 
-    def machine_turn(self, *letters: Any) -> None:
+    def machine_turn(self, *messages: Any) -> None:
         self._await_commit()
-        self._machine_turn(*letters)
-        if self._is_steady and self.machine._commits.in_flight_index is not None:
+        self._machine_turn(*messages)
+        if self._is_sequential and self.machine._commits.in_flight_index is not None:
             self._await_commit()
             self._machine_turn(StateCommitted())
 
     def _await_commit(self) -> None:
-        """Wait until the commit that goes on has ended, or has failed. Only the store knows that:
-        compaction may let it notice the end before the state machine asks."""
-        while self.table._is_committing and self.table._writer.results.empty():
+        """Wait until the background commit has completed or failed.
+
+        This checks the store rather than the state machine, because compaction may already have
+        consumed the commit's result.
+        """
+        while self.state_store._is_committing and self.state_store._writer.results.empty():
             self._woken.wait()
             self._woken.clear()
 
-    def _machine_turn(self, *letters: Any) -> None:
-        batch = list(letters)
+    def _machine_turn(self, *messages: Any) -> None:
+        batch = list(messages)
         while True:
-            out = self.machine.handle(batch, self.instant())
-            for _to, msg in out:
+            outbox = self.machine.handle(batch, self.instant())
+            for _to, msg in outbox:
                 if isinstance(msg, Durable):
-                    self.durable = msg.index
-                    self.mark(Kept(msg.index))
+                    self.durable_index = msg.index
+                    self.mark(StateDurable(msg.index))
             batch = []
             if self.machine.deadline:
                 return
 
-    # -- a life ----------------------------------------------------------------------------------
     def instant(self) -> Instant:
         return Instant(self.now_us, 0)
 
     def turn(self) -> None:
         self.now_us += self.rng.choice((1, 5, 50, 400)) * MS
-        letters: list[Any] = [self.write() for _ in range(self.rng.randint(1, 3))]
+        messages: list[Any] = [self.random_persist() for _ in range(self.rng.randint(1, 3))]
         if self.rng.random() < 0.3:
-            letters += filter(None, [self.cut()])
-        self._make_tidy()
-        self.log_turn(*letters)
+            messages += filter(None, [self.random_trim()])
+        self._trigger_maintenance()
+        self.log_turn(*messages)
         self.apply()
-        for _ in range(3):  # compaction does one step per turn, with time in between
+        for _ in range(3):  # Compaction runs one step per turn and pauses between steps.
             self.now_us += 20 * MS
             self.machine_turn()
 
-    def _make_tidy(self) -> None:
-        """Let checkpoints come sooner. Normally they are due after thousands of pages."""
+    def _trigger_maintenance(self) -> None:
+        """Trigger checkpoints early. Normally they only happen after thousands of pages."""
         if self.rng.random() < 0.1:
             self.log_store._dirty_pages = CHECKPOINT_PAGES + 1
         if self.rng.random() < 0.3:
-            self.table._writer.dirty_pages = STATE_CHECKPOINT_PAGES + 1
+            self.state_store._writer.dirty_pages = STATE_CHECKPOINT_PAGES + 1
         if self.rng.random() < 0.05:
             self._shrink_log()
 
     def _shrink_log(self) -> None:
-        """Do what `shrink` does when there are hundreds of free pages."""
+        """Vacuum log.db, as the store does when it has hundreds of free pages."""
         db = self.log_store._db
         try:
             db.checkpoint()
@@ -340,9 +367,9 @@ class Life:
         except self.log_store.errors as error:
             raise self.log_store.to_fatal_error(error) from error
 
-    def live(self) -> None:
-        """Run to an orderly end, unless the recorder kills this process before."""
-        self.begin()
+    def run(self) -> None:
+        """Run until a clean shutdown, unless the recorder kills the process first."""
+        self.acknowledge_recovered_log()
         self.machine_turn()
         for _ in range(TURNS):
             self.turn()
@@ -350,14 +377,14 @@ class Life:
         self.log.handle([Stop()], self.instant())
 
 
-def main(directory: str, seed: str, life: str, mode: str) -> None:
-    faulthandler.dump_traceback_later(_HUNG_S, exit=True)
+def main(directory: str, seed: str, run_number: str, mode: str) -> None:
+    faulthandler.dump_traceback_later(_HANG_TIMEOUT_S, exit=True)
     try:
-        lived = Life(Path(directory), int(seed), int(life), mode)
-        lived.live()
-    except FatalError as fault:
+        workload = Workload(Path(directory), int(seed), int(run_number), mode)
+        workload.run()
+    except FatalError as error:
         handle = os.open(Path(directory) / "marks", os.O_WRONLY | os.O_APPEND)
-        os.write(handle, pack(Faulted(str(fault))))
+        os.write(handle, pack(FatalErrorRaised(str(error))))
         sys.exit(3)
 
 

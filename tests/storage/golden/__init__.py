@@ -1,14 +1,17 @@
-"""Golden files: what each release wrote, in a folder named after it. Later releases must read it.
+"""Golden files that each release has written and that later releases must be able to read.
 
-    log.jsonl          log entries, and what a state machine made of each (log.py, level_2.py)
-    letters.json       a frame of each letter between nodes (letters.py)
-    directory.tar.gz   the data directory of a node, and what the node had answered (life.py):
-    facts.json
-    backup.dkv         its keys, saved by `dkvctl snapshot save`
-    export.jsonl       and by `dkvctl export`
+There is one directory per release. Recorded files never change, so their names and JSON keys are
+those of the release that introduced them.
 
-Releases before 0.4 have only the files whose format is still read, or is refused with a remedy
-(test_obsolete_formats.py). `python -m tests.storage.golden` creates the files of this release.
+    log.jsonl          Log entries with their state hashes and responses (see log.py).
+    letters.json       An encoded example of each peer message (see peer_messages.py).
+    directory.tar.gz   A node's data directory (see sample_node.py).
+    facts.json         The expected contents of that directory.
+    backup.dkv         That node's data, from `dkvctl snapshot save`.
+    export.jsonl       That node's data, from `dkvctl export`.
+
+For releases before 0.4, only the formats that are still read or explicitly refused are included
+(see test_obsolete_formats.py). `python -m tests.storage.golden` records the current release.
 """
 
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""`python -m tests.storage.golden`: create the golden files of this release.
+"""`python -m tests.storage.golden`: record the golden files of the current release.
 
-Do it once, when the release is cut. The files of other releases stay, and none is ever overwritten.
+Run this once when cutting a release. Existing files are never overwritten.
 """
 
 import json
@@ -19,18 +19,18 @@ def main() -> None:
     directory = RELEASES / release
     if directory.exists():
         sys.exit(f"{directory} exists, and golden files are never changed")
-    with tempfile.TemporaryDirectory() as place:
-        made = Path(place, release)
-        made.mkdir()
-        _write(made / "facts.json", life.live(Path(place), made))
-        _write(made / "letters.json", letters.records())
-        lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.records())
-        (made / "log.jsonl").write_text("".join(lines))
-        shutil.copytree(made, directory)  # only when all is well
+    with tempfile.TemporaryDirectory() as scratch:
+        staging = Path(scratch, release)
+        staging.mkdir()
+        _write_json(staging / "facts.json", life.record_node(Path(scratch), staging))
+        _write_json(staging / "letters.json", letters.generate_records())
+        lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
+        (staging / "log.jsonl").write_text("".join(lines))
+        shutil.copytree(staging, directory)  # Copy last, so that a failure leaves nothing behind.
     print(f"created {directory}")
 
 
-def _write(file: Path, content: Any) -> None:
+def _write_json(file: Path, content: Any) -> None:
     file.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n")
 
 

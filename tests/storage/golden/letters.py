@@ -1,7 +1,7 @@
-"""Creates one frame of each letter between nodes, with values that are equal in every run.
+"""Generates a deterministic, encoded example of each message that nodes exchange.
 
-Letters between the actors of one process need no golden files, because both sides always have the
-same version.
+Messages between the actors of one process need no golden files, because the sender and the receiver
+always have the same version.
 """
 
 import itertools
@@ -28,21 +28,24 @@ ENVELOPE = Envelope(
 _NUMBERS = (0, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63 - 1)
 
 
-def records() -> list[dict[str, Any]]:
-    """Return the letters in the order of their tags."""
-    letters = (PEER_MESSAGE_TYPES[tag] for tag in sorted(PEER_MESSAGE_TYPES))
-    return [_record(msg) for msg in letters]
+def generate_records() -> list[dict[str, Any]]:
+    """Return one JSON record per message type, ordered by wire tag."""
+    message_types = (PEER_MESSAGE_TYPES[tag] for tag in sorted(PEER_MESSAGE_TYPES))
+    return [_record(message_type) for message_type in message_types]
 
 
-def _record(kind: type) -> dict[str, Any]:
+def _record(message_type: type) -> dict[str, Any]:
     numbers = itertools.cycle(_NUMBERS)
-    fields = {name: _example(hint, numbers) for name, hint in get_type_hints(kind).items()}
-    frame = encode_frame(ENVELOPE, [kind(**fields)])
-    told = {name: to_json(value) for name, value in fields.items()}
-    return {"letter": kind.__name__, "fields": told, "frame": frame.hex()}
+    fields = {
+        name: _example_value(hint, numbers) for name, hint in get_type_hints(message_type).items()
+    }
+    frame = encode_frame(ENVELOPE, [message_type(**fields)])
+    json_fields = {name: to_json(value) for name, value in fields.items()}
+    # The key "letter" holds the message type. The recorded files fix that name.
+    return {"letter": message_type.__name__, "fields": json_fields, "frame": frame.hex()}
 
 
-def _example(hint: Any, numbers: Iterator[int]) -> Any:
+def _example_value(hint: Any, numbers: Iterator[int]) -> Any:
     if hint is int:
         return next(numbers)
     if hint is bool:
@@ -53,13 +56,13 @@ def _example(hint: Any, numbers: Iterator[int]) -> Any:
     hints = get_args(hint) or tuple(get_type_hints(hint).values())
     if isinstance(hints[-1], types.EllipsisType):
         hints = (hints[0], hints[0])
-    return tuple(_example(each, numbers) for each in hints)
+    return tuple(_example_value(item, numbers) for item in hints)
 
 
 def to_json(value: Any) -> Any:
-    """Bytes as {"hex": ...}; everything else is itself."""
+    """Convert a value to JSON, representing bytes as {"hex": ...}."""
     if isinstance(value, tuple | list):
-        return [to_json(each) for each in value]
+        return [to_json(item) for item in value]
     return {"hex": value.hex()} if isinstance(value, bytes) else value
 
 

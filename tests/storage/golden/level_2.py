@@ -1,6 +1,7 @@
-"""The part of the golden log with transactions and leases.
+"""The part of the golden log that covers transactions and leases (feature level 2).
 
-A step is the operations of one request, or the milliseconds that pass before a TICK entry.
+Each step is either the operations of one request, or the number of milliseconds that pass before an
+EXPIRE entry.
 """
 
 from typing import Any
@@ -26,7 +27,9 @@ def _compares(*keys: bytes) -> list[RawOp]:
 
 
 _GET = ("get", b"t/1")
-_MANY = [_put(b"m" + number.to_bytes(2), lease=8) for number in range(MAX_KEYS_PER_LEASE)]
+_PUTS_TO_FILL_LEASE = [
+    _put(b"m" + number.to_bytes(2), lease=8) for number in range(MAX_KEYS_PER_LEASE)
+]
 
 ONE_OF_EACH = (
     ("grant", 1, 0),
@@ -40,14 +43,14 @@ ONE_OF_EACH = (
 
 STEPS: dict[str, list[RawOp] | int] = {
     "leases are granted once": [("grant", 1, 30_000), ("grant", 1, 9), ("grant", MAX_LEASE_ID, 1)],
-    "changes share a revision, and reads leave their place": [
+    "writes in a transaction share a revision, with reads in between": [
         txn(_GET, _put(b"t/2", b"2"), _put(b"t/1", b"1", lease=1), ("list",), ("delete", b"q"))
     ],
     "compares of a key": _compares(b"t/1"),
     "compares of an absent key": _compares(b"q"),
     "compares of a range": _compares(b"t/", b"t0"),
     "compares of an empty range": _compares(b"u", b"v"),
-    "a nested compare sees the state before": [
+    "a nested compare sees the state before the transaction": [
         txn(_put(b"q"), txn(_GET, when=[("count", "=", 1, b"q")], otherwise=[("add", b"n")]))
     ],
     "a key is deleted twice": [
@@ -69,7 +72,7 @@ STEPS: dict[str, list[RawOp] | int] = {
         _put(b"too long", stamp=True),
         _put(b"q", expected=0, lease=1),
     ],
-    "sums": [("add", b"t/1", -7), ("add", b"n", INT_MAX - 1), ("add", b"n"), ("add", b"n", 0)],
+    "counters": [("add", b"t/1", -7), ("add", b"n", INT_MAX - 1), ("add", b"n"), ("add", b"n", 0)],
     "what counts as a number": [
         op
         for text in (b"007", b"-0", b"", b"+1", b" 1", b"1\n", b"1_0", b"0" * 20)
@@ -83,8 +86,8 @@ STEPS: dict[str, list[RawOp] | int] = {
         ("copy", b"u/", b"w" * 24),
     ],
     "conflicts change nothing": [
-        txn(_put(b"u/3", lease=1), other)
-        for other in (
+        txn(_put(b"u/3", lease=1), conflicting_op)
+        for conflicting_op in (
             _put(b"u/3"),
             ("delete", b"u/3"),
             ("delete_range", b"u", b"v"),
@@ -93,8 +96,8 @@ STEPS: dict[str, list[RawOp] | int] = {
         )
     ],
     "a refused operation changes nothing": [
-        txn(("grant", 2, 0), _put(b"no"), refused)
-        for refused in (
+        txn(("grant", 2, 0), _put(b"no"), rejected_op)
+        for rejected_op in (
             txn(("delete", b"q", 1)),
             ("grant", 2, 0),
             ("revoke", 99),
@@ -102,7 +105,7 @@ STEPS: dict[str, list[RawOp] | int] = {
             (*_GET, None, INT_MAX),
         )
     ],
-    "unsound bodies": [
+    "invalid transaction bodies": [
         *[("txn", body) for body in (b"", b"\x90", b"\x93\x90\x90\x80", b"\x93\x90\x90\x90\0")],
         *map(txn, (("compact",), ("fly",), ("list", b"b", b"a"), ("delete_range", b"a", b"b", 1))),
         *[txn(when=[c]) for c in ((), ("age", "=", 1, b"k"), ("count", "=", -1, b"k"))],
@@ -121,26 +124,26 @@ STEPS: dict[str, list[RawOp] | int] = {
         for n in (5, 4, 3)
     ],
     "no lease expires yet": 1_999,
-    "one is renewed": [("renew", 3)],
+    "one is renewed": [("one lease is renewed", 3)],
     "the others expire, in the order of their ids": 1,
-    "history ends with an expiry": [("compact",)],
+    "history ends with an expiry": [("compaction at the revision of an expiry",)],
     "a key of that revision is created again": [_put(b"x5"), ("renew", 5)],
     "the renewed lease expires": 1_999,
-    "a lease gets all the keys that it may have": [
+    "a lease reaches its key limit": [
         ("grant", 8, 0),
         *[
-            txn(*_MANY[at : at + MAX_TXN_LIST_LENGTH])
-            for at in range(0, len(_MANY), MAX_TXN_LIST_LENGTH)
+            txn(*_PUTS_TO_FILL_LEASE[offset : offset + MAX_TXN_LIST_LENGTH])
+            for offset in range(0, len(_PUTS_TO_FILL_LEASE), MAX_TXN_LIST_LENGTH)
         ],
     ],
     "too many keys for a lease, a range and a revision": [
         _put(b"z", lease=8),
-        _MANY[0],
+        _PUTS_TO_FILL_LEASE[0],
         txn(when=[("count", "=", MAX_KEYS_PER_LEASE, b"m", b"n")]),
         txn(when=[("count", ">", 0, b"m", b"n\0")]),
         txn(("revoke", 8), _put(b"z")),
         txn(("grant", 9, 0), _put(b"z", lease=9)),
     ],
     "the full lease expires alone": 2_000,
-    "the next one follows": 0,
+    "the next lease expires in the next entry": 0,
 }

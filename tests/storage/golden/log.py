@@ -1,11 +1,12 @@
-"""The golden log: entries with everything that a state machine may be given, and what came of them.
+"""The golden log: entries that cover every state machine input, and their results.
 
-`records` makes the log of this release. `replay` applies a log and yields what comes of it today:
-for each entry the state hash, and the answer to each request as [errors, revision, results].
+`generate_records` builds the log for the current release. `replay` applies a recorded log with the
+current code, so that the results can be compared. In a record, "about" describes the entry and
+"answers" holds its responses.
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier, EntryResults
@@ -44,36 +45,41 @@ MEMBERS = (MemberRecord("n1", 1), MemberRecord("n2", 2))
 ADMIN = Caller("admin", True, 1, b"a" * 32)
 WEB = Caller("web", False, 5, b"w" * 32)
 OTHER = Caller("other", False, 5, b"o" * 32)
-Outcome = tuple[str, list[Any]]  # of an entry: its state hash, and its answers
 
 
-def records() -> list[dict[str, Any]]:
+class Outcome(NamedTuple):
+    """The state hash after an entry, and [errors, revision, results] for each of its requests."""
+
+    state_hash: str
+    responses: list[Any]
+
+
+def generate_records() -> list[dict[str, Any]]:
     """Return the log of this release, one record for each entry."""
-    log = _Log()
-    _begin(log)
+    log = _LogBuilder()
+    _bootstrap(log)
     _write_keys(log)
-    _refuse(log)
+    _send_invalid_operations(log)
     _delete_ranges(log)
     _compact(log)
     _use_sessions(log)
-    _lose_sessions(log)
+    _expire_sessions(log)
     _raise_level(log)
-    _use_level_2(log)
-    _end(log)
-    _own_leases(log)
-    _grant(log)
-    _revoke(log)
+    _use_txns_and_leases(log)
+    _upgrade_to_current_level(log)
+    _check_lease_ownership(log)
+    _use_grants(log)
+    _revoke_certificates(log)
     _add_users(log)
     return log.records
 
 
 def replay(log: list[dict[str, Any]], *, restarts: bool = False) -> Iterator[Outcome]:
-    """Apply a log. With `restarts`, the state is saved, read again and compacted after each
-    entry."""
+    """Apply a log. With `restarts`, commit, reload and compact the state after every entry."""
     entries = [Entry(*unpack(bytes.fromhex(record["entry"]), use_list=False)) for record in log]
     replica = Replica(read_genesis(entries[0])[1])
     for entry in entries:
-        outcome = _told(replica.state, Applier(replica.state).apply(entry))
+        outcome = _summarize(replica.state, Applier(replica.state).apply(entry))
         if restarts:
             replica.state.commit()
             replica = replica.restart()
@@ -81,47 +87,63 @@ def replay(log: list[dict[str, Any]], *, restarts: bool = False) -> Iterator[Out
         yield outcome
 
 
-def _told(state: State, results: EntryResults) -> Outcome:
-    answers = [unpack_response(answer) for answer in results.responses]
-    told = [[[*map(_error, a.errors)], a.revision, _listed(a.results)] for a in answers]
-    return f"{state.state_hash:016x}", told
+def _summarize(state: State, results: EntryResults) -> Outcome:
+    responses = [unpack_response(response) for response in results.responses]
+    encoded = [
+        [
+            [*map(_error_to_json, response.errors)],
+            response.revision,
+            _tuples_to_lists(response.results),
+        ]
+        for response in responses
+    ]
+    return Outcome(f"{state.state_hash:016x}", encoded)
 
 
-def _error(error: OperationFailure) -> list[Any]:
+def _error_to_json(error: OperationFailure) -> list[Any]:
     return [*error[:3]] if error.txn_index is None else [*error[:3], error.txn_index]
 
 
-def _listed(value: Any) -> Any:
-    return [*map(_listed, value)] if isinstance(value, tuple) else value
+def _tuples_to_lists(value: Any) -> Any:
+    return [*map(_tuples_to_lists, value)] if isinstance(value, tuple) else value
 
 
-class _Log:
-    """The log as it grows, with a state machine that applies it."""
+class _LogBuilder:
+    """Builds the log, and applies each entry to record its outcome."""
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
         self.replica = Replica(LIMITS)
-        self.agreed = (0, 0)  # the last state hash that replicas compare, and its index
+        self.last_compared_hash = (0, 0)  # The index and hash to put in the next STATE_HASH entry.
 
-    def apply_entry(self, about: str, kind: EntryKind, payload: bytes = b"") -> None:
+    def apply_entry(self, description: str, kind: EntryKind, payload: bytes = b"") -> None:
         state = self.replica.state
         results = self.replica.apply_entry(kind, payload)
-        tick = self.replica.cluster_time_ms
-        entry = (state.applied_index, state.term, kind, tick, 1_000 + tick, payload, state.checksum)
-        state_hash, answers = _told(state, results)
-        record = {"about": about, "entry": pack(entry).hex(), "hash": state_hash}
-        self.records.append(record | {"answers": answers})
-        self.agreed = state.hash_to_compare() or self.agreed
+        time_ms = self.replica.cluster_time_ms
+        entry = (
+            state.applied_index,
+            state.term,
+            kind,
+            time_ms,
+            1_000 + time_ms,
+            payload,
+            state.checksum,
+        )
+        state_hash, responses = _summarize(state, results)
+        record = {"about": description, "entry": pack(entry).hex(), "hash": state_hash}
+        self.records.append(record | {"answers": responses})
+        self.last_compared_hash = state.hash_to_compare() or self.last_compared_hash
 
-    def write(self, about: str, *requests: bytes) -> list[Any]:
+    def write(self, description: str, *requests: bytes) -> list[Any]:
         """Add an entry with these requests, and return the results of the first one."""
         self.apply_entry(
-            about, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests)
+            description, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests)
         )
-        results: list[Any] = self.records[-1]["answers"][0][2]
+        results: list[Any]
+        _errors, _revision, results = self.records[-1]["answers"][0]
         return results
 
-    def wait(self, ms: int) -> None:
+    def advance_time(self, ms: int) -> None:
         self.replica.cluster_time_ms += ms
 
 
@@ -129,22 +151,24 @@ def _request(
     *ops: RawOp,
     author: str = "anna",
     session: int = 0,
-    first: int = 0,
-    lowest: int | None = None,
+    sequence: int = 0,
+    lowest_pending: int | None = None,
     level: int = TXN_LEVEL,
 ) -> bytes:
-    request = pack_request(author, session, first, first if lowest is None else lowest, ops)
+    request = pack_request(
+        author, session, sequence, sequence if lowest_pending is None else lowest_pending, ops
+    )
     if level >= FEATURE_LEVEL_3 or not session:
         return request
     # A gateway of dkv 0.4 writes a short digest until it learns the cluster's level.
-    author, session, first, lowest, digest, ops = unpack(request, use_list=False)
-    return pack((author, session, first, lowest, int.from_bytes(digest[:7]), ops))
+    author, session, sequence, lowest_pending, digest, ops = unpack(request, use_list=False)
+    return pack((author, session, sequence, lowest_pending, int.from_bytes(digest[:7]), ops))
 
 
-def _by(caller: Caller, *ops: RawOp, session: int = 0, first: int = 0) -> bytes:
-    """Return a request of level 3, which says more of its caller than the name."""
+def _request_from(caller: Caller, *ops: RawOp, session: int = 0, sequence: int = 0) -> bytes:
+    """Encode a request of feature level 3, which includes the caller's credentials."""
     request = _request(
-        *ops, author=caller.name, session=session, first=first, level=FEATURE_LEVEL_3
+        *ops, author=caller.name, session=session, sequence=sequence, level=FEATURE_LEVEL_3
     )
     return pack((*unpack(request)[:6], caller[1:]))
 
@@ -153,22 +177,22 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
     return operation("put", key=key, value=value, expected=expected)
 
 
-# -- what is in the log ----------------------------------------------------------------------------
-def _begin(log: _Log) -> None:
+def _bootstrap(log: _LogBuilder) -> None:
     seed = ClusterSeed(b"", "golden", ("n1", "n2"))
     log.apply_entry(
         "the cluster's seed and limits", EntryKind.GENESIS, genesis(seed, LIMITS).payload
     )
-    log.apply_entry("a leader begins", EntryKind.NOOP)
+    log.apply_entry("a new leader's first entry", EntryKind.NOOP)
     log.apply_entry(
         "the first configuration", EntryKind.INITIAL_CONFIG, pack_members(m[:2] for m in MEMBERS)
     )
-    log.apply_entry("clients are served", EntryKind.BOOTSTRAPPED)
+    log.apply_entry("bootstrap completes", EntryKind.BOOTSTRAPPED)
 
 
-def _write_keys(log: _Log) -> None:
+def _write_keys(log: _LogBuilder) -> None:
     log.write(
-        "new keys, an empty value, bytes that are no text", _request(_put(b"a"), _put(b"\xff", b""))
+        "new keys, an empty value, bytes that are no text",
+        _request(_put(b"a"), _put(b"\xff", b"new keys, an empty value and a binary key")),
     )
     log.write("several requests", _request(_put(b"a", b"2")), _request(_put(b"b"), author="bert"))
     log.write("conditions that hold", _request(_put(b"a", b"3", 3), _put(b"c", b"1", 0)))
@@ -185,9 +209,9 @@ def _write_keys(log: _Log) -> None:
     log.write("a deleted key is created again", _request(_put(b"a", b"again", 0)))
 
 
-def _refuse(log: _Log) -> None:
+def _send_invalid_operations(log: _LogBuilder) -> None:
     log.write(
-        "unsound operations among others",
+        "invalid operations among valid operations",
         _request(
             _put(b"sound"),
             (),
@@ -206,7 +230,7 @@ def _refuse(log: _Log) -> None:
     )
 
 
-def _delete_ranges(log: _Log) -> None:
+def _delete_ranges(log: _LogBuilder) -> None:
     log.write("keys of a range", _request(*[_put(b"r%d" % number) for number in range(5)]))
     log.write(
         "a range is deleted in parts",
@@ -216,9 +240,9 @@ def _delete_ranges(log: _Log) -> None:
     log.write("a range without limits", _request(_put(b"z"), ("delete_range", b"d")))
 
 
-def _compact(log: _Log) -> None:
-    log.write("history ends", _request(_put(b"a", b"5"), ("compact", 9)))
-    log.write("a key that compaction forgot is created again", _request(_put(b"r1"), _put(b"b")))
+def _compact(log: _LogBuilder) -> None:
+    log.write("compaction", _request(_put(b"a", b"5"), ("compact", 9)))
+    log.write("a compacted key is created again", _request(_put(b"r1"), _put(b"b")))
     log.write(
         "compaction is refused or has nothing to do",
         _request(("compact", 3), ("compact", 1, 1), ("compact", 1_000)),
@@ -226,100 +250,102 @@ def _compact(log: _Log) -> None:
     log.write("the newest revisions are kept", _request(("compact", None, 2), ("compact",)))
 
 
-def _use_sessions(log: _Log) -> None:
-    [[one, _ttl_ms]] = log.write("a session", _request(("open_session",)))
+def _use_sessions(log: _LogBuilder) -> None:
+    [[session, _ttl_ms]] = log.write("a session", _request(("open_session",)))
     ops = _put(b"s", b"1", 0), _put(b"s", b"2", 0)
-    window = {"session": one, "lowest": 1}
-    known = _request(*ops, first=3, **window)
-    log.write("writes of a session, and their retry", known, known)
+    window = {"session": session, "lowest_pending": 1}
+    request = _request(*ops, sequence=3, **window)
+    log.write("writes of a session, and their retry", request, request)
     log.write(
-        "other writes under the same sequences, or more, or fewer",
-        _request(*ops[::-1], first=3, **window),
-        _request(*ops, ops[0], first=3, **window),
-        _request(ops[0], first=3, **window),
+        "different, more or fewer writes with the same sequence numbers",
+        _request(*ops[::-1], sequence=3, **window),
+        _request(*ops, ops[0], sequence=3, **window),
+        _request(ops[0], sequence=3, **window),
     )
     log.write(
-        "writes that overlap them",
-        *[_request(*ops, first=first, **window) for first in (2, 4)],
-        _request(_put(b"s"), first=4, **window),
+        "overlapping sequence numbers",
+        *[_request(*ops, sequence=sequence, **window) for sequence in (2, 4)],
+        _request(_put(b"s"), sequence=4, **window),
     )
     log.write(
-        "the writes around them, later ones first",
-        *[_request(_put(b"s"), first=first, **window) for first in (5, 2, 1)],
+        "adjacent sequence numbers, out of order",
+        *[_request(_put(b"s"), sequence=sequence, **window) for sequence in (5, 2, 1)],
     )
     log.write(
         "the end of the window, and what is beyond",
-        *[_request(_put(b"s"), first=SEQUENCE_WINDOW + more, **window) for more in (0, 1)],
+        *[_request(_put(b"s"), sequence=SEQUENCE_WINDOW + excess, **window) for excess in (0, 1)],
     )
     log.write(
-        "settled sequences are stale, also that of a retry",
-        _request(_put(b"s", b"3"), session=one, first=6),
-        known,
+        "acknowledged sequence numbers are stale, even in a retry",
+        _request(_put(b"s", b"3"), session=session, sequence=6),
+        request,
     )
     log.write(
-        "another's session, and one that never was",
-        _request(_put(b"s"), author="bert", session=one, first=9),
-        _request(("keep_alive", one), ("close_session", one), author="bert"),
-        _request(_put(b"s"), session=99, first=1),
+        "another principal's session, and an unknown session",
+        _request(_put(b"s"), author="bert", session=session, sequence=9),
+        _request(("keep_alive", session), ("close_session", session), author="bert"),
+        _request(_put(b"s"), session=99, sequence=1),
         _request(("keep_alive", 99), ("close_session", 99)),
     )
 
 
-def _lose_sessions(log: _Log) -> None:
-    log.write("as many sessions as a name may have", _request(*[("open_session",)] * 2))
-    log.wait(SESSION_IDLE_MS)
-    log.write("an idle session makes room", _request(("keep_alive", 1), ("open_session",)))
-    log.write("a write in the lost one", _request(_put(b"s"), session=2, first=1))
-    log.write("a session ends", _request(("close_session", 1), ("keep_alive", 1)))
-    log.write("it is kept", _request(_put(b"kept"), session=3, first=1))
-    log.wait(LIMITS.session_ttl_ms - 1)
+def _expire_sessions(log: _LogBuilder) -> None:
+    log.write("the session limit per principal", _request(*[("open_session",)] * 2))
+    log.advance_time(SESSION_IDLE_MS)
+    log.write("an idle session is evicted", _request(("keep_alive", 1), ("open_session",)))
+    log.write("a write in the evicted session", _request(_put(b"s"), session=2, sequence=1))
+    log.write("a session is closed", _request(("close_session", 1), ("keep_alive", 1)))
+    log.write("a write in the remaining session", _request(_put(b"kept"), session=3, sequence=1))
+    log.advance_time(LIMITS.session_ttl_ms - 1)
     log.apply_entry("no session expires yet", EntryKind.EXPIRE)
-    log.write("one is used in time", _request(("keep_alive", 3)))
-    log.wait(LIMITS.session_ttl_ms)
+    log.write("a keep-alive just before expiry", _request(("keep_alive", 3)))
+    log.advance_time(LIMITS.session_ttl_ms)
     log.apply_entry("all sessions expire", EntryKind.EXPIRE)
-    log.write("a retry after that", _request(_put(b"kept"), session=3, first=1))
+    log.write("a retry after expiry", _request(_put(b"kept"), session=3, sequence=1))
 
 
-def _set_level(log: _Log, level: int) -> None:
+def _set_level(log: _LogBuilder, level: int) -> None:
     log.apply_entry(
         f"the feature level {level}", EntryKind.CONFIG_CHANGE, pack_change(MEMBERS, (), level)
     )
 
 
-def _raise_level(log: _Log) -> None:
+def _raise_level(log: _LogBuilder) -> None:
     _set_level(log, BOOTSTRAP_LEVEL)
     log.write("operations of the next level", _request(*level_2.ONE_OF_EACH))
-    log.write("history ends with a deletion", _request(("delete", b"kept"), ("compact",)))
+    log.write("compaction at a deletion", _request(("delete", b"kept"), ("compact",)))
     _set_level(log, TXN_LEVEL)
     log.write("history now begins a revision later", _request(("compact", 1), _put(b"kept")))
 
 
-def _use_level_2(log: _Log) -> None:
-    """The writes are in a session, so that the state hash covers their answers."""
+def _use_txns_and_leases(log: _LogBuilder) -> None:
+    """Write in a session, so that the state hash also covers the responses."""
     [[session, _ttl_ms]] = log.write("a session for level 2", _request(("open_session",)))
-    known = _request(*level_2.ONE_OF_EACH, session=session, first=1)
-    log.write("each new write, and its retry", known, known)
-    for number, (about, step) in enumerate(level_2.STEPS.items(), 1):
+    request = _request(*level_2.ONE_OF_EACH, session=session, sequence=1)
+    log.write("each new write, and its retry", request, request)
+    for number, (description, step) in enumerate(level_2.STEPS.items(), 1):
         if isinstance(step, int):
-            log.wait(step)
-            log.apply_entry(about, EntryKind.EXPIRE)
+            log.advance_time(step)
+            log.apply_entry(description, EntryKind.EXPIRE)
         else:
-            log.write(about, _request(*step, session=session, first=number * SEQUENCE_WINDOW))
+            log.write(
+                description, _request(*step, session=session, sequence=number * SEQUENCE_WINDOW)
+            )
 
 
-def _end(log: _Log) -> None:
+def _upgrade_to_current_level(log: _LogBuilder) -> None:
     [[session, _ttl_ms]] = log.write(
-        "a session that sees the level rise", _request(("open_session",))
+        "a session that spans the upgrade", _request(("open_session",))
     )
-    place = {"author": "anna", "session": session, "lowest": 1}
-    log.write("a write with a short digest", _request(_put(b"s"), first=1, **place))
+    window = {"author": "anna", "session": session, "lowest_pending": 1}
+    log.write("a write with a short digest", _request(_put(b"s"), sequence=1, **window))
     for level in range(TXN_LEVEL, CURRENT_RELEASE.level + 1):
         _set_level(log, level)
     log.write(
         "writes and retries with digests of both widths",
         *[
-            _request(_put(b"s", value), first=first, level=level, **place)
-            for first in (1, 2)
+            _request(_put(b"s", value), sequence=sequence, level=level, **window)
+            for sequence in (1, 2)
             for value in (b"v", b"other")
             for level in (FEATURE_LEVEL_3, TXN_LEVEL)
         ],
@@ -329,30 +355,40 @@ def _end(log: _Log) -> None:
         EntryKind.BOOTSTRAPPED,
         pack_bootstrapped(CURRENT_RELEASE.level, b"a nonce."),
     )
-    log.write("it chooses the ids of sessions", _request(("open_session",)))
+    log.write("the nonce determines session ids", _request(("open_session",)))
     log.apply_entry(
-        "replicas compare their states", EntryKind.STATE_HASH, pack_state_hash(*log.agreed)
+        "replicas compare their states",
+        EntryKind.STATE_HASH,
+        pack_state_hash(*log.last_compared_hash),
     )
     log.write("a write after the comparison", _request(_put(b"a", b"last")))
 
 
-def _own_leases(log: _Log) -> None:
-    leased = operation("put", key=b"w/l", value=b"1", lease=70)
-    uses = leased, ("renew", 70), ("copy", b"w/", b"o/", True), ("revoke", 70)
-    log.write("a lease has an owner", _by(WEB, ("grant", 70, 9_000), leased, ("renew", 70)))
-    log.write("another name may not use it", _by(OTHER, *uses))
-    kept = operation("put", key=b"w/l", value=b"2", keep_lease=True)
-    log.write("but it may keep it", _by(OTHER, kept, ("add", b"w/l")))
-    log.write("an admin may use it", _by(ADMIN, *uses))
+def _check_lease_ownership(log: _LogBuilder) -> None:
+    leased_put = operation("put", key=b"w/l", value=b"1", lease=70)
+    lease_ops = leased_put, ("renew", 70), ("copy", b"w/", b"o/", True), ("revoke", 70)
+    log.write(
+        "a lease has an owner", _request_from(WEB, ("grant", 70, 9_000), leased_put, ("renew", 70))
+    )
+    log.write("another principal cannot use the lease", _request_from(OTHER, *lease_ops))
+    keep_lease_put = operation("put", key=b"w/l", value=b"2", keep_lease=True)
+    log.write(
+        "another principal can keep the lease on a key",
+        _request_from(OTHER, keep_lease_put, ("add", b"w/l")),
+    )
+    log.write("an admin can use the lease", _request_from(ADMIN, *lease_ops))
 
 
-def _grant(log: _Log) -> None:
+def _use_grants(log: _LogBuilder) -> None:
     write = ("access_grant", "web", b"w/", True)
     read = ("access_grant", "web", b"c/")
-    log.write("grants, one twice, one to no name", _by(ADMIN, write, read, read, (read[0], "a b")))
+    log.write(
+        "valid, duplicate and invalid grants",
+        _request_from(ADMIN, write, read, read, (read[0], "a b")),
+    )
     log.write(
         "writes inside and outside of the grants",
-        _by(
+        _request_from(
             WEB,
             *[_put(key) for key in (b"w/a", b"c/a", b"x")],
             *[("delete_range", b"w/b", end) for end in (b"w0", b"w1", b"")],
@@ -362,47 +398,73 @@ def _grant(log: _Log) -> None:
             ("txn", pack(((), (), (("txn", pack(((), (("get", b"x"),), ()))),)))),
         ),
     )
-    [[session, _ttl_ms]] = log.write("a restricted session", _by(WEB, ("open_session",)))
-    known = _by(WEB, _put(b"w/a"), _put(b"x"), session=session, first=1)
+    [[session, _ttl_ms]] = log.write("a restricted session", _request_from(WEB, ("open_session",)))
+    request = _request_from(WEB, _put(b"w/a"), _put(b"x"), session=session, sequence=1)
     remove = ("access_remove", *write[1:])
-    log.write("a retry after its grant was removed", known, _by(ADMIN, remove, remove), known)
-    tries = _by(WEB, _put(b"w/a"), ("grant", 71, 9_000)), _by(OTHER, _put(b"w/a"))
-    for about, change in {
-        "a name without its last grant has nothing": ("access_remove", "web"),
-        "a name that is forgotten has its role": ("access_forget", "web"),
+    log.write(
+        "a retry after its grant was removed",
+        request,
+        _request_from(ADMIN, remove, remove),
+        request,
+    )
+    attempts = (
+        _request_from(WEB, _put(b"w/a"), ("grant", 71, 9_000)),
+        _request_from(OTHER, _put(b"w/a")),
+    )
+    for description, change in {
+        "a principal whose last grant is removed has no access": ("access_remove", "web"),
+        "a forgotten principal falls back to its role": ("access_forget", "web"),
         "grants are required": ("access_require", True),
         "grants are no longer required": ("access_require", False),
     }.items():
-        log.write(about, _by(ADMIN, change, change), *tries)
+        log.write(description, _request_from(ADMIN, change, change), *attempts)
 
 
-def _add_users(log: _Log) -> None:
+def _add_users(log: _LogBuilder) -> None:
     add = ("access_user", "pg", "writer", "hash")
     user = Caller("pg", False, 1, b"", "writer")
-    put = _by(user, _put(b"pg"))
-    log.write("a user writes once it exists", put, _by(ADMIN, add, add, ("begin",)), put)
+    put = _request_from(user, _put(b"pg"))
+    log.write("a user writes once it exists", put, _request_from(ADMIN, add, add, ("begin",)), put)
     password_id = log.replica.state.access.users["pg"].password_id
     store = ("access_token_key", "pg", password_id, b"k" * 32)
     stale = ("access_token_key", "pg", bytes(32), b"k" * 32)
     log.write(
-        "only a port stores a token key", _by(ADMIN, store), _by(NO_CERTIFICATE, store, stale)
+        "only the etcd port stores a token key",
+        _request_from(ADMIN, store),
+        _request_from(NO_CERTIFICATE, store, stale),
     )
-    logins = [_by(user._replace(key=each), _put(b"pg")) for each in (password_id, bytes(32))]
+    logins = [
+        _request_from(user._replace(key=key), _put(b"pg")) for key in (password_id, bytes(32))
+    ]
     log.write("only the current password writes", *logins)
-    log.write("not with another role", _by(ADMIN, (*add[:2], "reader"), (*add[:2], "x")), put)
-    log.write("a user is removed", _by(ADMIN, add[:2], add[:2]))
+    log.write(
+        "a role change invalidates the login",
+        _request_from(ADMIN, (*add[:2], "reader"), (*add[:2], "x")),
+        put,
+    )
+    log.write("a user is removed", _request_from(ADMIN, add[:2], add[:2]))
 
 
-def _revoke(log: _Log) -> None:
+def _revoke_certificates(log: _LogBuilder) -> None:
     revoke = ("access_revoke", "web", WEB.serial, 1, WEB.key)
     renewed = WEB._replace(serial=6)
-    anew = WEB._replace(serial=6, key=b"n" * 32)
-    callers = WEB, renewed, anew._replace(serial=4), anew, OTHER
-    tries = [_by(caller, _put(b"w/a")) for caller in callers]
-    log.write("a revocation is of a key, and of older serials", _by(ADMIN, revoke, revoke), *tries)
-    log.write("one that has ended is dropped", _by(ADMIN, ("access_revoke", "x", 9_000, 9)), *tries)
+    rekeyed = WEB._replace(serial=6, key=b"n" * 32)
+    callers = WEB, renewed, rekeyed._replace(serial=4), rekeyed, OTHER
+    attempts = [_request_from(caller, _put(b"w/a")) for caller in callers]
+    log.write(
+        "a revocation covers a key and older serials",
+        _request_from(ADMIN, revoke, revoke),
+        *attempts,
+    )
+    log.write(
+        "an expired revocation is dropped",
+        _request_from(ADMIN, ("access_revoke", "x", 9_000, 9)),
+        *attempts,
+    )
     delete = ("access_unrevoke", "x", 9_000, ADMIN.name)
     newer = ADMIN._replace(serial=2**62)
     log.write(
-        "only a newer certificate deletes one", _by(ADMIN, delete), _by(newer, delete, delete)
+        "only a newer certificate deletes a revocation",
+        _request_from(ADMIN, delete),
+        _request_from(newer, delete, delete),
     )

@@ -1,4 +1,7 @@
-"""Obsolete formats are refused without being changed, and dkv 0.4.0 converts them."""
+"""Obsolete formats are refused without being modified, and dkv 0.4.0 can convert them.
+
+"Level" is the cluster's feature level (see `dkv.release`). Level 2 is no longer supported.
+"""
 
 import json
 import shutil
@@ -10,6 +13,7 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.storage.golden import RELEASES, life
+from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.releases import (
     COMMIT_0_4_0,
     MixedVersionCluster,
@@ -31,11 +35,11 @@ def cluster(tmp_path: Path) -> Iterator[MixedVersionCluster]:
 def restore(cluster: MixedVersionCluster, backup: Path) -> subprocess.CompletedProcess[str]:
     options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
     flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
-    command = [*cluster.launcher("n1"), "restore", str(backup), *flags]
+    command = [*cluster.node_command("n1"), "restore", str(backup), *flags]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def data_files(directory: Path) -> list[bytes]:
+def read_data_files(directory: Path) -> list[bytes]:
     return [(directory / name).read_bytes() for name in ("log.db", "state.db", "watermark")]
 
 
@@ -53,16 +57,16 @@ def test_backup_format_1_is_refused_until_0_4_converts_it(
     cluster: MixedVersionCluster, tmp_path: Path
 ) -> None:
     backup = RELEASES / "0.1" / "backup.dkv"
-    refused = restore(cluster, backup)
-    assert refused.returncode == ExitCode.MISCONFIGURED
-    assert "restore it with dkv 0.4" in refused.stderr
+    result = restore(cluster, backup)
+    assert result.returncode == ExitCode.MISCONFIGURED
+    assert "restore it with dkv 0.4" in result.stderr
     assert not cluster.data_dir("n1").exists()
 
     cluster.old_nodes = frozenset(cluster.names)
     restore(cluster, backup).check_returncode()
     cluster.start()
     cluster.wait_serving()
-    life.ctl(cluster, "snapshot", "save", str(tmp_path / "new.dkv"))
+    run_dkvctl(cluster, "snapshot", "save", str(tmp_path / "new.dkv"))
     cluster.kill("n1")
     shutil.rmtree(cluster.data_dir("n1"))
 
@@ -72,7 +76,7 @@ def test_backup_format_1_is_refused_until_0_4_converts_it(
     with cluster.client() as kv:
         restored = {item.key: item.value for item in kv.list()}
         assert kv.delete_prefix(b"") > 1
-        life.ctl(cluster, "import", str(RELEASES / "0.1" / "export.jsonl"))
+        run_dkvctl(cluster, "import", str(RELEASES / "0.1" / "export.jsonl"))
         assert {item.key: item.value for item in kv.list()} == restored
 
 
@@ -80,22 +84,26 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
     cluster: MixedVersionCluster,
 ) -> None:
     directory = cluster.data_dir("n1")
-    life.unpack(RELEASES / "0.3" / "directory.tar.gz", directory)
-    before = data_files(directory)
+    life.extract_directory(RELEASES / "0.3" / "directory.tar.gz", directory)
+    before = read_data_files(directory)
     cluster.start()
     assert cluster.wait("n1") == ExitCode.WRONG_DIRECTORY
     assert "Run dkv 0.4" in cluster.read_log("n1")
-    assert data_files(directory) == before
+    assert read_data_files(directory) == before
 
     raise_level_with_0_4(cluster)
     cluster.start()
     cluster.wait_serving()
-    facts = json.loads((RELEASES / "0.3" / "facts.json").read_text())
-    assert life.leases(cluster) == life.LEASES
-    # The session remembers this write by a short digest, and must not execute it again.
-    assert life.write_in(cluster, facts["session"]["session"]) == facts["session"]["answer"]
+    expected = json.loads((RELEASES / "0.3" / "facts.json").read_text())
+    assert life.read_leases(cluster) == life.LEASES
+    # The session stores this write with the old, short digest. The retry must still be
+    # deduplicated.
+    assert (
+        life.send_session_write(cluster, expected["session"]["session"])
+        == expected["session"]["answer"]
+    )
     with cluster.client() as kv:
-        assert kv.put(b"new", b"v").revision == facts["revision"] + 1
+        assert kv.put(b"new", b"v").revision == expected["revision"] + 1
 
 
 def test_a_new_member_never_replays_entries_of_level_2(cluster: MixedVersionCluster) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.storage.golden.life import ctl
+from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.external_commands import eventually
 from tests.support.processes.restore import restore
@@ -31,7 +31,7 @@ def test_the_watch_cache_shows_the_restored_objects(tmp_path: Path) -> None:
         api.start()
         api.kubectl("create", "namespace", "t")
         api.create("secrets", "saved")
-        ctl(store, "snapshot", "save", str(backup))
+        run_dkvctl(store, "snapshot", "save", str(backup))
         api(f"{NAMESPACE}/secrets/saved", "DELETE")
         api.create("secrets", "lost")
         eventually(lambda: cached_secrets(api) == ["lost"], "the cache has the later writes")

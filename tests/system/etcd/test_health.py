@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.storage.crash.recording import compiler
+from tests.support.c_compiler import find_c_compiler
 from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is installed")
+pytestmark = pytest.mark.skipif(find_c_compiler() is None, reason="no C compiler is installed")
 PROBE_PATHS = ("/health", "/readyz", "/livez")
 
 
@@ -28,7 +28,7 @@ class StallableNode(SecuredEtcdCluster):
         self._library = directory / "hung_calls.so"
         source = Path(__file__).with_name("hung_calls.c")
         subprocess.run(
-            [str(compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
+            [str(find_c_compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
         )
 
     def launcher(self, name: str) -> list[str]:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.storage.crash.recording import compiler
+from tests.support.c_compiler import find_c_compiler
 from tests.support.processes.metrics_cluster import MetricsCluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is installed")
+pytestmark = pytest.mark.skipif(find_c_compiler() is None, reason="no C compiler is installed")
 
 
 class SlowSyncCluster(MetricsCluster):
@@ -22,7 +22,7 @@ class SlowSyncCluster(MetricsCluster):
         self._library = directory / "slow_syncs.so"
         source = Path(__file__).with_name("slow_syncs.c")
         subprocess.run(
-            [str(compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
+            [str(find_c_compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
         )
 
     def launcher(self, name: str) -> list[str]:
