@@ -90,7 +90,9 @@ def _write_leases_and_txns(cluster: Cluster) -> list[dict[str, Any]]:
         _succeeded, (_sum, (_items, _count, list_token), _deleted) = from_json(first["result"])
         # The watch must come after the last write. A node caches the events that it has read for
         # a watch, and later responses stop at the end of that cache.
-        _events, cursor, *_ = expect_ok(connection.request("watch", revision=COMPACTED_REVISION, limit=1))
+        _events, cursor, *_ = expect_ok(
+            connection.request("watch", revision=COMPACTED_REVISION, limit=1)
+        )
         reads = (
             operation("list", start=b"key/", token=list_token, limit=1),
             operation("watch", end=b"l", revision=COMPACTED_REVISION),

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.external_commands import eventually
+from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.restore import restore
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
 

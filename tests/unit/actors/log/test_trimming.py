@@ -1,6 +1,7 @@
-"""Advancing the log's base: what moves from its entries into the hard state is verified first.
+"""Trimming the start of the log. The last trimmed entry becomes the log's base.
 
-The store is the one in memory; a damaged row looks the same in SQLite's.
+The cluster configuration in trimmed entries moves into the hard state, so those entries are
+verified first. Most tests use the in-memory store, where a corrupt row looks as it does in SQLite.
 """
 
 from collections.abc import Callable
@@ -11,33 +12,28 @@ from msgspec.structs import replace
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
-from dkv.ids import ClusterSeed
-from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
+from dkv.limits import MIB, MS, NEVER_US
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
     Entry,
     EntryKind,
-    LogPosition,
     create_entry,
     entry_position,
-    genesis,
 )
 from dkv.messages.messages import AdvanceBase, Persist
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv_actors.log.log import Log
-from dkv_actors.storage import interfaces as ports
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.interfaces import HardState, Watermark
 from dkv_actors.storage.log_db import SqliteLogStore
+from tests.support.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
-FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
 MEMBERS = pack_members([("n1", 7)])
-JOINED = pack_change((MemberRecord("n1", 7, True), MemberRecord("n2", 8, True)), ())
+ADD_N2 = pack_change((MemberRecord("n1", 7, True), MemberRecord("n2", 8, True)), ())
 
 
-def entries() -> list[Entry]:
-    found = [FIRST]
+def build_entries() -> list[Entry]:
+    log = [GENESIS]
     kinds = (
         EntryKind.INITIAL_CONFIG,
         EntryKind.BOOTSTRAPPED,
@@ -47,12 +43,12 @@ def entries() -> list[Entry]:
         EntryKind.NOOP,
     )
     for index, kind in enumerate(kinds, 2):
-        payload = {EntryKind.INITIAL_CONFIG: MEMBERS, EntryKind.CONFIG_CHANGE: JOINED}.get(
+        payload = {EntryKind.INITIAL_CONFIG: MEMBERS, EntryKind.CONFIG_CHANGE: ADD_N2}.get(
             kind, b""
         )
-        found.append(
+        log.append(
             create_entry(
-                found[-1].checksum,
+                log[-1].checksum,
                 index=index,
                 term=1,
                 kind=kind,
@@ -61,20 +57,28 @@ def entries() -> list[Entry]:
                 payload=payload,
             )
         )
-    return found
+    return log
 
 
-def cut(disk: SimDisk, through: int) -> HardState:
+def trim(disk: SimDisk, through: int) -> HardState:
     log_store = MemoryLogStore(disk)
     watermark_store = MemoryWatermarkStore(disk)
-    hard = log_store.hard_state()
-    assert hard is not None
-    watermark = ports.Watermark(*entry_position(entries()[-1]), 0, 0)
-    last = LogPosition(*watermark[:3])
-    configuring = [i for i in (2, 3, 6) if i > hard.base.index]
+    hard_state = log_store.hard_state()
+    assert hard_state is not None
+    watermark = Watermark(*entry_position(build_entries()[-1]), 0, 0)
+    last = watermark.position
+    config_indexes = [i for i in (2, 3, 6) if i > hard_state.base.index]
     disk_space = MemoryDiskSpace(disk)
     log = Log(
-        log_store, watermark_store, disk_space, hard, watermark, last, (), configuring, Counters()
+        log_store,
+        watermark_store,
+        disk_space,
+        hard_state,
+        watermark,
+        last,
+        (),
+        config_indexes,
+        Counters(),
     )
     log.handle([AdvanceBase(through)], Instant(0, 0))
     assert disk.hard_state is not None
@@ -83,73 +87,73 @@ def cut(disk: SimDisk, through: int) -> HardState:
 
 @pytest.fixture
 def disk() -> SimDisk:
-    found = SimDisk()
-    MemoryLogStore(found).create(HARD, entries())
-    return found
+    disk = SimDisk()
+    MemoryLogStore(disk).create(HARD_STATE, build_entries())
+    return disk
 
 
-def test_the_configuration_of_intact_entries_is_kept(disk: SimDisk) -> None:
-    hard = cut(disk, 4)
-    config = hard.configuration()
+def test_trim_moves_configuration_into_hard_state(disk: SimDisk) -> None:
+    hard_state = trim(disk, 4)
+    config = hard_state.configuration()
     assert (config.initial_config_index, config.members, config.bootstrapped_index) == (
         2,
         (("n1", 7),),
         3,
     )
-    assert hard.base == entry_position(entries()[3])
-    assert cut(disk, 5).configuration() == config
-    assert cut(disk, 7).configuration().names == ("n1", "n2")
+    assert hard_state.base == entry_position(build_entries()[3])
+    assert trim(disk, 5).configuration() == config
+    assert trim(disk, 7).configuration().names == ("n1", "n2")
 
 
-def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
+def corrupt_entry(index: int, **fields: object) -> Callable[[SimDisk], object]:
     return lambda disk: disk.entries.update({index: replace(disk.entries[index], **fields)})
 
 
 @pytest.mark.parametrize(
-    "damage",
+    "corrupt",
     [
-        damaged(2, payload=pack_members([("n1", 6)])),
-        damaged(2, payload=b"\xc1"),
-        damaged(2, kind=EntryKind.NOOP),
-        damaged(2, checksum=bytes(8)),
-        damaged(3, checksum=bytes(8)),
-        damaged(5, checksum="text"),  # only read as the checksum before entry 6
-        damaged(5, checksum=None),
-        damaged(6, checksum=bytes(8)),
-        damaged(6, kind=EntryKind.NOOP),  # once, the node forgot who had joined
-        damaged(6, payload=MEMBERS),
-        damaged(7, cluster_time_ms=6),
-        damaged(7, kind=EntryKind.BOOTSTRAPPED),
+        corrupt_entry(2, payload=pack_members([("n1", 6)])),
+        corrupt_entry(2, payload=b"\xc1"),
+        corrupt_entry(2, kind=EntryKind.NOOP),
+        corrupt_entry(2, checksum=bytes(8)),
+        corrupt_entry(3, checksum=bytes(8)),
+        corrupt_entry(5, checksum="text"),  # Only read to verify the checksum of entry 6.
+        corrupt_entry(5, checksum=None),
+        corrupt_entry(6, checksum=bytes(8)),
+        corrupt_entry(6, kind=EntryKind.NOOP),  # Would silently drop a membership change.
+        corrupt_entry(6, payload=MEMBERS),
+        corrupt_entry(7, cluster_time_ms=6),
+        corrupt_entry(7, kind=EntryKind.BOOTSTRAPPED),
         lambda disk: disk.entries.pop(7),
         lambda disk: disk.entries.pop(6),
         lambda disk: disk.entries.pop(2),
     ],
 )
-def test_a_damaged_entry_is_a_storage_fault(
-    disk: SimDisk, damage: Callable[[SimDisk], object]
+def test_trimming_corrupt_entry_is_a_storage_fault(
+    disk: SimDisk, corrupt: Callable[[SimDisk], object]
 ) -> None:
-    damage(disk)
+    corrupt(disk)
     with pytest.raises(FatalError) as caught:
-        cut(disk, 7)
+        trim(disk, 7)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 @pytest.mark.parametrize("is_idle", [True, False], ids=["no more entries", "small entries"])
-def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -> None:
+def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
     disk = SimDisk()
-    held = entries()
-    log_store.create(HARD, held)
+    entries = build_entries()
+    log_store.create(HARD_STATE, entries)
     log_store.preallocate_wal(MIB)
-    last = entry_position(held[-1])
+    last = entry_position(entries[-1])
     stores = log_store, MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
-    log = Log(*stores, HARD, ports.Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())
+    log = Log(*stores, HARD_STATE, Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())
 
-    def write(size: int) -> Persist:
-        held.append(
+    def next_persist(size: int) -> Persist:
+        entries.append(
             create_entry(
-                held[-1].checksum,
-                index=len(held) + 1,
+                entries[-1].checksum,
+                index=len(entries) + 1,
                 term=1,
                 kind=EntryKind.NOOP,
                 cluster_time_ms=5,
@@ -157,33 +161,35 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
                 payload=bytes(size),
             )
         )
-        return Persist(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
+        return Persist(len(entries) - last.index, 0, (entries[-1],), 1, 0, len(entries), ())
 
-    log.handle([write(MIB) for _ in range(10)], Instant(0, 0))
-    log.handle([AdvanceBase(len(held) - 1)], Instant(0, 0))
+    log.handle([next_persist(MIB) for _ in range(10)], Instant(0, 0))
+    log.handle([AdvanceBase(len(entries) - 1)], Instant(0, 0))
     assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
     if is_idle:
         while log.deadline < NEVER_US:
             log.handle([], Instant(log.deadline, 0))
     else:
         for now_us in range(0, 3_000 * MS, 100 * MS):
-            log.handle([write(100)], Instant(now_us, 0))
+            log.handle([next_persist(100)], Instant(now_us, 0))
     assert log_store.sizes()["log_bytes"] < 5 * MIB
-    assert list(log_store.entries(1, len(held))) == held[last.index + 9 :]
+    assert list(log_store.entries(1, len(entries))) == entries[last.index + 9 :]
     log_store.close()
 
 
-@pytest.mark.parametrize("marked", [4, 6])
-def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: int) -> None:
-    """The watermark is written lazily, so after a crash it may be older than the base."""
-    hard = cut(disk, 6)
-    held = entries()
-    watermark = ports.Watermark(*entry_position(held[marked - 1]), 0, 0)
+@pytest.mark.parametrize("watermark_index", [4, 6])
+def test_the_first_entry_after_the_base_can_be_replaced(
+    disk: SimDisk, watermark_index: int
+) -> None:
+    """The watermark (a lower bound on the log) is written lazily, so it may precede the base."""
+    hard_state = trim(disk, 6)
+    entries = build_entries()
+    watermark = Watermark(*entry_position(entries[watermark_index - 1]), 0, 0)
     stores = MemoryLogStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
-    last = entry_position(held[-1])
-    log = Log(*stores, hard, watermark, last, (last,), (), Counters())
-    other = create_entry(
-        hard.base.checksum,
+    last = entry_position(entries[-1])
+    log = Log(*stores, hard_state, watermark, last, (last,), (), Counters())
+    replacement = create_entry(
+        hard_state.base.checksum,
         index=7,
         term=2,
         kind=EntryKind.NOOP,
@@ -191,5 +197,5 @@ def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: i
         wall_ms=6,
         payload=b"",
     )
-    log.handle([Persist(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
-    assert list(disk.entries.values()) == [other]
+    log.handle([Persist(1, 7, (replacement,), 2, 0, 6, ())], Instant(0, 0))
+    assert list(disk.entries.values()) == [replacement]

@@ -1,4 +1,4 @@
-"""A node's certificates while it runs: which changes it adopts by itself, and its warnings."""
+"""Reloading a running node's certificates, automatically or on SIGHUP, and related warnings."""
 
 import time
 from pathlib import Path
@@ -14,8 +14,8 @@ from dkv_actors.settings import CertificateFiles, Settings
 NOW_S = int(time.time())
 
 
-class Place:
-    """The folder with the certificates of a running n1."""
+class NodeCertificates:
+    """A certificate directory and the credentials that node n1 has loaded from it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -31,106 +31,109 @@ class Place:
         return CertificateDirectory(self.path, now_s * 1_000, lambda _path: None, create=True)
 
     @property
-    def ends(self) -> dict[str, int]:
-        return {Path(what).name: end for what, end in self.credentials.keys.expiries.items()}
+    def expiries(self) -> dict[str, int]:
+        return {
+            Path(source).name: expiry for source, expiry in self.credentials.keys.expiries.items()
+        }
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path / "certs")
+def certs(tmp_path: Path) -> NodeCertificates:
+    return NodeCertificates(tmp_path / "certs")
 
 
-def keys_of(keys: AllowedKeys) -> object:
+def key_material(keys: AllowedKeys) -> object:
     return keys.peer, keys.server, keys.by_name
 
 
-def test_renewed_certificates_count_without_a_signal(place: Place) -> None:
-    before = place.credentials.keys
-    with place.open(NOW_S + 9 * DAY_S) as directory:
+def test_renewed_certificates_load_without_sighup(certs: NodeCertificates) -> None:
+    before = certs.credentials.keys
+    with certs.open(NOW_S + 9 * DAY_S) as directory:
         directory.certify("n1", "node", renew=True)
         directory.certify("n2", "node", renew=True)
-    place.credentials.use_renewed()
-    assert place.ends["n1.cert"] == place.ends["of n2"] == NOW_S + 374 * DAY_S
-    assert keys_of(place.credentials.keys) == keys_of(before)
+    certs.credentials.use_renewed()
+    assert certs.expiries["n1.cert"] == certs.expiries["of n2"] == NOW_S + 374 * DAY_S
+    assert key_material(certs.credentials.keys) == key_material(before)
 
 
-def looks(place: Place) -> list[bool]:
-    return [place.credentials.have_files_changed() for _ in range(2)]
+def poll_twice(certs: NodeCertificates) -> list[bool]:
+    return [certs.credentials.have_files_changed() for _ in range(2)]
 
 
-def test_a_change_counts_once_it_has_ended_and_is_reported_once(place: Place) -> None:
-    assert looks(place) == [False, False]
-    (place.path / "n1.key").write_bytes(b"")
-    assert looks(place) == [False, True]
+def test_change_is_reported_once_after_files_are_stable(certs: NodeCertificates) -> None:
+    assert poll_twice(certs) == [False, False]
+    (certs.path / "n1.key").write_bytes(b"")
+    assert poll_twice(certs) == [False, True]
     with pytest.raises(CertificateError):
-        place.credentials.use_renewed()
-    assert looks(place) == [False, False]
+        certs.credentials.use_renewed()
+    assert poll_twice(certs) == [False, False]
 
 
-def test_files_that_a_signal_had_read_are_no_change(place: Place) -> None:
-    with place.open() as directory:
+def test_files_loaded_by_sighup_are_not_reported_as_changed(certs: NodeCertificates) -> None:
+    with certs.open() as directory:
         directory.rekey("n1")
-    place.credentials.reload()
-    assert looks(place) == [False, False]
+    certs.credentials.reload()
+    assert poll_twice(certs) == [False, False]
 
 
-def test_the_certificate_of_a_further_node_is_no_obstacle(place: Place) -> None:
-    with place.open() as directory:
+def test_new_node_certificate_loads_without_sighup(certs: NodeCertificates) -> None:
+    with certs.open() as directory:
         directory.certify("n3", "node")
-    assert looks(place) == [False, True]
-    place.credentials.use_renewed()
-    assert "of n3" in place.ends
+    assert poll_twice(certs) == [False, True]
+    certs.credentials.use_renewed()
+    assert "of n3" in certs.expiries
 
 
-def test_another_key_waits_for_a_signal_also_after_a_copy_that_stalled(place: Place) -> None:
-    with place.open() as directory:
+def test_new_key_requires_sighup_even_after_partial_copy(certs: NodeCertificates) -> None:
+    with certs.open() as directory:
         directory.rekey("n2")
-    text = (place.path / "n2.cert").read_bytes()
-    for file in place.path.glob("n2*.cert"):
+    text = (certs.path / "n2.cert").read_bytes()
+    for file in certs.path.glob("n2*.cert"):
         file.write_bytes(text[: len(text) // 2])
-    place.credentials.use_renewed()
-    (place.path / "n2.cert").write_bytes(text)
+    certs.credentials.use_renewed()
+    (certs.path / "n2.cert").write_bytes(text)
     with pytest.raises(CertificateError, match="SIGHUP"):
-        place.credentials.use_renewed()
+        certs.credentials.use_renewed()
 
 
 @pytest.mark.parametrize("name", ["n1", "n2", "server"])
-def test_other_keys_wait_for_a_signal_because_they_end_connections(place: Place, name: str) -> None:
-    before = place.credentials.keys
-    with place.open() as directory:
+def test_new_keys_require_sighup(certs: NodeCertificates, name: str) -> None:
+    """Changing a key closes connections, so the operator must choose the moment."""
+    before = certs.credentials.keys
+    with certs.open() as directory:
         directory.rekey(name)
     with pytest.raises(CertificateError, match="send SIGHUP to use them"):
-        place.credentials.use_renewed()
-    assert place.credentials.keys is before
-    place.credentials.reload()
-    assert keys_of(place.credentials.keys) != keys_of(before)
+        certs.credentials.use_renewed()
+    assert certs.credentials.keys is before
+    certs.credentials.reload()
+    assert key_material(certs.credentials.keys) != key_material(before)
 
 
-def test_a_damaged_file_is_reported_before_the_next_start_fails_on_it(place: Place) -> None:
-    (place.path / "n1.key").write_bytes(b"")
+def test_corrupt_file_is_reported_while_running(certs: NodeCertificates) -> None:
+    (certs.path / "n1.key").write_bytes(b"")
     with pytest.raises(CertificateError, match=r"n1\.key"):
-        place.credentials.use_renewed()
+        certs.credentials.use_renewed()
 
 
-def test_warnings_name_expiry_a_late_clock_and_ignored_files(place: Place) -> None:
-    say = place.credentials.warnings
-    assert say(NOW_S) == ""
-    assert "n1.cert ends on" in say(NOW_S + 340 * DAY_S)
-    assert "n1.cert expired on" in say(NOW_S + 366 * DAY_S)
-    assert f"type `dkvctl certs renew --dir {place.path}`" in say(NOW_S + 366 * DAY_S)
-    assert "set the clock" in say(NOW_S - DAY_S)
-    (place.path / "junk.cert").write_bytes(b"junk")
-    place.credentials.reload()
-    assert "file ignored: " in say(NOW_S)
-    assert "junk.cert" in say(NOW_S)
+def test_warnings_cover_expiry_clock_skew_and_ignored_files(certs: NodeCertificates) -> None:
+    warnings_at = certs.credentials.warnings
+    assert warnings_at(NOW_S) == ""
+    assert "n1.cert ends on" in warnings_at(NOW_S + 340 * DAY_S)
+    assert "n1.cert expired on" in warnings_at(NOW_S + 366 * DAY_S)
+    assert f"type `dkvctl certs renew --dir {certs.path}`" in warnings_at(NOW_S + 366 * DAY_S)
+    assert "set the clock" in warnings_at(NOW_S - DAY_S)
+    (certs.path / "junk.cert").write_bytes(b"junk")
+    certs.credentials.reload()
+    assert "file ignored: " in warnings_at(NOW_S)
+    assert "junk.cert" in warnings_at(NOW_S)
 
 
 def test_an_expired_certificate_admits_no_new_member_but_its_key_stays_known(
-    place: Place,
+    certs: NodeCertificates,
 ) -> None:
-    with place.open(NOW_S - 400 * DAY_S) as directory:
+    with certs.open(NOW_S - 400 * DAY_S) as directory:
         directory.certify("n3", "node", days=9)
-    place.credentials.reload()
-    keys = place.credentials.keys
+    certs.credentials.reload()
+    keys = certs.credentials.keys
     assert sorted(keys.peers.values()) == ["n1", "n2"]
     assert sorted(keys.by_name) == ["n1", "n2", "n3"]

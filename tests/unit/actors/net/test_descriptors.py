@@ -1,4 +1,4 @@
-"""How the file descriptors of a process are divided, and ending a connection by its descriptor."""
+"""File descriptor budgets, and controlling a connection through its descriptor."""
 
 import os
 import socket
@@ -16,7 +16,7 @@ from dkv_actors.net.descriptors import (
 
 
 @pytest.mark.parametrize("limit", [128, 256, 1_024, 4_096, 16_384])
-def test_descriptors_are_left_for_the_node_and_its_members(limit: int) -> None:
+def test_descriptors_are_reserved_for_files_and_peers(limit: int) -> None:
     peers, clients = compute_connection_limits(limit)
     assert limit - sum((*peers, *clients)) >= 96
     assert peers.capacity >= 13
@@ -24,38 +24,38 @@ def test_descriptors_are_left_for_the_node_and_its_members(limit: int) -> None:
     assert "ulimit" in capacity_advice(limit)
 
 
-def test_descriptors_beyond_the_nodes_need_are_not_used() -> None:
-    assert [sum(places) for places in compute_connection_limits(2**20)] == [
+def test_connection_limits_are_capped() -> None:
+    assert [sum(limits) for limits in compute_connection_limits(2**20)] == [
         MAX_PEER_CONNECTIONS,
         MAX_CONNECTIONS,
     ]
     assert "ulimit" not in capacity_advice(2**20)
 
 
-def test_a_grip_ends_a_connection_that_other_code_has_open() -> None:
-    ours, theirs = socket.socketpair()
-    grip = SocketHandle()
-    with ours, theirs:
-        grip.attach(ours.fileno())
-        grip.shutdown()
-        grip.detach()
-        assert theirs.recv(1) == b""
-        gone = os.dup(ours.fileno())
-        os.close(gone)
+def test_socket_handle_shuts_down_socket_that_it_does_not_own() -> None:
+    local, remote = socket.socketpair()
+    handle = SocketHandle()
+    with local, remote:
+        handle.attach(local.fileno())
+        handle.shutdown()
+        handle.detach()
+        assert remote.recv(1) == b""
+        closed_descriptor = os.dup(local.fileno())
+        os.close(closed_descriptor)
         with pytest.raises(OSError, match="Bad file descriptor"):
-            grip.attach(gone)
-    grip.close()
+            handle.attach(closed_descriptor)
+    handle.close()
 
 
-def test_the_kernel_counts_the_bytes_of_a_connection_and_of_nothing_else() -> None:
+def test_read_traffic_returns_kernel_byte_counts() -> None:
     assert is_traffic_counted()
     with socket.create_server(("127.0.0.1", 0)) as server:
-        theirs = socket.create_connection(server.getsockname())
-        ours, _address = server.accept()
-    with ours, theirs:
-        ours.sendall(b"news")
-        assert theirs.recv(4) == b"news"
-        theirs.sendall(b"question")
-        assert ours.recv(1) == b"q"
-        assert read_traffic(ours.fileno()) == (4, 8)
+        remote = socket.create_connection(server.getsockname())
+        local, _address = server.accept()
+    with local, remote:
+        local.sendall(b"ping")
+        assert remote.recv(4) == b"ping"
+        remote.sendall(b"question")
+        assert local.recv(1) == b"q"
+        assert read_traffic(local.fileno()) == (4, 8)
     assert read_traffic(-1) == (0, 0)

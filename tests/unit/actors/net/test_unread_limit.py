@@ -1,4 +1,8 @@
-"""Which connections end because the port has not read what they sent, and which keys must wait."""
+"""Limits on data that ZeroMQ has buffered but the node has not read yet.
+
+Connections with too much unread data are closed. Frames that a closed connection leaves in the
+queue are orphaned, and a key with too many orphaned frames is blocked from reconnecting.
+"""
 
 import pytest
 
@@ -24,9 +28,11 @@ from dkv_actors.net.unread_limit import select_connections_to_close
 _DAY_S = 24 * 3_600
 
 
-class Port:
-    """Connections of these keys, with what the kernel has received and acknowledged on each. Keys
-    that begin with "app" have shown a certificate."""
+class FakePort:
+    """One connection per user, with fake kernel counters of received and acknowledged bytes.
+
+    Users whose names start with "app" are authenticated.
+    """
 
     def __init__(self, *users: str) -> None:
         self.table = Connections(
@@ -41,129 +47,129 @@ class Port:
         self.acked = [0] * len(users)
         self.now_us = 0
 
-    def look(self, after_us: int = 50 * MS) -> list[int]:
-        """The descriptors of those to end."""
+    def check(self, after_us: int = 50 * MS) -> list[int]:
+        """Advance the clock and return the descriptors of the connections to close."""
         self.now_us += after_us
-        found = select_connections_to_close(
+        to_close = select_connections_to_close(
             self.table, lambda n: Traffic(self.acked[n], self.received[n]), self.now_us
         )
-        return [connection.descriptor for connection in found]
+        return [connection.descriptor for connection in to_close]
 
 
-def test_a_connection_ends_when_too_much_of_it_is_unread() -> None:
-    port = Port("app")
+def test_connection_over_unread_limit_is_closed() -> None:
+    port = FakePort("app")
     port.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
-    assert port.look() == []
+    assert port.check() == []
     port.received[0] += MIB
-    assert port.look() == [0]
+    assert port.check() == [0]
     port.connections[0].bytes_read = MIB
-    assert port.look() == []
+    assert port.check() == []
 
 
-def test_clients_and_members_within_their_windows_stay_if_nothing_is_read() -> None:
+def test_connections_within_flow_control_window_stay_open() -> None:
     largest = max_peer_frame_bytes(ClusterLimits(request_bytes_max=24 * MIB))
-    port = Port("app", "app", "guest")
+    port = FakePort("app", "app", "anonymous")
     port.received = [WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
-    assert port.look() == []
+    assert port.check() == []
 
 
 @pytest.mark.parametrize(
-    ("user", "most"), [("", MAX_UNAUTHENTICATED_UNREAD_BYTES), ("app", MAX_UNREAD_BYTES)]
+    ("user", "limit"), [("", MAX_UNAUTHENTICATED_UNREAD_BYTES), ("app", MAX_UNREAD_BYTES)]
 )
-def test_many_share_a_bound_and_those_with_the_most_end(user: str, most: int) -> None:
-    port = Port(*[user] * 13)
-    port.received = [most // 10 + KIB * number for number in range(12)] + [100 * KIB]
-    assert port.look() == [11, 10, 9]
+def test_total_limit_closes_largest_backlogs_first(user: str, limit: int) -> None:
+    port = FakePort(*[user] * 13)
+    port.received = [limit // 10 + KIB * number for number in range(12)] + [100 * KIB]
+    assert port.check() == [11, 10, 9]
 
 
-def test_guests_end_no_client_that_has_shown_a_certificate() -> None:
-    port = Port("app", *["guest"] * 200)
+def test_unauthenticated_flood_spares_authenticated_client() -> None:
+    port = FakePort("app", *["anonymous"] * 200)
     port.received = [CLIENT_WINDOW_BYTES] + [MIB] * 200
-    assert sorted(port.look()) == list(range(21, 201))
+    assert sorted(port.check()) == list(range(21, 201))
 
 
-@pytest.mark.parametrize(("looks_per_beat", "beats"), [(20, 1), (1, _DAY_S)])
-def test_heartbeats_are_not_unread_however_often_the_node_looks(
-    looks_per_beat: int, beats: int
-) -> None:
-    port = Port("app")
+@pytest.mark.parametrize(("checks_per_round", "heartbeats"), [(20, 1), (1, _DAY_S)])
+def test_heartbeats_do_not_count_as_unread(checks_per_round: int, heartbeats: int) -> None:
+    port = FakePort("app")
     port.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
     for _ in range(100):
-        port.received[0] += beats * 42
-        port.acked[0] += beats * 40
-        for _ in range(looks_per_beat):
-            assert port.look(beats * SECOND // looks_per_beat) == []
+        # ZeroMQ handles heartbeats itself. Each adds about 40 bytes in both directions.
+        port.received[0] += heartbeats * 42
+        port.acked[0] += heartbeats * 40
+        for _ in range(checks_per_round):
+            assert port.check(heartbeats * SECOND // checks_per_round) == []
 
 
 @pytest.mark.parametrize(("received", "acked"), [(42, 0), (4_200, 4_200)])
-def test_what_is_not_answered_or_too_much_for_heartbeats_is_unread(
-    received: int, acked: int
-) -> None:
-    port = Port("app")
+def test_traffic_that_cannot_be_heartbeats_counts_as_unread(received: int, acked: int) -> None:
+    port = FakePort("app")
     for _ in range(20):
         port.received[0] += _DAY_S * received
         port.acked[0] += _DAY_S * acked
-        port.look(_DAY_S * SECOND)
-    assert port.look() == [0]
+        port.check(_DAY_S * SECOND)
+    assert port.check() == [0]
 
 
 @pytest.mark.parametrize(
-    ("users", "ended", "barred"),
+    ("users", "closed", "blocked"),
     [
         (["app1"], [0, 2, 3], ["app1"]),
-        (["guest", "another"], [2, 3], ["guest", "unseen"]),
+        (["anonymous", "another"], [2, 3], ["anonymous", "unseen"]),
     ],
 )
-def test_a_key_that_leaves_many_remains_is_barred_and_guests_are_one_key(
-    users: list[str], ended: list[int], barred: list[str]
+def test_key_with_too_many_orphaned_frames_is_blocked(
+    users: list[str], closed: list[int], blocked: list[str]
 ) -> None:
-    table = Port("app1", "app2", "guest", "").table
+    """All unauthenticated keys share one count and are blocked together."""
+    table = FakePort("app1", "app2", "anonymous", "").table
     for number in range(MAX_ORPHANED_FRAMES):
         assert not table.count_orphaned_frame(users[number % len(users)], 40)
     assert not table.is_blocked(users[0])
-    assert [each.descriptor for each in table.count_orphaned_frame(users[0], 40)] == ended
+    assert [
+        connection.descriptor for connection in table.count_orphaned_frame(users[0], 40)
+    ] == closed
     assert not table.count_orphaned_frame(users[0], 40)
     assert [
-        user for user in ("app1", "app2", "guest", "unseen") if table.is_blocked(user)
-    ] == barred
+        user for user in ("app1", "app2", "anonymous", "unseen") if table.is_blocked(user)
+    ] == blocked
 
 
 def test_a_flood_on_many_connections_closes_none_of_another_user() -> None:
-    port = Port("app1", *["app2"] * 200)
+    port = FakePort("app1", *["app2"] * 200)
     port.received = [2 * MIB] + [MIB // 2] * 200
-    closed = port.look()
+    closed = port.check()
     assert closed
     assert 0 not in closed
 
 
-def _read(port: Port, frames: int, size: int) -> None:
+def _read(port: FakePort, frames: int, size: int) -> None:
     for connection in port.connections:
         connection.frames_read += frames
         connection.bytes_read += frames * size
 
 
-@pytest.mark.parametrize(("size", "kept"), [(64, 32), (4 * KIB, 80)])
-def test_a_backlog_of_tiny_messages_counts_by_its_memory(size: int, kept: int) -> None:
-    port = Port(*["app"] * 80)
+@pytest.mark.parametrize(("size", "survivors"), [(64, 32), (4 * KIB, 80)])
+def test_a_backlog_of_tiny_messages_counts_by_its_memory(size: int, survivors: int) -> None:
+    port = FakePort(*["app"] * 80)
     port.received = [MIB] * 80
-    assert port.look() == []
+    assert port.check() == []
     _read(port, 10, size)
-    assert len(port.look()) == 80 - kept
+    assert len(port.check()) == 80 - survivors
 
 
 def test_small_requests_before_a_backlog_do_not_inflate_it() -> None:
-    port = Port(*["app"] * 80)
-    assert port.look() == []
+    port = FakePort(*["app"] * 80)
+    assert port.check() == []
     _read(port, 1_000, 64)
     port.received = [MIB] * 80
-    assert port.look() == []
-    assert port.look() == []
+    assert port.check() == []
+    assert port.check() == []
 
 
 def test_new_clients_do_not_wait_for_the_backlog_of_another_user() -> None:
-    table = Port().table
+    table = FakePort().table
     for _ in range(MAX_ORPHANED_FRAMES + 1):
-        for user in ("guest", "app"):
+        for user in ("anonymous", "app"):
             table.note_read(user.encode())
             table.count_orphaned_frame(user, 40)
     assert table.is_blocked("new admin")

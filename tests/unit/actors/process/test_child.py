@@ -1,4 +1,4 @@
-"""The node's child is kept running and ended, whatever it does, and its output is bounded."""
+"""Supervision of the node's child process (the etcd port): restarts, shutdown and output."""
 
 import os
 import signal
@@ -21,22 +21,22 @@ WAIT_TIMEOUT_S = 30
 
 
 class Parent:
-    """Runs a child that executes its first line."""
+    """Supervises a child that executes its configuration, one line on stdin, as Python code."""
 
     def __init__(self) -> None:
         self.reports: SimpleQueue[LogLine | Stopped] = SimpleQueue()
 
     def start(self, code: str) -> None:
-        self.child = ChildSupervisor("obedient", f"{code}\n".encode(), self.reports.put)
+        self.child = ChildSupervisor("exec_stdin", f"{code}\n".encode(), self.reports.put)
         self.child.start()
 
-    def said(self) -> str:
+    def next_log_message(self) -> str:
         line = self.reports.get(timeout=WAIT_TIMEOUT_S)
         assert isinstance(line, LogLine)
         return line.message
 
     def stop(self) -> list[str]:
-        """Returns what was logged until the end."""
+        """Stop the child and return the remaining log messages."""
         self.child.configure(None)
         lines = []
         while isinstance(line := self.reports.get(timeout=WAIT_TIMEOUT_S), LogLine):
@@ -47,39 +47,42 @@ class Parent:
 
 @pytest.fixture
 def parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Parent]:
-    (tmp_path / "obedient.py").write_text("import os, signal, sys\nexec(input())\n")
+    (tmp_path / "exec_stdin.py").write_text("import os, signal, sys\nexec(input())\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
-    made = Parent()
-    yield made
-    made.child.configure(None)
-    made.child.join(WAIT_TIMEOUT_S)
+    parent = Parent()
+    yield parent
+    parent.child.configure(None)
+    parent.child.join(WAIT_TIMEOUT_S)
 
 
-def test_a_child_that_ends_is_started_again_after_longer_and_longer_pauses(parent: Parent) -> None:
+def test_exited_child_restarts_with_exponential_backoff(parent: Parent) -> None:
     parent.start("sys.exit(7)")
     for pause in ("0.1", "0.2", "0.4"):
-        assert parent.said() == f"{CHILD_NAME} ended with exit code 7; it starts again in {pause} s"
+        assert (
+            parent.next_log_message()
+            == f"{CHILD_NAME} ended with exit code 7; it starts again in {pause} s"
+        )
     assert parent.child.restarts >= 3
     parent.stop()
 
 
-def test_another_line_replaces_the_child_in_order_and_the_same_does_not(parent: Parent) -> None:
+def test_only_changed_configuration_restarts_child(parent: Parent) -> None:
     first = "print('first'); sys.stdin.read(); print('finished')"
     parent.start(first)
-    assert parent.said() == "first"
+    assert parent.next_log_message() == "first"
     parent.child.configure(f"{first}\n".encode())
     parent.child.configure(b"print('second'); sys.stdin.read()\n")
-    assert [parent.said(), parent.said()] == ["finished", "second"]
+    assert [parent.next_log_message(), parent.next_log_message()] == ["finished", "second"]
     assert (parent.stop(), parent.child.restarts) == ([], 0)
 
 
-def test_the_child_inherits_no_descriptor_mask_terminal_or_option(
+def test_child_is_isolated_from_parent_process_state(
     parent: Parent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DKV_INSECURE", "1")
-    facts = (
-        "sorted(os.listdir('/proc/self/fd'))",  # 3 is the listing's own
+    expressions = (
+        "sorted(os.listdir('/proc/self/fd'))",  # `listdir` itself opens descriptor 3.
         "signal.pthread_sigmask(signal.SIG_BLOCK, ())",
         "os.getsid(0) == os.getpid()",
         "os.getenv('DKV_INSECURE')",
@@ -87,16 +90,16 @@ def test_the_child_inherits_no_descriptor_mask_terminal_or_option(
     )
     with open(os.devnull) as file:
         os.set_inheritable(file.fileno(), True)
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        parent.start(f"print({', '.join(facts)}); sys.stdin.read()")
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        assert parent.said() == "['0', '1', '2', '3'] set() True None 1000"
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        parent.start(f"print({', '.join(expressions)}); sys.stdin.read()")
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
+        assert parent.next_log_message() == "['0', '1', '2', '3'] set() True None 1000"
 
 
-@pytest.mark.slow  # the child gets 3 s
-def test_a_child_that_floods_and_ignores_its_input_is_cut_short_and_killed(parent: Parent) -> None:
+@pytest.mark.slow  # The child has a grace period of 3 s.
+def test_unresponsive_noisy_child_is_rate_limited_and_killed(parent: Parent) -> None:
     parent.start("while True: print(os.getpid())")
-    pid = int(parent.said())
+    pid = int(parent.next_log_message())
     *lines, flood, killed = parent.stop()
     assert len(lines) == MAX_LINES_PER_PERIOD - 1
     assert "writes too much" in flood
@@ -104,7 +107,7 @@ def test_a_child_that_floods_and_ignores_its_input_is_cut_short_and_killed(paren
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_output_becomes_lines_of_the_log() -> None:
+def test_output_is_converted_to_log_lines() -> None:
     lines: list[LogLine] = []
     output = OutputForwarder(lines.append)
     for data in (b'["info", "ser', b'ves"]\n["loud", "x"]\n\xff', b"\n", *[b"[" * 999] * 999):
@@ -118,12 +121,12 @@ def test_output_becomes_lines_of_the_log() -> None:
     ]
 
 
-def test_a_flood_is_reported_once_and_the_next_period_is_heard_again() -> None:
+def test_rate_limit_warns_once_and_resets_after_period() -> None:
     lines: list[LogLine] = []
     output = OutputForwarder(lines.append)
     output.feed(b"a\n" * MAX_LINES_PER_PERIOD, 0)
     assert len(lines) == MAX_LINES_PER_PERIOD
     for now_s, data in ((1, b"b\nb\n"), (9, b"c\n"), (10, b"d\n")):
         output.feed(data, now_s)
-    flood, heard = lines[MAX_LINES_PER_PERIOD:]
-    assert ("writes too much" in flood.message, heard.message) == (True, "d")
+    flood, next_line = lines[MAX_LINES_PER_PERIOD:]
+    assert ("writes too much" in flood.message, next_line.message) == (True, "d")

@@ -9,10 +9,15 @@ from dkv.messages.messages import Fetched, Refused, Stop
 from dkv_actors.process.crash_dump import write_crash_dump
 
 
-def test_the_file_is_python_that_gives_the_same_letters(tmp_path: Path) -> None:
+def test_dump_is_python_source_that_recreates_the_batch(tmp_path: Path) -> None:
     entry = Entry(1, 1, EntryKind.NOOP, 0, 0, b"<Kind.NOOP: 3>", bytes(8))
     batch = [Fetched(1, (entry,)), Refused(7, Code.BUSY), Stop()]
     path = write_crash_dump(tmp_path, "n1", "consensus", batch, ValueError(r'"""\x'))
-    found = runpy.run_path(str(path))["BATCH"]
-    assert found == batch
-    assert [type(x) for x in (found[0].entries[0], *found)] == [Entry, Fetched, Refused, Stop]
+    loaded_batch = runpy.run_path(str(path))["BATCH"]
+    assert loaded_batch == batch
+    assert [type(item) for item in (loaded_batch[0].entries[0], *loaded_batch)] == [
+        Entry,
+        Fetched,
+        Refused,
+        Stop,
+    ]

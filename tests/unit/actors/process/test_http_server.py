@@ -1,4 +1,4 @@
-"""What the HTTP port answers, and what a probe asks of the actors."""
+"""The HTTP endpoints /livez, /readyz and /metrics, and the gateway's handling of probes."""
 
 import os
 import socket
@@ -28,75 +28,87 @@ from tests.support.gateway_harness import GatewayHarness
 
 @contextmanager
 def serving(
-    answer: Callable[[ReadinessProbe, Probe], None],
+    respond: Callable[[ReadinessProbe, Probe], None],
     wait_s: float = 10.0,
     metrics: bytes = b"# none\n",
     stalled: tuple[str, ...] = (),
-) -> Iterator[tuple[HttpServer, int]]:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+) -> Iterator[int]:
+    """Start a server whose health probes go to `respond`, and yield its port."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
     address = Address("127.0.0.1", port)
     readiness = ReadinessProbe()
     check = HealthCheck(
-        lambda probe: answer(readiness, probe), readiness, lambda: list(stalled), wait_s
+        lambda probe: respond(readiness, probe), readiness, lambda: list(stalled), wait_s
     )
-    made = HttpServer(address, lambda: metrics, check)
-    made.start()
-    yield made, port
+    server = HttpServer(address, lambda: metrics, check)
+    server.start()
+    yield port
 
 
-def ask(port: int, request: bytes) -> bytes:
+def send_request(port: int, request: bytes) -> bytes:
     with socket.create_connection(("127.0.0.1", port), 10) as connection:
         connection.sendall(request)
-        got = b""
+        response = b""
         try:
             while part := connection.recv(65_536):
-                got += part
-        except ConnectionError:  # the server closed it with something unread
+                response += part
+        except ConnectionError:  # The server closed the connection without reading everything.
             pass
-        return got
+        return response
 
 
-def well(readiness: ReadinessProbe, probe: Probe, read: str | None = "") -> None:
-    """Answer a probe from another thread, as in a node."""
-    threading.Thread(target=setattr, args=(readiness, "result", (probe.number, read))).start()
+def respond_to_probe(readiness: ReadinessProbe, probe: Probe, read_error: str | None = "") -> None:
+    """Complete a probe from another thread, as the event loop does in a node.
+
+    `read_error` is empty if the probe's read succeeded, and None if that read is still pending.
+    """
+    result = (probe.number, read_error)
+    threading.Thread(target=setattr, args=(readiness, "result", result), name="responder").start()
 
 
-def test_a_healthy_node_answers_ok() -> None:
-    with serving(well) as (_made, port):
+def count_server_threads() -> int:
+    return sum(thread.name != "responder" for thread in threading.enumerate())
+
+
+def test_healthy_node_returns_ok() -> None:
+    with serving(respond_to_probe) as port:
         for path in (b"/livez", b"/readyz"):
-            got = ask(port, b"GET %s HTTP/1.1\r\nHost: n1\r\n\r\n" % path)
-            assert got.startswith(b"HTTP/1.1 200 OK\r\n")
-            assert got.endswith(b"\r\n\r\nok\n")
-        got = ask(port, b"GET /metrics HTTP/1.0\r\n\r\n")
-        assert b"version=0.0.4" in got
-        assert got.endswith(b"# none\n")
+            response = send_request(port, b"GET %s HTTP/1.1\r\nHost: n1\r\n\r\n" % path)
+            assert response.startswith(b"HTTP/1.1 200 OK\r\n")
+            assert response.endswith(b"\r\n\r\nok\n")
+        response = send_request(port, b"GET /metrics HTTP/1.0\r\n\r\n")
+        assert b"version=0.0.4" in response
+        assert response.endswith(b"# none\n")
 
 
-def test_a_verbose_answer_has_one_line_per_check() -> None:
-    with serving(lambda m, p: well(m, p, "n1 knows no leader")) as (_made, port):
-        got = ask(port, b"GET /readyz?verbose HTTP/1.1\r\n\r\n").decode()
-        assert got.startswith("HTTP/1.1 503 ")
-        assert "[+] etcd_port: ok\n[-] read: n1 knows no leader\nreadyz: failed\n" in got
-        assert (
-            "\nok\n" in ask(port, b"GET /livez HTTP/1.1\r\n\r\n").decode()
-        )  # it does not depend on the leader
+def test_verbose_response_has_one_line_per_check() -> None:
+    with serving(
+        lambda readiness, probe: respond_to_probe(readiness, probe, "n1 knows no leader")
+    ) as port:
+        response = send_request(port, b"GET /readyz?verbose HTTP/1.1\r\n\r\n").decode()
+        assert response.startswith("HTTP/1.1 503 ")
+        assert "[+] etcd_port: ok\n[-] read: n1 knows no leader\nreadyz: failed\n" in response
+        # Liveness does not depend on having a leader.
+        assert b"\nok\n" in send_request(port, b"GET /livez HTTP/1.1\r\n\r\n")
 
 
-def test_a_log_that_hangs_is_named() -> None:
-    with serving(well, 0.01, stalled=("log",)) as (_made, port):
-        got = ask(port, b"GET /livez HTTP/1.1\r\n\r\n")
-        assert b" 503 " in got
-        assert b"[-] log: it has waited for its disk" in got
+def test_stalled_log_fails_liveness() -> None:
+    with serving(respond_to_probe, 0.01, stalled=("log",)) as port:
+        response = send_request(port, b"GET /livez HTTP/1.1\r\n\r\n")
+        assert b" 503 " in response
+        assert b"[-] log: it has waited for its disk" in response
 
 
-def test_an_event_loop_that_hangs_is_named_and_metrics_are_still_served() -> None:
-    with serving(lambda m, p: well(m, Probe(p.number - 1)), 0.01) as (_made, port):
+def test_stalled_event_loop_fails_probes_but_not_metrics() -> None:
+    with serving(
+        lambda readiness, probe: respond_to_probe(readiness, Probe(probe.number - 1)), 0.01
+    ) as port:
         for path in (b"/livez", b"/readyz"):
-            got = ask(port, b"GET %s HTTP/1.1\r\n\r\n" % path)
-            assert b" 503 " in got
-            assert b"[-] loop: no answer within 0.01 s\n" in got
-        assert b" 200 " in ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
+            response = send_request(port, b"GET %s HTTP/1.1\r\n\r\n" % path)
+            assert b" 503 " in response
+            assert b"[-] loop: no answer within 0.01 s\n" in response
+        assert b" 200 " in send_request(port, b"GET /metrics HTTP/1.1\r\n\r\n")
 
 
 @pytest.mark.parametrize(
@@ -110,102 +122,105 @@ def test_an_event_loop_that_hangs_is_named_and_metrics_are_still_served() -> Non
         (b"GET /" + b"a" * 7_000 + b" HTTP/1.1\r\n\r\n", b"404"),
     ],
 )
-def test_any_other_request_is_refused_with_a_sentence(request_: bytes, status: bytes) -> None:
-    with serving(well) as (_made, port):
-        got = ask(port, request_)
-        assert got.split(b" ")[1] == status
-        assert got.endswith(b".\n")
+def test_invalid_request_is_rejected_with_explanation(request_: bytes, status: bytes) -> None:
+    with serving(respond_to_probe) as port:
+        response = send_request(port, request_)
+        assert response.split(b" ")[1] == status
+        assert response.endswith(b".\n")
 
 
-def test_a_request_that_never_ends_is_cut_off_in_time() -> None:
-    with serving(well) as (_made, port):
-        assert ask(port, b"GET /livez HT") == b""
+def test_incomplete_request_times_out() -> None:
+    with serving(respond_to_probe) as port:
+        assert send_request(port, b"GET /livez HT") == b""
 
 
-def test_an_endless_request_is_cut_off() -> None:
-    with serving(well) as (_made, port):
-        assert ask(port, b"a" * 20_000) == b""
+def test_oversized_request_is_dropped() -> None:
+    with serving(respond_to_probe) as port:
+        assert send_request(port, b"a" * 20_000) == b""
 
 
 @pytest.mark.parametrize(
-    "said",
+    "sent_bytes",
     [b"", b"GET /livez HT", b"GET /metrics HTTP/1.1\r\n\r\n", b"GET /livez HTTP/1.1\r\n\r\n"],
 )
-def test_strangers_that_stop_halfway_keep_nobody_from_an_answer(said: bytes) -> None:
-    """They say nothing, or half a request, or read no answer. If each held a place for its two
-    seconds, `ask` would give up."""
+def test_stalled_clients_do_not_block_other_requests(sent_bytes: bytes) -> None:
+    """The clients send nothing, send half a request, or never read the response.
+
+    If each of them held a connection slot for its full two seconds, `send_request` would time out.
+    """
     metrics = b"#" * 1_000_000
-    with serving(well, metrics=metrics) as (_made, port), ExitStack() as stack:
+    with serving(respond_to_probe, metrics=metrics) as port, ExitStack() as stack:
         descriptors = len(os.listdir("/proc/self/fd"))
-        threads = threading.active_count()
+        threads = count_server_threads()
         for _ in range(200):
-            stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)).sendall(said)
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)).sendall(
+                sent_bytes
+            )
         for path in (b"/livez", b"/readyz"):
-            assert ask(port, b"GET %s HTTP/1.1\r\n\r\n" % path).endswith(b"\r\n\r\nok\n")
-        assert ask(port, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(metrics)
+            assert send_request(port, b"GET %s HTTP/1.1\r\n\r\n" % path).endswith(b"\r\n\r\nok\n")
+        assert send_request(port, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(metrics)
         assert len(os.listdir("/proc/self/fd")) <= descriptors + 200 + 17
-        assert threading.active_count() <= threads + 1  # one may still answer a probe
+        assert count_server_threads() <= threads
 
 
-def test_a_request_that_waits_for_a_read_delays_no_other() -> None:
+def test_pending_readiness_check_does_not_block_other_requests() -> None:
     with (
-        serving(lambda m, p: well(m, p, None), 60) as (_made, port),
+        serving(lambda readiness, probe: respond_to_probe(readiness, probe, None), 60) as port,
         socket.create_connection(("127.0.0.1", port)) as waiting,
     ):
         waiting.sendall(b"GET /readyz HTTP/1.1\r\n\r\n")
-        assert b" 200 " in ask(port, b"GET /livez HTTP/1.1\r\n\r\n")
-        assert b" 200 " in ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
+        assert b" 200 " in send_request(port, b"GET /livez HTTP/1.1\r\n\r\n")
+        assert b" 200 " in send_request(port, b"GET /metrics HTTP/1.1\r\n\r\n")
 
 
-def test_an_address_in_use_ends_the_start_with_a_sentence() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = Address("127.0.0.1", taken.getsockname()[1])
+def test_address_in_use_is_a_fatal_error() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = Address("127.0.0.1", listener.getsockname()[1])
         with pytest.raises(FatalError, match="for metrics: Address already in use") as caught:
             HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), list))
     assert caught.value.exit_code is ExitCode.PORT_TAKEN
 
 
-# -- the gateway's part --------------------------------------------------------------------------
-def failure(front: GatewayHarness) -> str | None:
-    number, words = front.gateway.readiness.result
+def probe_failure(harness: GatewayHarness) -> str | None:
+    number, reason = harness.gateway.readiness.result
     assert number == 4
-    return words
+    return reason
 
 
-def test_a_probe_takes_the_way_of_a_read() -> None:
-    front = GatewayHarness()
-    front.handle(Probe(4))
-    read = front.actor_messages.pop()
+def test_probe_performs_linearizable_read() -> None:
+    harness = GatewayHarness()
+    harness.handle(Probe(4))
+    read = harness.actor_messages.pop()
     assert isinstance(read, ReadIndex)
-    front.handle(ReadIndexResponse(read.batch, 9))
-    (lookup,) = front.actor_messages
+    harness.handle(ReadIndexResponse(read.batch, 9))
+    (lookup,) = harness.actor_messages
     assert isinstance(lookup, Read)
-    assert (lookup.index, failure(front)) == (9, None)
-    front.handle(ReadResponse(lookup.batch, (0,), (b"",)))
-    assert failure(front) == ""
+    assert (lookup.index, probe_failure(harness)) == (9, None)
+    harness.handle(ReadResponse(lookup.batch, (0,), (b"",)))
+    assert probe_failure(harness) == ""
 
 
-def test_a_probe_says_why_no_read_would_be_answered() -> None:
-    front = GatewayHarness()
-    front.set_leader("", 2)
-    front.handle(Probe(4))
-    assert failure(front) == "it knows no leader: one is being elected"
-    front.set_leader("n2", 3)
-    front.handle(Probe(4))
-    (read,) = [x for x in front.actor_messages if isinstance(x, ReadIndex)]
-    front.handle(Refused(read.batch, Code.NO_LEADER))
-    assert "leader" in (failure(front) or "")
-    front.handle(LeaderChanged(3, "n2", False, ("n3",)), Probe(4))
-    assert failure(front) == "it waits for n3"
-    front.handle(Stop(), Probe(4))
-    assert failure(front) == "n1 is stopping"
+def test_probe_reports_why_reads_are_unavailable() -> None:
+    harness = GatewayHarness()
+    harness.set_leader("", 2)
+    harness.handle(Probe(4))
+    assert probe_failure(harness) == "it knows no leader: one is being elected"
+    harness.set_leader("n2", 3)
+    harness.handle(Probe(4))
+    (read,) = [msg for msg in harness.actor_messages if isinstance(msg, ReadIndex)]
+    harness.handle(Refused(read.batch, Code.NO_LEADER))
+    assert "leader" in (probe_failure(harness) or "")
+    harness.handle(LeaderChanged(3, "n2", False, ("n3",)), Probe(4))
+    assert probe_failure(harness) == "it waits for n3"
+    harness.handle(Stop(), Probe(4))
+    assert probe_failure(harness) == "n1 is stopping"
 
 
-def test_only_the_latest_probe_is_answered() -> None:
-    front = GatewayHarness()
-    front.handle(Probe(3))
-    first = front.actor_messages[-1].batch
-    front.actor_messages.clear()
-    front.handle(Probe(4))
-    front.handle(ReadIndexResponse(first, 9), Refused(first, Code.BUSY))
-    assert failure(front) is None
+def test_responses_to_older_probes_are_ignored() -> None:
+    harness = GatewayHarness()
+    harness.handle(Probe(3))
+    first = harness.actor_messages[-1].batch
+    harness.actor_messages.clear()
+    harness.handle(Probe(4))
+    harness.handle(ReadIndexResponse(first, 9), Refused(first, Code.BUSY))
+    assert probe_failure(harness) is None

@@ -1,4 +1,4 @@
-"""Signals arrive while other threads start and end."""
+"""Signals are not lost while threads exit or while the process re-executes itself."""
 
 import signal
 import socket
@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-SCRIPT = """
+THREAD_CHURN_SCRIPT = """
 import signal, socket, threading
 from queue import SimpleQueue
 from dkv_actors.process.signals import SignalThread
 
-heard = SimpleQueue()
-SignalThread((signal.SIGHUP,), heard.put).start()
+received = SimpleQueue()
+SignalThread((signal.SIGHUP,), received.put).start()
 server = socket.create_server(("127.0.0.1", 0))
 
 def serve():
@@ -23,56 +23,54 @@ def serve():
 
 threading.Thread(target=serve, daemon=True).start()
 print(server.getsockname()[1], flush=True)
-while heard.get(timeout=20):
-    print("heard", flush=True)
+while received.get(timeout=20):
+    print("received", flush=True)
 """
 
-AGAIN = """
+REEXEC_SCRIPT = """
 import os, signal, sys, threading, time
 from dkv_actors.process.signals import SignalThread
 
 def handle(number):
     if number == signal.SIGTERM:
-        taken.set()
-        time.sleep(0.2)  # a handler that is slower than `exec`
+        handler_started.set()
+        time.sleep(0.2)  # Make the handler slower than `exec`.
         os._exit(42)
 
-def end(*line):
+def signal_and_execv(*args):
     os.kill(os.getpid(), signal.SIGTERM)
-    execv(*line)
+    execv(*args)
 
-taken, execv = threading.Event(), os.execv
+handler_started = threading.Event()
+execv = os.execv
 thread = SignalThread((signal.SIGTERM, signal.SIGHUP), handle)
 thread.start()
-if "AGAIN" in os.environ:
+if "REEXECUTED" in os.environ:
     thread.join(20)
     os._exit(1)
-os.environ["AGAIN"] = "1"
+os.environ["REEXECUTED"] = "1"
 if sys.argv[1] == "before":
     os.kill(os.getpid(), signal.SIGTERM)
-    taken.wait()
+    handler_started.wait()
 else:
-    os.execv = end
+    os.execv = signal_and_execv
 thread.reexec()
 """
 
 
 @pytest.mark.parametrize("when", ["before", "during"])
-def test_a_signal_is_not_lost_when_the_program_starts_again(when: str) -> None:
-    assert subprocess.run((sys.executable, "-c", AGAIN, when), check=False).returncode == 42
+def test_signal_is_not_lost_during_reexec(when: str) -> None:
+    assert subprocess.run((sys.executable, "-c", REEXEC_SCRIPT, when), check=False).returncode == 42
 
 
-def test_a_signal_is_heard_even_if_another_thread_ends_at_that_moment() -> None:
-    """The kernel may give the signal to the ending thread.
-
-    So a node once missed its order to stop.
-    """
-    line = (sys.executable, "-c", SCRIPT)
-    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
+def test_signal_is_not_lost_while_thread_exits() -> None:
+    """The kernel may deliver a signal to any thread that does not block it, even as it exits."""
+    command = (sys.executable, "-c", THREAD_CHURN_SCRIPT)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         port = int(process.stdout.readline())
         for _ in range(100):
             socket.create_connection(("127.0.0.1", port)).close()
             process.send_signal(signal.SIGHUP)
-            assert process.stdout.readline() == "heard\n"
+            assert process.stdout.readline() == "received\n"
         process.kill()

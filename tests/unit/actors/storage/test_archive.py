@@ -1,4 +1,7 @@
-"""The files of a disowned disk are set aside whole, and only those."""
+"""Archiving the files of a node that the cluster has evicted into the subdirectory `former`.
+
+A disk id is the random id of one data directory. Only files with the evicted id may be archived.
+"""
 
 from contextlib import closing
 from pathlib import Path
@@ -17,55 +20,57 @@ from dkv_actors.storage.log_db import SqliteLogStore
 FILES = ["log.db", "state.db", "watermark"]
 
 
-def fill(directory: Path, disk: int, entries: int = 2) -> None:
-    first = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-    hard = HardState(DIRECTORY_FORMAT, "n1", disk, False, first.payload, first.checksum)
+def create_node_files(directory: Path, disk_id: int, entries: int = 2) -> None:
+    first_entry = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+    hard_state = HardState(
+        DIRECTORY_FORMAT, "n1", disk_id, False, first_entry.payload, first_entry.checksum
+    )
     with closing(SqliteLogStore(directory / "log.db")) as log:
-        log.create(hard, [replace(first, index=index + 1) for index in range(entries)])
+        log.create(hard_state, [replace(first_entry, index=index + 1) for index in range(entries)])
     for name in FILES[1:]:
-        (directory / name).write_text(str(disk))
+        (directory / name).write_text(str(disk_id))
 
 
-def names(directory: Path) -> list[str]:
+def list_names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
-@pytest.mark.parametrize("moved", range(len(FILES) + 1))
-def test_an_interrupted_move_is_finished(tmp_path: Path, moved: int) -> None:
-    fill(tmp_path, 7)
+@pytest.mark.parametrize("moved_count", range(len(FILES) + 1))
+def test_an_interrupted_move_is_finished(tmp_path: Path, moved_count: int) -> None:
+    create_node_files(tmp_path, 7)
     archive.mark_evicted(tmp_path, 7)
-    for name in FILES[:moved]:
+    for name in FILES[:moved_count]:
         (tmp_path / name).rename(tmp_path / "former/moving-7" / name)
     assert archive.archive_evicted(tmp_path) == tmp_path / "former/1"
-    assert (names(tmp_path), names(tmp_path / "former/1")) == (["former"], FILES)
+    assert (list_names(tmp_path), list_names(tmp_path / "former/1")) == (["former"], FILES)
 
 
-def test_only_the_latest_are_kept_and_empty_ones_displace_none(tmp_path: Path) -> None:
-    for disk in range(1, 13):
-        fill(tmp_path, disk, entries=2 if disk < 12 else 1)
-        archive.mark_evicted(tmp_path, disk)
+def test_only_latest_nonempty_archives_are_kept(tmp_path: Path) -> None:
+    for disk_id in range(1, 13):
+        create_node_files(tmp_path, disk_id, entries=2 if disk_id < 12 else 1)
+        archive.mark_evicted(tmp_path, disk_id)
         archive.archive_evicted(tmp_path)
-    kept = sorted(int(path.read_text()) for path in tmp_path.glob("former/*/state.db"))
-    assert kept == list(range(12 - MAX_ARCHIVED_DIRECTORIES, 12))
+    archived_ids = sorted(int(path.read_text()) for path in tmp_path.glob("former/*/state.db"))
+    assert archived_ids == list(range(12 - MAX_ARCHIVED_DIRECTORIES, 12))
     assert list_node_files(tmp_path) == []
 
 
-def test_the_files_of_another_disk_stay(tmp_path: Path) -> None:
-    """An operator has put them there after the node had ended."""
+def test_files_with_another_disk_id_are_not_archived(tmp_path: Path) -> None:
+    """An operator replaced the files after the evicted node had exited."""
     archive.mark_evicted(tmp_path, 7)
-    fill(tmp_path, 8)
+    create_node_files(tmp_path, 8)
     assert archive.archive_evicted(tmp_path) is None
-    assert names(tmp_path) == ["former", *FILES]
-    assert names(tmp_path / "former") == []
+    assert list_names(tmp_path) == ["former", *FILES]
+    assert list_names(tmp_path / "former") == []
 
 
-def test_files_that_were_put_there_after_an_interrupted_move_replace_nothing(
+def test_new_files_do_not_overwrite_interrupted_archive(
     tmp_path: Path,
 ) -> None:
-    """The directory looked vacant, so somebody restored a backup into it."""
+    """The directory looked empty, so an operator restored a backup into it."""
     archive.mark_evicted(tmp_path, 7)
-    fill(tmp_path / "former/moving-7", 7)
-    fill(tmp_path, 8)
+    create_node_files(tmp_path / "former/moving-7", 7)
+    create_node_files(tmp_path, 8)
     assert archive.archive_evicted(tmp_path) == tmp_path / "former/1"
     assert (tmp_path / "former/1/state.db").read_text() == "7"
     assert (tmp_path / "state.db").read_text() == "8"

@@ -1,6 +1,8 @@
-"""Damaged rows as SQLite returns them: another type in a column, or a schema that it cannot name.
+"""Corrupt rows that SQLite returns without an error must be reported as storage faults.
 
-Each case was found by flipping bits of real files, and once ended a node as if dkv had a bug.
+A flipped bit can change a column's type or the schema. That must not surface as an arbitrary
+exception, which would look like a bug in dkv. A chunk is a row of state.db with several key
+versions.
 """
 
 import shutil
@@ -26,15 +28,15 @@ from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 
-FIRST = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
+GENESIS = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
 
 
 def make_log(directory: Path) -> Path:
     log_store = SqliteLogStore(directory / "log.db")
     log_store.create(
-        HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum), (FIRST,)
+        HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum), (GENESIS,)
     )
-    entry = FIRST
+    entry = GENESIS
     entries = []
     for index in range(2, 60):
         entry = create_entry(
@@ -53,46 +55,46 @@ def make_log(directory: Path) -> Path:
 
 
 def make_state(directory: Path) -> Path:
-    table = SqliteStateStore(directory / "state.db", 7)
+    store = SqliteStateStore(directory / "state.db", 7)
     for n in range(1, 80):
-        before = id_at(n - 9, 0) if n > 9 else 0
+        previous = id_at(n - 9, 0) if n > 9 else 0
         key = b"k%d" % (n % 9)
         value = b"v" * n if n % 5 else None
-        table.add(Version(id_at(n, 0), key, value, n, 1, 0, "a", n, n, before))
-    row_sum = sum(id_at(n, 0) for n in range(1, 80))
-    table.commit(Meta(7, applied_index=59, revision=79, id_sum=row_sum), [(1, b"session")], [])
-    table.close()
+        store.add(Version(id_at(n, 0), key, value, n, 1, 0, "a", n, n, previous))
+    id_sum = sum(id_at(n, 0) for n in range(1, 80))
+    store.commit(Meta(7, applied_index=59, revision=79, id_sum=id_sum), [(1, b"session")], [])
+    store.close()
     return directory / "state.db"
 
 
 def read_log(path: Path) -> bool:
-    """Read the log as a node does at its start. Returns whether the checksum chain holds."""
+    """Read the log as a node does at startup. Return whether the checksum chain is valid."""
     log_store = SqliteLogStore(path)
     try:
         log_store.hard_state()
-        before: Entry | None = None
+        previous: Entry | None = None
         for entry in log_store.entries(1, 1_000):
-            if before is not None and not is_intact(entry, before.checksum):
+            if previous is not None and not is_intact(entry, previous.checksum):
                 return False
-            before = entry
+            previous = entry
         return True
     finally:
         log_store._db.close(orderly=False)
 
 
 def read_state(path: Path) -> bool:
-    table = SqliteStateStore(path, 7)
+    store = SqliteStateStore(path, 7)
     try:
-        list(table.records())
-        run_to_completion(check_store(table, Keys()))
+        list(store.records())
+        run_to_completion(check_store(store, Keys()))
         for number in range(70, 80):
-            table.version(id_at(number, 0))
+            store.version(id_at(number, 0))
         return True
     finally:
-        table.close(orderly=False)
+        store.close(orderly=False)
 
 
-def change(path: Path, statement: str, value: Any) -> None:
+def execute_sql(path: Path, statement: str, value: Any) -> None:
     database = sqlite3.connect(path)
     database.execute(statement, (value,))
     database.commit()
@@ -100,23 +102,26 @@ def change(path: Path, statement: str, value: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [None, "text", b"bytes", 0.5])
-@pytest.mark.parametrize("column", ["term", "kind", "tick", "wall", "payload", "chk"])
-def test_an_entry_with_a_column_of_another_type_is_not_sound(
-    tmp_path: Path, column: str, value: object
+@pytest.mark.parametrize(
+    "field", ["term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"]
+)
+def test_entry_with_wrong_column_type_is_not_intact(
+    tmp_path: Path, field: str, value: object
 ) -> None:
-    path = make_log(tmp_path)
-    entry = next(SqliteLogStore(path).entries(7, 7))
-    field = {"tick": "cluster_time_ms", "wall": "wall_ms", "chk": "checksum"}.get(column, column)
-    assert not is_intact(replace(entry, **{field: value}), entry.checksum)
+    previous, entry = SqliteLogStore(make_log(tmp_path)).entries(6, 7)
+    assert is_intact(entry, previous.checksum)
+    assert not is_intact(replace(entry, **{field: value}), previous.checksum)
 
 
 @pytest.mark.parametrize("value", ["text", b"bytes", 0.5])
 @pytest.mark.parametrize("column", ["body", "chk"])
-def test_a_chunk_with_a_column_of_another_type_is_a_storage_fault(
+def test_chunk_with_wrong_column_type_is_a_storage_fault(
     tmp_path: Path, column: str, value: object
 ) -> None:
     path = make_state(tmp_path)
-    change(path, f"UPDATE chunks SET {column} = ? WHERE id = (SELECT max(id) FROM chunks)", value)
+    execute_sql(
+        path, f"UPDATE chunks SET {column} = ? WHERE id = (SELECT max(id) FROM chunks)", value
+    )
     with pytest.raises(FatalError) as caught:
         read_state(path)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
@@ -130,11 +135,11 @@ def test_a_chunk_with_a_column_of_another_type_is_a_storage_fault(
         (make_state, read_state, "UPDATE sessions SET state = ?"),
     ],
 )
-def test_a_hard_state_meta_or_session_row_of_another_type_is_a_storage_fault(
+def test_metadata_with_wrong_column_type_is_a_storage_fault(
     tmp_path: Path, make: Callable[[Path], Path], read: Callable[[Path], bool], statement: str
 ) -> None:
     path = make(tmp_path)
-    change(path, statement, "text")
+    execute_sql(path, statement, "text")
     with pytest.raises(FatalError) as caught:
         read(path)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
@@ -144,25 +149,25 @@ def test_a_hard_state_meta_or_session_row_of_another_type_is_a_storage_fault(
 @pytest.mark.parametrize(
     ("make", "read"), [(make_log, read_log), (make_state, read_state)], ids=["log", "state"]
 )
-def test_flipped_bits_are_a_named_error_or_harmless(
+def test_flipped_bits_raise_only_storage_errors(
     tmp_path: Path, make: Callable[[Path], Path], read: Callable[[Path], bool]
 ) -> None:
     rng = Random(1)
     original = make(tmp_path).read_bytes()
-    endings = set()
+    outcomes = set()
     for number in range(400):
         content = bytearray(original)
         for _ in range(rng.choice((1, 1, 3, 8))):
             page = rng.randrange(len(content) // 4096) * 4096
-            place = page + rng.choice((rng.randrange(200), 4095 - rng.randrange(2_500)))
-            content[place] ^= 1 << rng.randrange(8)
+            offset = page + rng.choice((rng.randrange(200), 4095 - rng.randrange(2_500)))
+            content[offset] ^= 1 << rng.randrange(8)
         directory = tmp_path / f"{number}"
         directory.mkdir()
-        path = directory / "damaged.db"
+        path = directory / "corrupt.db"
         path.write_bytes(content)
         try:
-            endings.add(read(path))
+            outcomes.add(read(path))
         except (FatalError, sqlite3.Error) as error:
-            endings.add(type(error))
+            outcomes.add(type(error))
         shutil.rmtree(directory)
-    assert {True, FatalError} <= endings
+    assert {True, FatalError} <= outcomes

@@ -1,4 +1,7 @@
-"""Disk space: the reserve file, and the level that is reported for a real folder."""
+"""Disk pressure relative to the low-water mark, and the reserve file.
+
+The reserve file holds space that the node releases when the disk is almost full.
+"""
 
 import os
 from pathlib import Path
@@ -12,57 +15,59 @@ from dkv_actors.storage.interfaces import DiskSpace
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 
-@pytest.mark.parametrize("kind", ["memory", "folder"])
-def test_a_disk_with_room_has_enough_space(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["memory", "file"])
+def test_disk_with_free_space_has_no_pressure(tmp_path: Path, kind: str) -> None:
     space: DiskSpace = MemoryDiskSpace(SimDisk()) if kind == "memory" else FileDiskSpace(tmp_path)
     assert space.measure() == DiskPressure.NONE
 
 
-@pytest.mark.parametrize("share", [4_096, MAX_LOW_WATER_BYTES, 2 * MAX_LOW_WATER_BYTES])
-def test_the_mark_is_a_share_of_the_disk_up_to_a_limit(share: int) -> None:
-    disk = os.statvfs_result((512, 512, share * LOW_WATER_DIVISOR // 512, 0, 0, 0, 0, 0, 0, 255))
-    assert low_water_mark(disk) == min(share, MAX_LOW_WATER_BYTES)
+@pytest.mark.parametrize("uncapped_mark", [4_096, MAX_LOW_WATER_BYTES, 2 * MAX_LOW_WATER_BYTES])
+def test_low_water_mark_is_capped_fraction_of_disk(uncapped_mark: int) -> None:
+    disk = os.statvfs_result(
+        (512, 512, uncapped_mark * LOW_WATER_DIVISOR // 512, 0, 0, 0, 0, 0, 0, 255)
+    )
+    assert low_water_mark(disk) == min(uncapped_mark, MAX_LOW_WATER_BYTES)
 
 
-def test_the_levels_match_those_of_the_simulated_disk() -> None:
+def test_simulated_disk_reports_configured_pressure() -> None:
     disk = SimDisk()
-    for level in (DiskPressure.NONE, DiskPressure.LOW, DiskPressure.CRITICAL):
-        disk.pressure = level
-        assert MemoryDiskSpace(disk).measure() == level
+    for pressure in (DiskPressure.NONE, DiskPressure.LOW, DiskPressure.CRITICAL):
+        disk.pressure = pressure
+        assert MemoryDiskSpace(disk).measure() == pressure
 
 
-def test_a_reserve_file_that_cannot_be_made_is_reported_and_tried_again(tmp_path: Path) -> None:
+def test_failed_reserve_creation_warns_and_retries(tmp_path: Path) -> None:
     reserve = tmp_path / "reserve"
-    said = list[str]()
+    warnings = list[str]()
     reserve.symlink_to(tmp_path / "missing" / "reserve")
-    space = FileDiskSpace(tmp_path, warn=said.append)
+    space = FileDiskSpace(tmp_path, warn=warnings.append)
     assert space.measure() == DiskPressure.NONE
     assert reserve.is_file()
-    (words,) = said
-    assert "reserve cannot be made (No such file or directory)" in words
+    (warning,) = warnings
+    assert "reserve cannot be made (No such file or directory)" in warning
 
 
-def test_the_reserve_file_is_kept_and_found_again(tmp_path: Path) -> None:
+def test_reserve_file_is_reused(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     reserve = tmp_path / "reserve"
     assert space.mark <= MAX_LOW_WATER_BYTES
     assert reserve.stat().st_size == space.mark // 4
-    made = reserve.stat().st_mtime_ns
+    mtime_ns = reserve.stat().st_mtime_ns
     assert FileDiskSpace(tmp_path).measure() == DiskPressure.NONE
-    assert reserve.stat().st_mtime_ns == made
+    assert reserve.stat().st_mtime_ns == mtime_ns
 
 
 def test_space_below_the_mark_is_low_and_the_reserve_stays(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
-    space.mark = _free(tmp_path) * 2
+    space.mark = _free_bytes(tmp_path) * 2
     assert space.measure() == DiskPressure.LOW
     assert (tmp_path / "reserve").exists()
 
 
-def test_space_far_below_the_mark_is_critical_and_the_reserve_is_given_up(tmp_path: Path) -> None:
+def test_critical_pressure_releases_reserve(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     mark = space.mark
-    space.mark = _free(tmp_path) * 8
+    space.mark = _free_bytes(tmp_path) * 8
     assert space.measure() == DiskPressure.CRITICAL
     assert not (tmp_path / "reserve").exists()
     space.mark = mark
@@ -70,8 +75,8 @@ def test_space_far_below_the_mark_is_critical_and_the_reserve_is_given_up(tmp_pa
     assert (tmp_path / "reserve").exists()
 
 
-def test_prepared_bytes_count_as_free_until_space_is_critical(tmp_path: Path) -> None:
-    free = _free(tmp_path)
+def test_preallocated_bytes_count_as_free_until_critical(tmp_path: Path) -> None:
+    free = _free_bytes(tmp_path)
     space = FileDiskSpace(tmp_path, preallocated_bytes=lambda: free)
     space.mark = free * 3 // 2
     assert space.measure() == DiskPressure.NONE
@@ -81,15 +86,15 @@ def test_prepared_bytes_count_as_free_until_space_is_critical(tmp_path: Path) ->
     assert space.measure() == DiskPressure.CRITICAL
 
 
-def test_little_is_prepared_on_a_small_disk_and_nothing_on_a_full_one(tmp_path: Path) -> None:
+def test_preallocation_is_limited_by_disk_size_and_free_space(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     assert space.limit_preallocation(100) == 100
     space.mark = 80
     assert space.limit_preallocation(100) == 20
-    full = FileDiskSpace(tmp_path, pending_bytes=lambda: _free(tmp_path))
+    full = FileDiskSpace(tmp_path, pending_bytes=lambda: _free_bytes(tmp_path))
     assert full.limit_preallocation(100) == 0
 
 
-def _free(directory: Path) -> int:
+def _free_bytes(directory: Path) -> int:
     disk = os.statvfs(directory)
     return disk.f_bavail * disk.f_frsize

@@ -16,10 +16,10 @@ from tests.support.processes.network import run_privileged
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    found = tmp_path / "n1"
-    found.mkdir()
-    (found / "log.db").write_bytes(b"entries")
-    return found
+    path = tmp_path / "n1"
+    path.mkdir()
+    (path / "log.db").write_bytes(b"entries")
+    return path
 
 
 @pytest.fixture
@@ -30,40 +30,48 @@ def guard(directory: Path) -> FileGuard:
     return guard
 
 
-def _replace(directory: Path) -> None:
+def _replace_file(directory: Path) -> None:
     (directory / "copy").write_bytes(b"entries")
     (directory / "copy").rename(directory / "log.db")
 
 
-def _leave_a_twin(directory: Path) -> None:
-    """The path now leads to another folder, with files of the same content."""
+def _replace_directory(directory: Path) -> None:
+    """Replace the directory with an identical copy."""
     directory.rename(directory.with_name("old"))
     shutil.copytree(directory.with_name("old"), directory)
 
 
 @pytest.mark.parametrize(
-    "harm",
+    "tamper",
     [
         lambda directory: (directory / "log.db").unlink(),
         lambda directory: (directory / "log.db").rename(directory / "log.db.bak"),
-        _replace,
+        _replace_file,
         shutil.rmtree,
         lambda directory: directory.rename(directory.with_name("old")),
         lambda directory: directory.parent.rename(directory.parent.with_name("elsewhere")),
-        _leave_a_twin,
+        _replace_directory,
     ],
-    ids=["deleted", "renamed", "replaced", "all gone", "folder renamed", "parent renamed", "twin"],
+    ids=[
+        "deleted",
+        "renamed",
+        "replaced",
+        "directory deleted",
+        "directory renamed",
+        "parent renamed",
+        "directory replaced",
+    ],
 )
 def test_a_moved_deleted_or_replaced_file_is_noticed(
-    directory: Path, guard: FileGuard, harm: Callable[[Path], object]
+    directory: Path, guard: FileGuard, tamper: Callable[[Path], object]
 ) -> None:
-    harm(directory)
+    tamper(directory)
     with pytest.raises(FatalError, match="while the node ran") as caught:
         guard.check()
     assert caught.value.exit_code is ExitCode.FILES_CHANGED
 
 
-def test_other_files_may_come_and_go(directory: Path, guard: FileGuard) -> None:
+def test_unrelated_files_and_content_changes_are_ignored(directory: Path, guard: FileGuard) -> None:
     (directory / "lost+found").mkdir()
     guard.check()
     (directory / "lost+found").rmdir()
@@ -71,19 +79,17 @@ def test_other_files_may_come_and_go(directory: Path, guard: FileGuard) -> None:
     guard.check()
 
 
-def test_a_file_that_the_node_deletes_itself_is_not_missed(
-    directory: Path, guard: FileGuard
-) -> None:
+def test_unregistered_file_may_be_deleted(directory: Path, guard: FileGuard) -> None:
     guard.remove(directory / "log.db")
     (directory / "log.db").unlink()
     guard.check()
 
 
-@pytest.mark.long  # it mounts a volume
+@pytest.mark.long  # This test mounts a file system.
 def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> None:
-    """Both changes leave the same time on the folder if the file system stores whole seconds."""
+    """With one-second timestamps, the second change leaves the directory's mtime unchanged."""
     if sandbox_skip_reason() or shutil.which("mkfs.ext2") is None:
-        pytest.skip("it needs mkfs.ext2 and the right to mount")
+        pytest.skip("requires mkfs.ext2 and permission to mount")
     image = tmp_path / "image"
     volume = tmp_path / "volume"
     image.write_bytes(bytes(4 * MIB))

@@ -1,4 +1,4 @@
-"""Local settings: what is kept, and what happens to a damaged file. They never block the node."""
+"""local_settings.db: persistence, locking, and recovery from corruption without blocking."""
 
 import shutil
 import subprocess
@@ -12,96 +12,95 @@ from dkv.errors import FatalError
 from dkv_actors.storage import local_settings
 from dkv_actors.storage.local_settings import LocalSettings
 
-NOTES = {"members": {"n1": ["10.0.0.1", 2380]}, "joined": True}
+SETTINGS = {"members": {"n1": ["10.0.0.1", 2380]}, "joined": True}
 
 
 def open_local_settings(path: Path) -> tuple[LocalSettings, list[str]]:
-    """Open the file. The list receives its warnings."""
-    told: list[str] = []
-    return LocalSettings(path, told.append), told
+    """Return the open settings and a list that collects their warnings."""
+    warnings: list[str] = []
+    return LocalSettings(path, warnings.append), warnings
 
 
-def found(path: Path) -> dict[str, object]:
-    settings, told = open_local_settings(path)
+def read_settings(path: Path) -> dict[str, object]:
+    settings, warnings = open_local_settings(path)
     settings.close()
-    assert not told
-    notes = {name: settings.get(name) for name in (*NOTES, "more", "later")}
-    return {name: note for name, note in notes.items() if note is not None}
+    assert not warnings
+    values = {name: settings.get(name) for name in (*SETTINGS, "extra", "later")}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A file with local settings that holds NOTES."""
-    settings, _told = open_local_settings(tmp_path / "local_settings.db")
-    settings.write(NOTES)
+    """A settings file that contains SETTINGS."""
+    settings, _warnings = open_local_settings(tmp_path / "local_settings.db")
+    settings.write(SETTINGS)
     settings.close()
     return tmp_path / "local_settings.db"
 
 
-def test_settings_are_there_again_after_a_restart(path: Path) -> None:
-    settings, _told = open_local_settings(path)
-    settings.write({"more": 1})
+def test_settings_survive_restart(path: Path) -> None:
+    settings, _warnings = open_local_settings(path)
+    settings.write({"extra": 1})
     settings.close()
-    assert found(path) == NOTES | {"more": 1}
+    assert read_settings(path) == SETTINGS | {"extra": 1}
     assert [p.name for p in path.parent.iterdir()] == ["local_settings.db"]
 
 
 def test_no_other_process_can_open_the_file(path: Path) -> None:
-    settings, _told = open_local_settings(path)
-    look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute(sys.argv[2])"
-    command = [sys.executable, "-c", look, path, "SELECT * FROM notes"]
+    settings, _warnings = open_local_settings(path)
+    script = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute(sys.argv[2])"
+    command = [sys.executable, "-c", script, path, "SELECT * FROM notes"]
     assert "database is locked" in subprocess.run(command, capture_output=True, text=True).stderr
     settings.close()
     assert subprocess.run(command, capture_output=True, text=True).stderr == ""
 
 
-def test_a_damaged_file_counts_as_empty_and_is_kept_for_inspection(path: Path) -> None:
-    """One bit is flipped anywhere.
-
-    The settings are as before, or there are none and a warning says so.
-    """
-    sound = path.read_bytes()
-    lost = 0
+def test_corrupt_file_is_treated_as_empty_and_quarantined(path: Path) -> None:
+    """After a bit flip, the settings are either unchanged or empty, but never wrong."""
+    original = path.read_bytes()
+    detections = 0
     for seed in range(60):
-        dice = Random(seed)
-        content = bytearray(sound)
-        at = dice.choice((dice.randrange(200), 4096 + dice.randrange(12), -dice.randint(1, 80)))
-        content[at] ^= 1 << dice.randrange(8)
+        rng = Random(seed)
+        content = bytearray(original)
+        offset = rng.choice((rng.randrange(200), 4096 + rng.randrange(12), -rng.randint(1, 80)))
+        content[offset] ^= 1 << rng.randrange(8)
         path.write_bytes(content)
-        settings, told = open_local_settings(path)
-        if told:
-            lost += 1
-            assert "is called local_settings.db.damaged now" in told[0]
+        settings, warnings = open_local_settings(path)
+        if warnings:
+            detections += 1
+            assert "is called local_settings.db.damaged now" in warnings[0]
             assert path.with_name("local_settings.db.damaged").read_bytes() == content
-        assert [settings.get(name) for name in NOTES] in ([*NOTES.values()], [None, None]), seed
+        assert [settings.get(name) for name in SETTINGS] in ([*SETTINGS.values()], [None, None]), (
+            seed
+        )
         settings.write({"later": seed})
         settings.close()
-        assert found(path)["later"] == seed
-    assert lost > 10
+        assert read_settings(path)["later"] == seed
+    assert detections > 10
 
 
-@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(b"x" * 9_000)])
-def test_a_later_write_restores_all_known_settings(path: Path, harm: object) -> None:
+@pytest.mark.parametrize("tamper", [Path.unlink, lambda path: path.write_bytes(b"x" * 9_000)])
+def test_a_later_write_restores_all_known_settings(path: Path, tamper: object) -> None:
     """The file was deleted or overwritten while it was in use."""
-    settings, _told = open_local_settings(path)
-    harm(path)  # type: ignore[operator]
-    settings.write({"more": 1})
+    settings, _warnings = open_local_settings(path)
+    tamper(path)  # type: ignore[operator]
+    settings.write({"extra": 1})
     settings.close()
-    assert found(path) == {**NOTES, "more": 1}
+    assert read_settings(path) == {**SETTINGS, "extra": 1}
 
 
-def test_a_thread_that_died_on_a_full_disk_blocks_no_caller(
+def test_dead_writer_thread_does_not_block_callers(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """sqlitedict's thread dies inside commit(). A caller that asks it then would wait for ever."""
+    """On a full disk, sqlitedict's thread dies in commit(), and later calls to it would hang."""
     monkeypatch.setattr(local_settings, "_TIMEOUT_S", 0.2)
-    settings, _told = open_local_settings(path)
+    settings, _warnings = open_local_settings(path)
     thread = settings._file.conn
-    thread.close(force=True)  # the thread has ended and answers nothing
+    thread.close(force=True)  # Simulates the thread's death.
     thread.join()
-    settings.write({"more": 1})  # there is room again
-    assert settings.get("more") == 1
+    settings.write({"extra": 1})  # Succeeds, because the disk is not full.
+    assert settings.get("extra") == 1
     shutil.rmtree(path.parent)
     with pytest.raises(FatalError):
-        settings.write({"more": 2})
-    settings.close()  # closing it is no failure, so the node stops normally
+        settings.write({"extra": 2})
+    settings.close()  # Must not raise, so that the node can shut down cleanly.

@@ -1,4 +1,4 @@
-"""SQLite as both stores open it: the pragmas, the single connection, and the meaning of errors."""
+"""The SQLite wrapper of both stores: pragmas, locking, checkpoints and error handling."""
 
 import os
 import sqlite3
@@ -25,28 +25,30 @@ PRAGMAS = {
 }
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["new", "reopened"])
-@pytest.mark.parametrize("store", ["log.db", "state.db"])
-def test_the_pragmas_hold_in_both_files_and_after_reopening(
-    tmp_path: Path, store: str, again: bool
+@pytest.mark.parametrize("reopened", [False, True], ids=["new", "reopened"])
+@pytest.mark.parametrize("file_name", ["log.db", "state.db"])
+def test_pragmas_are_set_on_new_and_reopened_files(
+    tmp_path: Path, file_name: str, reopened: bool
 ) -> None:
-    for _ in range(1 + again):
-        kept: SqliteLogStore | SqliteStateStore
-        if store == "log.db":
-            kept = SqliteLogStore(tmp_path / store)
-            if kept.hard_state() is None:
-                kept.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
+    for _ in range(1 + reopened):
+        store: SqliteLogStore | SqliteStateStore
+        if file_name == "log.db":
+            store = SqliteLogStore(tmp_path / file_name)
+            if store.hard_state() is None:
+                store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
         else:
-            kept = SqliteStateStore(tmp_path / store, 7)
-        read = {name: kept._db.execute(f"PRAGMA {name}").fetchone()[0] for name in PRAGMAS}
-        kept.close()
-        assert read == PRAGMAS
+            store = SqliteStateStore(tmp_path / file_name, 7)
+        pragmas = {name: store._db.execute(f"PRAGMA {name}").fetchone()[0] for name in PRAGMAS}
+        store.close()
+        assert pragmas == PRAGMAS
 
 
-SHARED = pytest.mark.parametrize("shared", [False, True], ids=["one thread", "shared"])
+both_threading_modes = pytest.mark.parametrize(
+    "shared", [False, True], ids=["one thread", "shared"]
+)
 
 
-def test_a_file_that_cannot_have_the_pragmas_is_a_fault(tmp_path: Path) -> None:
+def test_file_with_incompatible_pragmas_is_fatal(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
     other = sqlite3.connect(path)
     other.execute("PRAGMA auto_vacuum=NONE")
@@ -56,28 +58,30 @@ def test_a_file_that_cannot_have_the_pragmas_is_a_fault(tmp_path: Path) -> None:
         Database(path, 1_024)
 
 
-_LOOK = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM t')"
+_OPEN_SCRIPT = (
+    "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM t')"
+)
 
 
-def _looked_at(path: Path) -> str:
-    """The error that another process gets when it opens the file.
+def _open_in_subprocess(path: Path) -> str:
+    """Return the error that another process gets when it opens the file, or "".
 
-    Within this process SQLite itself would refuse, with or without a lock.
+    Within this process, SQLite would refuse access even without a file lock.
     """
-    look = subprocess.run([sys.executable, "-c", _LOOK, path], capture_output=True, text=True)
-    return look.stderr.strip().rpartition(": ")[2]
+    result = subprocess.run(
+        [sys.executable, "-c", _OPEN_SCRIPT, path], capture_output=True, text=True
+    )
+    return result.stderr.strip().rpartition(": ")[2]
 
 
-@SHARED
-def test_no_other_process_opens_a_file_whatever_has_been_done_with_it(
-    tmp_path: Path, shared: bool
-) -> None:
+@both_threading_modes
+def test_file_stays_locked_through_all_operations(tmp_path: Path, shared: bool) -> None:
     path = tmp_path / "log.db"
-    for life in range(2):
+    for run in range(2):
         database = Database(path, 1_024, shared=shared)
-        if not life:
+        if not run:
             database.execute("CREATE TABLE t (x)")
-        acts: tuple[Callable[[], object], ...] = (
+        actions: tuple[Callable[[], object], ...] = (
             lambda: None,
             lambda: database.execute("INSERT INTO t VALUES (zeroblob(400000))"),  # noqa: B023
             database.checkpoint,
@@ -85,19 +89,17 @@ def test_no_other_process_opens_a_file_whatever_has_been_done_with_it(
             lambda: database.vacuum(20),  # noqa: B023
             database.checkpoint,
         )
-        for act in acts:
-            act()
-            assert _looked_at(path) == "database is locked"
+        for action in actions:
+            action()
+            assert _open_in_subprocess(path) == "database is locked"
         assert not (tmp_path / "log.db-shm").exists()
         database.close()
-        assert _looked_at(path) == ""
+        assert _open_in_subprocess(path) == ""
 
 
-@SHARED
-def test_a_file_that_another_process_has_open_is_refused_by_name(
-    tmp_path: Path, shared: bool
-) -> None:
-    """The other file is a copy by hard links, without the lock file of its folder."""
+@both_threading_modes
+def test_file_open_in_another_process_is_refused(tmp_path: Path, shared: bool) -> None:
+    """A hard-linked copy of the database is not protected by the directory's lock file."""
     path = tmp_path / "log.db"
     database = Database(path, 1_024, shared=shared)
     database.execute("CREATE TABLE t (x)")
@@ -106,15 +108,15 @@ def test_a_file_that_another_process_has_open_is_refused_by_name(
         (tmp_path / "copy" / name).hardlink_to(tmp_path / name)
     code = "import sys; from pathlib import Path; from dkv_actors.storage.sqlite import Database; "
     code += f"Database(Path(sys.argv[1]), 1_024, shared={shared})"
-    words = [sys.executable, "-c", code, tmp_path / "copy" / "log.db"]
-    told = subprocess.run(words, capture_output=True, text=True).stderr
-    assert "open in another process" in told
-    assert _looked_at(path) == "database is locked"
+    command = [sys.executable, "-c", code, tmp_path / "copy" / "log.db"]
+    stderr = subprocess.run(command, capture_output=True, text=True).stderr
+    assert "open in another process" in stderr
+    assert _open_in_subprocess(path) == "database is locked"
     database.close()
 
 
 def test_a_second_connection_reads_what_is_committed_and_cannot_write(tmp_path: Path) -> None:
-    directory = tmp_path / "100%?#"  # SQLite gets the path as part of an address
+    directory = tmp_path / "100%?#"  # These characters must be escaped in SQLite's URI.
     directory.mkdir()
     database = Database(directory / "state.db", 1_024, shared=True)
     count = "SELECT count(*) FROM t"
@@ -130,7 +132,7 @@ def test_a_second_connection_reads_what_is_committed_and_cannot_write(tmp_path: 
     assert [path.name for path in directory.iterdir()] == ["state.db"]
 
 
-def test_a_checkpoint_leaves_what_a_reader_still_needs_and_the_next_one_takes_it(
+def test_checkpoint_defers_pages_that_a_reader_needs(
     tmp_path: Path,
 ) -> None:
     database = Database(tmp_path / "state.db", 1_024, shared=True)
@@ -148,14 +150,12 @@ def test_a_checkpoint_leaves_what_a_reader_still_needs_and_the_next_one_takes_it
 
 
 @pytest.mark.parametrize("name", ["log.db", "log.db-wal"])
-@pytest.mark.parametrize("left", [0, 5_000])
-def test_a_file_that_was_cut_short_is_noticed_before_a_commit_hides_it(
-    tmp_path: Path, name: str, left: int
-) -> None:
+@pytest.mark.parametrize("length", [0, 5_000])
+def test_truncated_file_is_detected_before_commit(tmp_path: Path, name: str, length: int) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     log_store._db.checkpoint()
-    os.truncate(tmp_path / name, left)
+    os.truncate(tmp_path / name, length)
     log_store.set_hard_state(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
     with pytest.raises(FatalError, match=f"{name} was shortened") as caught:
         log_store.commit()
@@ -170,19 +170,18 @@ def test_the_content_of_a_deleted_wal_is_saved_in_its_database(tmp_path: Path) -
     log_store.set_hard_state(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
     with pytest.raises(FatalError, match=r"log\.db-wal was deleted"):
         log_store.commit()
-    (tmp_path / "left").write_bytes(
-        (tmp_path / "log.db").read_bytes()
-    )  # the state when the process dies
+    # Copy the file as it would be if the process died now.
+    (tmp_path / "crash-image").write_bytes((tmp_path / "log.db").read_bytes())
     log_store._db.close(orderly=False)
-    again = SqliteLogStore(tmp_path / "left")
-    hard = again.hard_state()
-    again.close()
-    assert hard is not None
-    assert hard.term == 2
+    reopened = SqliteLogStore(tmp_path / "crash-image")
+    hard_state = reopened.hard_state()
+    reopened.close()
+    assert hard_state is not None
+    assert hard_state.term == 2
 
 
-def test_a_commit_without_writes_notices_a_missing_file_too(tmp_path: Path) -> None:
-    """Its acknowledgements cover entries that were saved earlier, in that file."""
+def test_empty_commit_detects_missing_file(tmp_path: Path) -> None:
+    """After an empty commit, the node still acknowledges earlier entries in that file."""
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     assert log_store.commit() == 0
@@ -192,8 +191,8 @@ def test_a_commit_without_writes_notices_a_missing_file_too(tmp_path: Path) -> N
     log_store._db.close(orderly=False)
 
 
-def test_a_wal_whose_file_was_moved_away_is_kept(tmp_path: Path) -> None:
-    """SQLite itself would delete it."""
+def test_wal_without_database_is_preserved(tmp_path: Path) -> None:
+    """By default, SQLite would delete such a WAL."""
     database = Database(tmp_path / "log.db", 1_024)
     database.execute("CREATE TABLE t (x)")
     content = (tmp_path / "log.db-wal").read_bytes()
@@ -206,7 +205,7 @@ def test_a_wal_whose_file_was_moved_away_is_kept(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["log.db-wal"]
 
 
-def test_an_orderly_close_leaves_one_file(tmp_path: Path) -> None:
+def test_clean_close_removes_wal(tmp_path: Path) -> None:
     database = Database(tmp_path / "log.db", 1_024)
     database.execute("CREATE TABLE t (x)")
     database.close()
@@ -217,29 +216,29 @@ def test_a_checkpoint_inside_a_transaction_fails_an_assertion(tmp_path: Path) ->
     database = Database(tmp_path / "log.db", 1_024)
     database.execute("CREATE TABLE t (x)")
     database.execute("BEGIN IMMEDIATE")
-    for act in (database.checkpoint, lambda: database.vacuum(1)):
+    for action in (database.checkpoint, lambda: database.vacuum(1)):
         with pytest.raises(AssertionError):
-            act()
+            action()
     database.execute("ROLLBACK")
     database.close()
 
 
-def test_a_checkpoint_copies_the_wal_and_a_vacuum_gives_pages_back(tmp_path: Path) -> None:
+def test_checkpoint_copies_wal_and_vacuum_releases_pages(tmp_path: Path) -> None:
     database = Database(tmp_path / "log.db", 1_024)
     database.execute("CREATE TABLE t (x)")
     database.execute("INSERT INTO t VALUES (zeroblob(400000))")
     database.execute("DELETE FROM t")
     assert database.free_pages() > 50
     database.vacuum(20)
-    left = database.free_pages()
+    free_pages = database.free_pages()
     database.checkpoint()
-    assert 0 < left <= 80
+    assert 0 < free_pages <= 80
     assert database.path.stat().st_size > 4_096
     database.close()
 
 
 @pytest.mark.parametrize(
-    ("text", "ending"),
+    ("text", "exit_code"),
     [
         ("database or disk is full", ExitCode.DISK_UNWRITABLE),
         ("attempt to write a readonly database", ExitCode.DISK_UNWRITABLE),
@@ -248,21 +247,21 @@ def test_a_checkpoint_copies_the_wal_and_a_vacuum_gives_pages_back(tmp_path: Pat
         ("file is not a database", ExitCode.STORAGE_FAULT),
     ],
 )
-def test_every_sqlite_error_ends_the_node_with_its_reason(text: str, ending: ExitCode) -> None:
-    fault = storage_error(Path("/data/log.db"), sqlite3.OperationalError(text))
-    assert fault.exit_code is ending
-    assert text in str(fault)
+def test_sqlite_errors_map_to_exit_codes(text: str, exit_code: ExitCode) -> None:
+    fatal_error = storage_error(Path("/data/log.db"), sqlite3.OperationalError(text))
+    assert fatal_error.exit_code is exit_code
+    assert text in str(fatal_error)
 
 
-def test_a_file_that_is_no_database_is_a_fault(tmp_path: Path) -> None:
+def test_non_database_file_is_a_storage_fault(tmp_path: Path) -> None:
     (tmp_path / "log.db").write_bytes(b"not a database at all" * 1_000)
     with pytest.raises(FatalError) as caught:
         Database(tmp_path / "log.db", 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
-def test_a_schema_that_is_no_longer_text_is_a_fault(tmp_path: Path) -> None:
-    """sqlite3 fails to decode its own error message, and raises an error that is not its own."""
+def test_schema_with_invalid_utf8_is_a_storage_fault(tmp_path: Path) -> None:
+    """sqlite3 cannot decode SQLite's error message here, and raises UnicodeDecodeError."""
     path = tmp_path / "log.db"
     database = Database(path, 1_024)
     database.execute("CREATE TABLE entries (x)")
@@ -275,13 +274,10 @@ def test_a_schema_that_is_no_longer_text_is_a_fault(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [b"\0\0", b"\1\1", b"\0\2", b"\2\3"])
-def test_a_damaged_header_is_a_storage_fault_and_nothing_is_changed(
+def test_corrupt_header_is_a_storage_fault_and_left_unchanged(
     tmp_path: Path, version: bytes
 ) -> None:
-    """Found by a chaos run.
-
-    It was taken for a disk that cannot be written, and repaired while closing.
-    """
+    """The error must not be mistaken for a read-only disk, nor be hidden by a checkpoint."""
     path = tmp_path / "log.db"
     database = Database(path, 1_024)
     database.execute("CREATE TABLE t (x)")

@@ -1,4 +1,8 @@
-"""The watermark file: one of its two slots is always whole; and what recovery concludes from it."""
+"""The watermark file, and how the startup checks use it to detect data loss.
+
+The watermark is a lower bound on the log's contents that is stored outside the log. Writes
+alternate between two slots, so that one slot always survives a torn write.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,12 +15,11 @@ from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import LogPosition, entry_position, genesis
+from dkv.messages.entries import entry_position, genesis
 from dkv.messages.messages import DeclareDataLost
 from dkv_actors.log.log import Log
-from dkv_actors.storage import interfaces as ports
 from dkv_actors.storage import start_checks
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, WatermarkStore
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark, WatermarkStore
 from dkv_actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from tests.support.stores import (
     MemoryDiskSpace,
@@ -26,13 +29,13 @@ from tests.support.stores import (
     SimDisk,
 )
 
-OLD = ports.Watermark(4, 2, b"checkold", 2, 7)
-NEW = ports.Watermark(9, 3, b"checknew", 3, 0)
-NEWEST = ports.Watermark(10, 3, b"newest!!", 3, 0, ((2**62, 10), (7, 9)))
+OLD = Watermark(4, 2, b"checkold", 2, 7)
+NEW = Watermark(9, 3, b"checknew", 3, 0)
+NEWEST = Watermark(10, 3, b"newest!!", 3, 0, ((2**62, 10), (7, 9)))
 
 
 class Slots:
-    """A watermark store: `open` opens it again, `tear` damages its slot 0 or 1."""
+    """Controls a watermark store: `open` reopens it, and `tear` corrupts slot 0 or 1."""
 
     def __init__(self, open_: Callable[[], WatermarkStore], tear: Callable[[int], None]) -> None:
         self.open = open_
@@ -46,7 +49,7 @@ def slots(request: pytest.FixtureRequest, tmp_path: Path) -> Slots:
 
     def tear(slot: int) -> None:
         disk.slots[slot] = None
-        with path.open("r+b") as file:  # half of the new slot over half of the old one
+        with path.open("r+b") as file:  # Overwrite part of the slot, as a torn write would.
             file.seek(slot * SLOT_BYTES + 16)
             file.write(b"\xff" * 16)
 
@@ -60,7 +63,7 @@ def slots(request: pytest.FixtureRequest, tmp_path: Path) -> Slots:
     )
 
 
-def written(slots: Slots, *watermarks: ports.Watermark) -> WatermarkStore:
+def write_and_reopen(slots: Slots, *watermarks: Watermark) -> WatermarkStore:
     watermark_store = slots.open()
     watermark_store.read()
     for watermark in watermarks:
@@ -74,24 +77,24 @@ def test_a_new_watermark_store_is_empty(slots: Slots) -> None:
 
 
 def test_the_newest_watermark_is_read(slots: Slots) -> None:
-    assert written(slots, OLD).read() == OLD
-    assert written(slots, NEW).read() == NEW
-    assert written(slots, OLD, NEW, NEWEST).read() == NEWEST
+    assert write_and_reopen(slots, OLD).read() == OLD
+    assert write_and_reopen(slots, NEW).read() == NEW
+    assert write_and_reopen(slots, OLD, NEW, NEWEST).read() == NEWEST
 
 
-def test_slots_alternate_so_that_the_other_one_stays_whole(slots: Slots) -> None:
-    written(slots, OLD, NEW).close()  # OLD in slot 1, NEW in slot 0
+def test_write_never_overwrites_only_intact_slot(slots: Slots) -> None:
+    write_and_reopen(slots, OLD, NEW).close()  # OLD goes to slot 1, and NEW to slot 0.
     slots.tear(0)
     watermark_store = slots.open()
     assert watermark_store.read() == OLD
-    watermark_store.write(NEWEST)  # over the torn one, not over the only whole one
+    watermark_store.write(NEWEST)  # This must overwrite the torn slot.
     watermark_store.close()
     slots.tear(0)
     assert slots.open().read() == OLD
 
 
-def test_both_slots_damaged_is_no_watermark(slots: Slots) -> None:
-    written(slots, OLD, NEW).close()
+def test_two_corrupt_slots_read_as_none(slots: Slots) -> None:
+    write_and_reopen(slots, OLD, NEW).close()
     slots.tear(0)
     slots.tear(1)
     assert slots.open().read() is None
@@ -109,8 +112,8 @@ def test_a_flipped_bit_anywhere_in_a_slot_is_detected(tmp_path: Path, byte: int)
     assert FileWatermarkStore(path).read() is None
 
 
-def test_damage_to_the_acknowledged_indexes_loses_only_those(tmp_path: Path) -> None:
-    """An older version also writes only the first part of a slot."""
+def test_corrupt_acknowledged_indexes_leave_rest_of_slot_valid(tmp_path: Path) -> None:
+    """The indexes are an optional second part of a slot, which older versions do not write."""
     path = tmp_path / "watermark"
     watermark_store = FileWatermarkStore(path)
     watermark_store.write(NEWEST)
@@ -125,7 +128,7 @@ def test_damage_to_the_acknowledged_indexes_loses_only_those(tmp_path: Path) -> 
     assert FileWatermarkStore(path).read() == NEWEST
 
 
-def test_a_shortened_file_is_no_watermark(tmp_path: Path) -> None:
+def test_truncated_file_reads_as_none(tmp_path: Path) -> None:
     watermark_store = FileWatermarkStore(tmp_path / "watermark")
     watermark_store.write(OLD)
     watermark_store.close()
@@ -133,7 +136,7 @@ def test_a_shortened_file_is_no_watermark(tmp_path: Path) -> None:
     assert FileWatermarkStore(tmp_path / "watermark").read() is None
 
 
-def test_a_deleted_watermark_file_is_made_anew(tmp_path: Path) -> None:
+def test_deleted_file_is_recreated(tmp_path: Path) -> None:
     watermark_store = FileWatermarkStore(tmp_path / "watermark")
     watermark_store.write(OLD)
     (tmp_path / "watermark").unlink()
@@ -142,7 +145,7 @@ def test_a_deleted_watermark_file_is_made_anew(tmp_path: Path) -> None:
     assert FileWatermarkStore(tmp_path / "watermark").read() == NEW
 
 
-def test_a_deleted_watermark_file_that_keeps_a_link_is_made_anew(tmp_path: Path) -> None:
+def test_deleted_file_with_hidden_link_is_recreated(tmp_path: Path) -> None:
     """NFS and fuse-overlayfs only hide a deleted file while it is open."""
     watermark_store = FileWatermarkStore(tmp_path / "watermark")
     (tmp_path / "watermark").rename(tmp_path / ".nfs0001")
@@ -151,7 +154,7 @@ def test_a_deleted_watermark_file_that_keeps_a_link_is_made_anew(tmp_path: Path)
     assert FileWatermarkStore(tmp_path / "watermark").read() == NEW
 
 
-def test_a_watermark_file_stays_with_its_folder(tmp_path: Path) -> None:
+def test_file_follows_renamed_directory(tmp_path: Path) -> None:
     directory = tmp_path / "n1"
     directory.mkdir()
     watermark_store = FileWatermarkStore(directory / "watermark")
@@ -174,72 +177,78 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
     assert MemoryWatermarkStore(disk).read() == OLD
 
 
-# -- what recovery concludes from it --------------------------------------------------------------
-FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-HARD = HardState(
-    DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum, term=5, voted_for=7
+GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+HARD_STATE = HardState(
+    DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum, term=5, voted_for=7
 )
-SEEN = ports.Watermark(*entry_position(FIRST), 5, 7)
+WATERMARK = Watermark(*entry_position(GENESIS), 5, 7)
 
 
-def examine(slots: Slots, hard: HardState, *watermarks: ports.Watermark) -> start_checks.Recovered:
-    """Examine a log that has only the first entry, next to a watermark store with these records."""
+def run_startup_checks(
+    slots: Slots, hard_state: HardState, *watermarks: Watermark
+) -> start_checks.Recovered:
+    """Verify a log that has only its first entry, after writing these watermarks."""
     log_store = MemoryLogStore(SimDisk())
-    log_store.create(hard, (FIRST,))
-    return start_checks.verify(log_store, written(slots, *watermarks), Meta(7))
+    log_store.create(hard_state, (GENESIS,))
+    return start_checks.verify(log_store, write_and_reopen(slots, *watermarks), Meta(7))
 
 
-def test_a_log_that_fits_its_watermark_is_accepted(slots: Slots) -> None:
-    assert examine(slots, HARD, SEEN).last == entry_position(FIRST)
-    assert examine(slots, HARD, SEEN._replace(voted_for=0)).start.voted_for == 7
-    assert examine(slots, HARD, SEEN._replace(current_term=4)).start.term == 5
+def test_log_consistent_with_watermark_is_accepted(slots: Slots) -> None:
+    assert run_startup_checks(slots, HARD_STATE, WATERMARK).last == entry_position(GENESIS)
+    assert (
+        run_startup_checks(slots, HARD_STATE, WATERMARK._replace(voted_for=0)).start.voted_for == 7
+    )
+    assert run_startup_checks(slots, HARD_STATE, WATERMARK._replace(current_term=4)).start.term == 5
 
 
 @pytest.mark.parametrize(
-    ("watermark", "words"),
+    ("watermark", "message"),
     [
-        (SEEN._replace(current_term=6, voted_for=0), "replaced by an older copy"),
-        (SEEN._replace(voted_for=8), "replaced by an older copy"),
-        (SEEN._replace(index=2), "shows that it had entry 2"),
-        (SEEN._replace(checksum=bytes(8)), "not the one that the file 'watermark' names"),
-        (SEEN._replace(term=1), "not the one that the file 'watermark' names"),
+        (WATERMARK._replace(current_term=6, voted_for=0), "replaced by an older copy"),
+        (WATERMARK._replace(voted_for=8), "replaced by an older copy"),
+        (WATERMARK._replace(index=2), "shows that it had entry 2"),
+        (WATERMARK._replace(checksum=bytes(8)), "not the one that the file 'watermark' names"),
+        (WATERMARK._replace(term=1), "not the one that the file 'watermark' names"),
     ],
 )
 def test_a_log_that_contradicts_its_watermark_is_a_fault(
-    slots: Slots, watermark: ports.Watermark, words: str
+    slots: Slots, watermark: Watermark, message: str
 ) -> None:
-    with pytest.raises(FatalError, match=words) as caught:
-        examine(slots, HARD, watermark)
+    with pytest.raises(FatalError, match=message) as caught:
+        run_startup_checks(slots, HARD_STATE, watermark)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 def test_a_log_without_a_readable_watermark_is_a_fault(slots: Slots) -> None:
     with pytest.raises(FatalError, match="cannot tell whether its log"):
-        examine(slots, HARD)
+        run_startup_checks(slots, HARD_STATE)
 
 
-def test_a_missing_log_is_not_made_anew_if_the_watermark_knows_entries(
+def test_missing_log_is_not_recreated_if_watermark_has_entries(
     slots: Slots,
 ) -> None:
     with pytest.raises(FatalError, match="the log is gone"):
-        start_checks.create(MemoryLogStore(SimDisk()), written(slots, SEEN), HARD, FIRST)
+        start_checks.create(
+            MemoryLogStore(SimDisk()), write_and_reopen(slots, WATERMARK), HARD_STATE, GENESIS
+        )
     start_checks.create(
-        MemoryLogStore(SimDisk()), written(slots, start_checks.EMPTY_WATERMARK), HARD, FIRST
+        MemoryLogStore(SimDisk()),
+        write_and_reopen(slots, start_checks.EMPTY_WATERMARK),
+        HARD_STATE,
+        GENESIS,
     )
 
 
 @pytest.mark.parametrize("torn", [None, 0, 1])
-def test_a_disk_that_was_declared_lost_stays_so_whichever_slot_is_read(
-    slots: Slots, torn: int | None
-) -> None:
+def test_declared_data_loss_is_recorded_in_both_slots(slots: Slots, torn: int | None) -> None:
     disk = SimDisk()
     log_store = MemoryLogStore(disk)
-    watermark_store = written(slots, SEEN)
-    log_store.create(HARD, (FIRST,))
+    watermark_store = write_and_reopen(slots, WATERMARK)
+    log_store.create(HARD_STATE, (GENESIS,))
     watermark_store.read()
     space = MemoryDiskSpace(disk)
-    last = LogPosition(*entry_position(FIRST))
-    log = Log(log_store, watermark_store, space, HARD, SEEN, last, (), (), Counters())
+    last = entry_position(GENESIS)
+    log = Log(log_store, watermark_store, space, HARD_STATE, WATERMARK, last, (), (), Counters())
     with pytest.raises(FatalError, match="lost what it had acknowledged"):
         log.handle([DeclareDataLost(1, "lost what it had acknowledged")], Instant(0, 0))
     watermark_store.close()

@@ -1,0 +1,16 @@
+"""The first log entry and the initial hard state of a single-node cluster."""
+
+from dkv.ids import ClusterSeed
+from dkv.limits import ClusterLimits
+from dkv.messages.entries import genesis
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+
+GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+HARD_STATE = HardState(
+    format=DIRECTORY_FORMAT,
+    name="n1",
+    disk_id=7,
+    joining=False,
+    genesis=GENESIS.payload,
+    genesis_checksum=GENESIS.checksum,
+)
