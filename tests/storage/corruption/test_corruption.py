@@ -14,14 +14,14 @@ from random import Random
 import pytest
 
 from tests.storage.corruption.baseline import SHUTDOWN_MODES, Baseline, Files, create_baseline
-from tests.storage.corruption.corrupt_directory import corrupt_directory
-from tests.storage.corruption.opening import (
+from tests.storage.corruption.checker import (
     REFUSED,
     REFUSED_AFTER_HEARTBEAT,
     STARTED,
     UndetectedCorruptionError,
     check_startup,
 )
+from tests.storage.corruption.corrupt_directory import corrupt_directory
 from tests.support.scratch import scratch_directory
 from tests.support.sizes import seed_ranges
 

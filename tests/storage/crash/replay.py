@@ -4,9 +4,9 @@ import shutil
 from pathlib import Path
 from random import Random
 
+from tests.storage.crash.checker import check_recovery
 from tests.storage.crash.disk import Disk
 from tests.storage.crash.history import History
-from tests.storage.crash.inspection import check_recovery
 from tests.storage.crash.marks import unpack
 from tests.storage.crash.recording import Event, EventKind
 

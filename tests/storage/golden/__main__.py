@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv import __version__
-from tests.storage.golden import RELEASES, letters, life, log
+from tests.storage.golden import RELEASES, log, peer_messages, sample_node
 
 
 def main() -> None:
@@ -22,8 +22,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         staging = Path(scratch, release)
         staging.mkdir()
-        _write_json(staging / "facts.json", life.record_node(Path(scratch), staging))
-        _write_json(staging / "letters.json", letters.generate_records())
+        _write_json(staging / "facts.json", sample_node.record_node(Path(scratch), staging))
+        _write_json(staging / "letters.json", peer_messages.generate_records())
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))
         shutil.copytree(staging, directory)  # Copy last, so that a failure leaves nothing behind.

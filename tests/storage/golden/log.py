@@ -30,7 +30,7 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE, FEATURE_LEVEL_3, TXN_LEVEL
-from tests.storage.golden import level_2
+from tests.storage.golden import txns_and_leases
 from tests.support.replica import Replica
 
 LIMITS = ClusterLimits(
@@ -312,7 +312,7 @@ def _set_level(log: _LogBuilder, level: int) -> None:
 
 def _raise_level(log: _LogBuilder) -> None:
     _set_level(log, BOOTSTRAP_LEVEL)
-    log.write("operations of the next level", _request(*level_2.ONE_OF_EACH))
+    log.write("operations of the next level", _request(*txns_and_leases.ONE_OF_EACH))
     log.write("compaction at a deletion", _request(("delete", b"kept"), ("compact",)))
     _set_level(log, TXN_LEVEL)
     log.write("history now begins a revision later", _request(("compact", 1), _put(b"kept")))
@@ -321,9 +321,9 @@ def _raise_level(log: _LogBuilder) -> None:
 def _use_txns_and_leases(log: _LogBuilder) -> None:
     """Write in a session, so that the state hash also covers the responses."""
     [[session, _ttl_ms]] = log.write("a session for level 2", _request(("open_session",)))
-    request = _request(*level_2.ONE_OF_EACH, session=session, sequence=1)
+    request = _request(*txns_and_leases.ONE_OF_EACH, session=session, sequence=1)
     log.write("each new write, and its retry", request, request)
-    for number, (description, step) in enumerate(level_2.STEPS.items(), 1):
+    for number, (description, step) in enumerate(txns_and_leases.STEPS.items(), 1):
         if isinstance(step, int):
             log.advance_time(step)
             log.apply_entry(description, EntryKind.EXPIRE)

@@ -25,7 +25,7 @@ from dkv.packing import unpack
 from dkv.protocol import txn as txn_protocol
 from dkv.protocol import validation
 from dkv.protocol.ops import OPERATIONS
-from tests.storage.golden import RELEASES, letters, life, log
+from tests.storage.golden import RELEASES, log, peer_messages, sample_node
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
@@ -96,28 +96,32 @@ def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
 def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> None:
     expected = json.loads((release / "facts.json").read_text())
     with Cluster(tmp_path, size=1, secure=False) as cluster:
-        life.extract_directory(release / "directory.tar.gz", cluster.data_dir("n1"))
-        assert contains(life.inspect_directory(cluster.data_dir("n1")), expected["directory"])
+        sample_node.extract_directory(release / "directory.tar.gz", cluster.data_dir("n1"))
+        assert contains(
+            sample_node.inspect_directory(cluster.data_dir("n1")), expected["directory"]
+        )
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv:
-            actual = life.read_contents(kv)
+            actual = sample_node.read_contents(kv)
         assert contains(actual, {name: expected[name] for name in actual})
         check_leases_and_txns(cluster, expected["exchanges"])
         check_access_rules(cluster, release)
         session = expected["session"]
-        assert life.send_session_write(cluster, session["session"]) == session["answer"]
+        assert sample_node.send_session_write(cluster, session["session"]) == session["answer"]
         with cluster.client() as kv:  # The retry must not have been executed again.
             assert kv.put(b"new", b"v").revision == expected["revision"] + 1
         assert cluster.stop() == {"n1": 0}
 
 
 def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> None:
-    assert life.read_leases(cluster) == life.LEASES
-    with life.connect(cluster) as caller:
+    assert sample_node.read_leases(cluster) == sample_node.LEASES
+    with sample_node.connect(cluster) as caller:
         for expected in exchanges:
             assert (
-                life.exchange(caller, letters.from_json(expected["op"]), expected["session"])
+                sample_node.exchange(
+                    caller, peer_messages.from_json(expected["op"]), expected["session"]
+                )
                 == expected
             )
 
@@ -125,7 +129,7 @@ def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> 
 def check_access_rules(cluster: Cluster, release: Path) -> None:
     if release.name not in WITHOUT_ACCESS_RULES:
         expected = json.loads((release / "facts.json").read_text())
-        assert contains(life.read_access(cluster), expected["access"])
+        assert contains(sample_node.read_access(cluster), expected["access"])
 
 
 @for_each_release_with("backup.dkv")
@@ -144,8 +148,8 @@ def test_backup_and_export_restore_the_same_keys(release: Path, tmp_path: Path) 
         cluster.start()
         with cluster.client() as kv:
             restored = {item.key: item.value for item in kv.list()}
-            nonempty_leases = {lease: keys for lease, keys in life.LEASES.items() if keys}
-            assert life.read_leases(cluster) == (
+            nonempty_leases = {lease: keys for lease, keys in sample_node.LEASES.items() if keys}
+            assert sample_node.read_leases(cluster) == (
                 {} if release.name in WITHOUT_LEASES else nonempty_leases
             )
             check_access_rules(cluster, release)
@@ -163,7 +167,7 @@ def find_message_type(record: dict[str, Any]) -> Any:
 
 
 def build_message(record: dict[str, Any]) -> Any:
-    return find_message_type(record)(*map(letters.from_json, record["fields"].values()))
+    return find_message_type(record)(*map(peer_messages.from_json, record["fields"].values()))
 
 
 def read_message_records(release: Path) -> Any:
@@ -175,14 +179,14 @@ def test_recorded_frame_decodes_to_the_same_message(release: Path) -> None:
     for record in read_message_records(release):
         envelope, messages = decode_frame(bytes.fromhex(record["frame"]))
         assert messages == [build_message(record)]
-        assert envelope == letters.ENVELOPE
+        assert envelope == peer_messages.ENVELOPE
 
 
 @for_each_release_with("letters.json")
 def test_message_encoding_is_readable_by_older_versions(release: Path) -> None:
     """The encoding must be identical, except for fields that were appended since."""
     for record in read_message_records(release):
-        frame = encode_frame(letters.ENVELOPE, [build_message(record)])
+        frame = encode_frame(peer_messages.ENVELOPE, [build_message(record)])
         version, envelope, [msg] = msgpack.unpackb(frame, use_list=False)
         old_fields_frame = msgpack.packb((version, envelope, [msg[: 1 + len(record["fields"])]]))
         assert old_fields_frame.hex() == record["frame"], record["letter"]

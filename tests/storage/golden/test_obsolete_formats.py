@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from tests.storage.golden import RELEASES, life
+from tests.storage.golden import RELEASES, sample_node
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.releases import (
     COMMIT_0_4_0,
@@ -84,7 +84,7 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
     cluster: MixedVersionCluster,
 ) -> None:
     directory = cluster.data_dir("n1")
-    life.extract_directory(RELEASES / "0.3" / "directory.tar.gz", directory)
+    sample_node.extract_directory(RELEASES / "0.3" / "directory.tar.gz", directory)
     before = read_data_files(directory)
     cluster.start()
     assert cluster.wait("n1") == ExitCode.WRONG_DIRECTORY
@@ -95,11 +95,11 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
     cluster.start()
     cluster.wait_serving()
     expected = json.loads((RELEASES / "0.3" / "facts.json").read_text())
-    assert life.read_leases(cluster) == life.LEASES
+    assert sample_node.read_leases(cluster) == sample_node.LEASES
     # The session stores this write with the old, short digest. The retry must still be
     # deduplicated.
     assert (
-        life.send_session_write(cluster, expected["session"]["session"])
+        sample_node.send_session_write(cluster, expected["session"]["session"])
         == expected["session"]["answer"]
     )
     with cluster.client() as kv:

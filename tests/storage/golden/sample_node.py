@@ -11,7 +11,7 @@ from dkv.client import Client
 from dkv.protocol.ops import operation
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
-from tests.storage.golden.letters import from_json, to_json
+from tests.storage.golden.peer_messages import from_json, to_json
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.raw_client import RawClient, RawConnection, expect_ok, open_session
