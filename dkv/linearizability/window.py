@@ -193,7 +193,8 @@ _REQUEST_FORMATTERS = {
     "append": lambda op: f"append to {_format_bytes(op.key)}: {_format_bytes(op.value)}",
     "delete": lambda op: f"delete {_format_bytes(op.key)}",
     "cas": lambda op: (
-        f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} if it is {_format_bytes(op.source)}"
+        f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} "
+        f"if it is {_format_bytes(op.source)}"
     ),
     "cap": lambda op: (
         f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} {_format_condition(op.expected)}"
