@@ -126,7 +126,7 @@ class _DurableDropStateStore(MemoryStateStore):
 
 
 @pytest.mark.parametrize(
-    ("make", "weights"),
+    ("factory", "weights"),
     [
         (lambda scratch: LogPair(scratch, memory=_StaleVoteLogStore), LogPair.weights),
         (lambda scratch: LogPair(scratch, memory=_DurableTrimLogStore), LogPair.weights),

@@ -21,7 +21,7 @@ from tests.storage.corruption.checker import (
     UndetectedCorruptionError,
     check_startup,
 )
-from tests.storage.corruption.corrupt_directory import corrupt_directory
+from tests.storage.corruption.injection import corrupt_directory
 from tests.support.scratch import scratch_directory
 from tests.support.sizes import seed_ranges
 
@@ -57,7 +57,7 @@ def generate_case(baselines: list[Baseline], seed: int) -> tuple[Baseline, str, 
     return baseline, *corrupt_directory(baseline, rng)
 
 
-@pytest.mark.parametrize("numbers", seed_ranges(quick=400, slow=3_000, long=20_000))
+@pytest.mark.parametrize("seeds", seed_ranges(quick=400, slow=3_000, long=20_000))
 def test_corrupt_directory_recovers_fully_or_is_refused(
     scratch: Path, baselines: list[Baseline], seeds: range
 ) -> None:

@@ -22,7 +22,7 @@ from dkv.protocol.ops import operation
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.corruption.baseline import Baseline, Files, create_baseline, write_files
 from tests.storage.corruption.checker import READS, Node
-from tests.storage.corruption.corrupt_directory import CONTENT_CORRUPTIONS, Target
+from tests.storage.corruption.injection import CONTENT_CORRUPTIONS, Target
 from tests.support.scratch import scratch_directory
 from tests.support.sizes import IS_LONG
 
