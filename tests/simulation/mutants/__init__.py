@@ -1,21 +1,12 @@
-"""Known bugs, added to the code on purpose: the simulator must find each of them.
+"""Mutation tests: deliberate bugs that the simulations must detect.
 
-A simulation that finds no bug proves something only if it would have found these. Nothing of them
-is in dkv/ or actors/.
+A passing simulation is meaningful only if it would have caught these bugs. A mutant replaces a
+fragment of a function's source, compiles the result, and temporarily swaps it in. If the fragment
+no longer exists, applying the mutant raises `StaleEditError`.
 
-    catalogue.py     the mutants: a sentence and a change of the source for each
-    data_model.py    those of transactions, leases, watches and locks
-    health.py        those of stalled members and full disks
-    made_anew.py     those of a cluster that is wiped and started again
-    lost_revisions.py  those of the revisions that a restore skips
-    rights.py        those of grants, revocations and owners of leases
-    profiles.py      which faults the search for a mutant prefers
-    make mutants     the search: from seed 1 on until each mutant is found, 2,000 seeds at most
-    found.json       the seed and the expected failure of each; test_mutants.py checks them
-
-A mutant replaces some words in the source text of a function, compiles the result, and puts it in
-the function's place. If the code has changed so that the words are no longer there, it fails and
-says so.
+`catalogue` lists the mutants, and `profiles` defines the faults that expose them. `make mutants`
+searches for a seed that detects each mutant, and records it with the expected failure in
+detections.json. test_mutants.py replays the recorded seeds.
 """
 
 import inspect
@@ -34,7 +25,7 @@ SEEDS_MAX = 2_000
 
 
 class StaleEditError(Exception):
-    """An edit no longer fits the function that it changes."""
+    """An edit no longer matches the function that it changes."""
 
 
 class Edit(NamedTuple):
@@ -47,8 +38,15 @@ class Edit(NamedTuple):
 
 
 class Mutant(NamedTuple):
-    """`sentence` says what is broken, and which rule that violates. `profile` says where to search;
-    it may be a function that checks a property with a seed, and raises if it does not hold."""
+    """A deliberate bug.
+
+    Attributes:
+        name: A unique identifier.
+        description: What the bug does, and which rule it violates.
+        profile: The simulation that should detect the bug, or a function that takes a seed and
+            raises an exception if it detects the bug.
+        edits: The source changes.
+    """
 
     name: str
     sentence: str
@@ -58,59 +56,64 @@ class Mutant(NamedTuple):
 
 @contextmanager
 def with_bug(mutant: Mutant) -> Iterator[None]:
-    """Put the bug into the code for the duration of the block."""
+    """Apply a mutant for the duration of the block."""
     with ExitStack() as stack:
         for edit in mutant.edits:
-            stack.enter_context(_edited(edit))
+            stack.enter_context(_apply_edit(edit))
         yield
 
 
 @contextmanager
-def _edited(edit: Edit) -> Iterator[None]:
+def _apply_edit(edit: Edit) -> Iterator[None]:
     if edit.name not in vars(edit.owner):
         raise StaleEditError(f"{edit.owner.__name__} no longer has {edit.name}")
-    before = edit.owner.__dict__[edit.name]
-    after = _compiled(edit, before)
-    places = _places(edit, before)
-    for put in places:
-        put(after)
+    original = edit.owner.__dict__[edit.name]
+    mutated = _compile_edit(edit, original)
+    setters = _find_setters(edit, original)
+    for setter in setters:
+        setter(mutated)
     try:
         yield
     finally:
-        for put in places:
-            put(before)
+        for setter in setters:
+            setter(original)
 
 
-def _compiled(edit: Edit, before: Any) -> Any:
-    function = unwrap(before)
+def _compile_edit(edit: Edit, original: Any) -> Any:
+    function = unwrap(original)
     source = getattr(function, "source", None) or textwrap.dedent(inspect.getsource(function))
     source = replace_fragment(source, edit.old, edit.new)
     if source is None:
         raise StaleEditError(f"{edit.name} no longer contains {edit.old!r}")
-    made: dict[str, Any] = {}
+    namespace: dict[str, Any] = {}
     try:
-        exec(source, function.__globals__, made)
+        # Lets a second edit of this function build on the first.
+        exec(source, function.__globals__, namespace)
     except (SyntaxError, NameError) as error:
         raise StaleEditError(f"{edit.name} does not compile with {edit.new!r}: {error}") from error
-    after = made[function.__name__]
-    unwrap(after).source = source  # for a second edit of the same function
-    return after
+    mutated = namespace[function.__name__]
+    unwrap(mutated).source = source  # for a second edit of the same function
+    return mutated
 
 
-def unwrap(known: Any) -> Any:
+def unwrap(attribute: Any) -> Any:
     """Return the function inside a property or a static method."""
-    return getattr(known, "fget", None) or getattr(known, "__func__", known)
+    return getattr(attribute, "fget", None) or getattr(attribute, "__func__", attribute)
 
 
-def _places(edit: Edit, before: Any) -> list[Callable[[Any], None]]:
-    """Return a setter for each place that holds the function: its owner, importers, handler
-    table."""
+def _find_setters(edit: Edit, original: Any) -> list[Callable[[Any], None]]:
+    """Return a setter for each reference to the function.
+
+    References are in its owner, in modules that import it, and in Raft's handler table.
+    """
     owners = [edit.owner]
     if inspect.ismodule(edit.owner):
-        ours = [m for n, m in sys.modules.items() if n.startswith("dkv")]
-        owners = [m for m in ours if m.__dict__.get(edit.name) is before]
-    places: list[Callable[[Any], None]] = [
-        lambda what, owner=owner: setattr(owner, edit.name, what) for owner in owners
+        dkv_modules = [m for n, m in sys.modules.items() if n.startswith("dkv")]
+        owners = [m for m in dkv_modules if m.__dict__.get(edit.name) is original]
+    setters: list[Callable[[Any], None]] = [
+        lambda function, owner=owner: setattr(owner, edit.name, function) for owner in owners
     ]
-    pairs = [pair for pair, handler in HANDLERS.items() if handler is before]
-    return places + [lambda what, pair=pair: HANDLERS.__setitem__(pair, what) for pair in pairs]
+    pairs = [pair for pair, handler in HANDLERS.items() if handler is original]
+    return setters + [
+        lambda function, pair=pair: HANDLERS.__setitem__(pair, function) for pair in pairs
+    ]

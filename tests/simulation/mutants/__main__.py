@@ -5,8 +5,8 @@ python -m tests.simulation.mutants [NAME ...]
 NAME ...        only these mutants
 --new-reason    accept and record another failure than the one in found.json; review the diff
 --control 100   run that many seeds of each profile without a bug: all must pass
---wide 100      use the seeds of tests.simulation.random, which prefer no kind of fault
---show NAME     print the seed that found this mutant, shrunk, as a script
+--wide 100      use the general randomized simulation instead of each mutant's profile
+--show NAME     print a minimal script that detects this mutant
 """
 
 import argparse
@@ -25,27 +25,36 @@ from rich.table import Table
 
 from tests.simulation.mutants import SEEDS_MAX, with_bug
 from tests.simulation.mutants.catalogue import BY_NAME
+from tests.simulation.mutants.detections import Detection, read_found, write_found
 from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.found import Detection, read_found, write_found
 from tests.simulation.mutants.hunt import hunt, hunt_wide, run_profile
 from tests.simulation.mutants.storm import Storm
 from tests.simulation.scripts.explain import explain
 
 
-class Find(NamedTuple):
-    """`seed` 0: not found. `false`: what fails with this seed even without the bug."""
+class SearchResult(NamedTuple):
+    """The result of searching for a failing seed.
+
+    Attributes:
+        name: The mutant's name.
+        seed: The failing seed, or 0 if there is none.
+        seconds: The duration of the search.
+        message: The failure message.
+        false_alarm: The failure that the seed causes even without the mutant, if any.
+        reason: See `Failure.reason`.
+    """
 
     name: str
     seed: int
     seconds: float
     message: str
-    false: str | None
+    false_alarm: str | None
     reason: str = ""
 
 
-def search(name: str, new_reason: bool = False) -> Find:
+def search(name: str, new_reason: bool = False) -> SearchResult:
     """Find a seed with which the mutant fails for its recorded reason, if it has one."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     bug = BY_NAME[name]
     recorded = read_found().get(name)
     expected_reason = None if new_reason or recorded is None else recorded.reason
@@ -60,39 +69,42 @@ def search(name: str, new_reason: bool = False) -> Find:
         if failure.matches(expected_reason):
             unmutated = run_profile(bug, seed)
             false_alarm = unmutated.message if unmutated else None
-            seconds = time.monotonic() - began
-            return Find(name, seed, seconds, failure.message, false_alarm, failure.reason)
+            seconds = time.monotonic() - started_at
+            return SearchResult(name, seed, seconds, failure.message, false_alarm, failure.reason)
         message = f"UNEXPECTED {failure.reason}: {failure.message}"
         if failure.is_accident:
             break
-    return Find(name, 0, time.monotonic() - began, message, None)
+    return SearchResult(name, 0, time.monotonic() - started_at, message, None)
 
 
-def search_wide(name: str, seeds: int) -> Find:
-    began = time.monotonic()
+def search_wide(name: str, seeds: int) -> SearchResult:
+    started_at = time.monotonic()
     for seed in range(1, seeds + 1):
         failure = hunt_wide(BY_NAME[name], seed)
         if failure is not None and not failure.is_accident:
-            return Find(name, seed, time.monotonic() - began, failure.message, None)
-    return Find(name, 0, time.monotonic() - began, "", None)
+            return SearchResult(name, seed, time.monotonic() - started_at, failure.message, None)
+    return SearchResult(name, 0, time.monotonic() - started_at, "", None)
 
 
-def control(name: str, seeds: int) -> Find:
+def control(name: str, seeds: int) -> SearchResult:
     """Run seeds without the bug. Any failure is a false alarm, or a real bug of dkv."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     bug = BY_NAME[name]
     for seed in range(1, seeds + 1):
         failure = run_profile(bug, seed)
         if failure is not None:
-            return Find(name, seed, time.monotonic() - began, failure.message, failure.message)
-    return Find(name, 0, time.monotonic() - began, "", None)
+            return SearchResult(
+                name, seed, time.monotonic() - started_at, failure.message, failure.message
+            )
+    return SearchResult(name, 0, time.monotonic() - started_at, "", None)
 
 
 def show(name: str) -> str:
     bug = BY_NAME[name]
     if callable(bug.profile):
         return str(hunt(bug, read_found()[name].seed))
-    if isinstance(bug.profile, Focus):  # scripts have no applications
+    # Scripts cannot express applications, so print the plan instead.
+    if isinstance(bug.profile, Focus):
         seed = read_found()[name].seed
         return f"{bug.profile.plan(seed)}\n\n{hunt(bug, seed)}"
     with with_bug(bug):
@@ -107,50 +119,56 @@ def main() -> int:
     parser.add_argument("--wide", type=int, default=0, metavar="SEEDS")
     parser.add_argument("--show", metavar="NAME")
     parser.add_argument("--new-reason", action="store_true")
-    asked = parser.parse_args()
-    if asked.show:
-        print(show(asked.show))
+    args = parser.parse_args()
+    if args.show:
+        print(show(args.show))
         return 0
-    names = asked.names or (_one_a_profile() if asked.control else list(BY_NAME))
-    work: Callable[[str], Find] = partial(search, new_reason=asked.new_reason)
-    if asked.control:
-        work = partial(control, seeds=asked.control)
-    elif asked.wide:
-        work = partial(search_wide, seeds=asked.wide)
-    finds = sorted(_run(work, names, asked.jobs), key=lambda f: names.index(f.name))
-    _report(finds)
-    if asked.control:
-        return int(any(f.seed for f in finds))
-    if not asked.wide:
-        detected = {f.name: Detection(f.seed, f.reason) for f in finds if f.seed and not f.false}
+    names = args.names or (_pick_one_mutant_per_profile() if args.control else list(BY_NAME))
+    work: Callable[[str], SearchResult] = partial(search, new_reason=args.new_reason)
+    if args.control:
+        work = partial(control, seeds=args.control)
+    elif args.wide:
+        work = partial(search_wide, seeds=args.wide)
+    results = sorted(_run(work, names, args.jobs), key=lambda result: names.index(result.name))
+    _report(results)
+    if args.control:
+        return int(any(result.seed for result in results))
+    if not args.wide:
+        detected = {
+            result.name: Detection(result.seed, result.reason)
+            for result in results
+            if result.seed and not result.false_alarm
+        }
         write_found(read_found() | detected)
-    return int(any(not f.seed or f.false for f in finds))
+    return int(any(not result.seed or result.false_alarm for result in results))
 
 
-def _one_a_profile() -> list[str]:
+def _pick_one_mutant_per_profile() -> list[str]:
     return list({bug.profile: bug.name for bug in BY_NAME.values()}.values())
 
 
-def _run(work: Callable[[str], Find], names: list[str], jobs: int) -> list[Find]:
-    finds: list[Find] = []
+def _run(work: Callable[[str], SearchResult], names: list[str], jobs: int) -> list[SearchResult]:
+    results: list[SearchResult] = []
     with ProcessPoolExecutor(jobs) as pool, Progress(console=Console(stderr=True)) as bar:
         task = bar.add_task("searching", total=len(names))
-        for done in as_completed([pool.submit(work, name) for name in names]):
-            finds.append(done.result())
+        for future in as_completed([pool.submit(work, name) for name in names]):
+            results.append(future.result())
             bar.advance(task)
-    return finds
+    return results
 
 
-def _report(finds: list[Find]) -> None:
+def _report(results: list[SearchResult]) -> None:
     table = Table("bug", "seeds", "seconds", "found by", box=None)
-    for find in finds:
-        words = f"FALSE ALARM: {find.false}" if find.false else find.message
-        words = " ".join(words.split())
-        table.add_row(find.name, str(find.seed or "-"), f"{find.seconds:.1f}", escape(words[:100]))
+    for result in results:
+        message = f"FALSE ALARM: {result.false_alarm}" if result.false_alarm else result.message
+        message = " ".join(message.split())
+        table.add_row(
+            result.name, str(result.seed or "-"), f"{result.seconds:.1f}", escape(message[:100])
+        )
     console = Console(width=None if sys.stdout.isatty() else 160)
     console.print(table)
-    found = sum(bool(f.seed) for f in finds)
-    console.print(f"{found} of {len(finds)} found something")
+    failure_count = sum(bool(result.seed) for result in results)
+    console.print(f"{failure_count} of {len(results)} had a failing seed")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,9 @@
-"""The mutants. A new feature that keeps a promise adds the bugs that would break it."""
+"""The list of all mutants. A feature that adds a guarantee should add mutants that violate it.
+
+Section numbers refer to the Raft paper or, for membership changes, to the Raft thesis. The
+watermark is a file that records the log's position and vote, so that lost log data is detected.
+state.db holds the state machine's data.
+"""
 
 from dkv.cluster import address_book, peer_filter
 from dkv.kv import compaction, sessions, state
@@ -38,7 +43,8 @@ from tests.simulation.mutants.rights import RIGHTS
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.scenarios import test_reads
 
-_NOBODY_REMEMBERS = (
+# Members normally record the highest index that each disk has acknowledged, to detect rollbacks.
+_DISABLE_ROLLBACK_DETECTION = (
     Edit(core.Raft, "sync_progress", "self.acknowledged.get(disk_id)", "0"),
     Edit(
         handlers, "receive", "raft.detect_data_loss(raft.acknowledged.get(raft.disk_id))", "False"
@@ -46,11 +52,10 @@ _NOBODY_REMEMBERS = (
 )
 
 CATALOGUE = (
-    # -- promises and the disk -------------------------------------------------------------------
+    # -- durability --------------------------------------------------------------------------------
     Mutant(
         "ack_before_fsync",
-        "The log sends what is sealed in a Write before its transaction is durable (§5, thesis "
-        "10.2.1).",
+        "The log releases acknowledgements and votes before they are durable (§5, thesis 10.2.1).",
         to.CRASHES,
         (
             Edit(
@@ -70,13 +75,13 @@ CATALOGUE = (
     ),
     Mutant(
         "vote_before_its_watermark",
-        "A vote leaves the node before the watermark has it: a log rolled back votes again.",
+        "A vote is sent before the watermark records it, so a rolled-back node can vote again.",
         to.DUELS,
         (Edit(log.Log, "_handle_batch", "self._has_new_term_or_vote() or ", ""),),
     ),
     Mutant(
         "vote_request_unsealed",
-        "A candidate asks for votes before its own term and vote are on disk.",
+        "A candidate requests votes before its own term and vote are durable.",
         to.DUELS,
         (
             Edit(
@@ -90,8 +95,7 @@ CATALOGUE = (
     ),
     Mutant(
         "empty_append_unsealed",
-        "Consensus itself acknowledges an AppendEntries without entries, although earlier entries are "
-        "still being synced.",
+        "An empty AppendEntries is acknowledged while earlier entries are still being synced.",
         to.SYNCS,
         (
             Edit(
@@ -107,21 +111,21 @@ CATALOGUE = (
     ),
     Mutant(
         "saved_of_a_replaced_write",
-        "A Write's confirmation counts for the entries that have replaced its entries since (the "
-        "ABA race of asynchronous storage).",
+        "A completed write counts for the entries that have since replaced its entries (the ABA "
+        "race of asynchronous storage).",
         to.SYNCS,
         (Edit(core.Raft, "truncate", "self.log_writer.invalidate_after(index - 1)", "pass"),),
     ),
     Mutant(
         "applied_before_saved",
-        "The state machine receives committed entries that this node's own log has not saved.",
+        "The state machine applies committed entries that the local log has not persisted.",
         to.SYNCS,
         (Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),),
     ),
     Mutant(
         "watermark_ignored",
-        "A log with less than its watermark says is accepted: acknowledged entries are gone. This "
-        "shows only if members do not remember each other's disks, because they would notice.",
+        "A log that ends before its watermark is accepted, which loses acknowledged entries. "
+        "Rollback detection by peers is disabled too, because it would mask the bug.",
         to.HARM,
         (
             Edit(
@@ -130,7 +134,7 @@ CATALOGUE = (
                 "if reader.last.index < watermark.index:",
                 "if False:",
             ),
-            *_NOBODY_REMEMBERS,
+            *_DISABLE_ROLLBACK_DETECTION,
         ),
     ),
     Mutant(
@@ -141,7 +145,7 @@ CATALOGUE = (
     ),
     Mutant(
         "damaged_last_row_cut",
-        "A damaged last row is taken for a torn write and cut off, although it was acknowledged.",
+        "A corrupt last entry is truncated as a torn write, although it was acknowledged.",
         to.HARM,
         (
             Edit(
@@ -176,8 +180,8 @@ CATALOGUE = (
     ),
     Mutant(
         "durable_before_it_is",
-        "The state machine reports a commit as durable while it goes on: the log deletes entries "
-        "that state.db then lacks after a crash.",
+        "A state.db commit is reported as durable while still in progress, so the log trims "
+        "entries that are needed after a crash.",
         to.KEPT_SHORT,
         (Edit(CommitScheduler, "poll", "not state.store.poll_commit(wait=wait)", "False"),),
     ),
@@ -199,7 +203,7 @@ CATALOGUE = (
     # -- elections -------------------------------------------------------------------------------
     Mutant(
         "half_is_a_majority",
-        "One member too few is a majority: two of four, one of three (§5.2, §5.3).",
+        "The quorum is one too small: two of four, or one of three (§5.2, §5.3).",
         to.WIDE,
         (Edit(quorum, "majority", "size // 2 + 1", "max(size // 2, 1)"),),
     ),
@@ -232,7 +236,7 @@ CATALOGUE = (
     ),
     Mutant(
         "disk_id_ignored",
-        "A member is only its name: an emptied disk votes and acknowledges as if it were the old.",
+        "Members are identified by name only, so a wiped node votes and acknowledges as before.",
         to.WIPES,
         (
             Edit(
@@ -261,7 +265,7 @@ CATALOGUE = (
     ),
     Mutant(
         "first_election_by_majority",
-        "A majority founds the cluster instead of all: an emptied disk helps to found another.",
+        "Bootstrap needs only a majority, so a wiped node can help to bootstrap a second cluster.",
         to.FOUNDING,
         (
             Edit(
@@ -272,10 +276,10 @@ CATALOGUE = (
             ),
         ),
     ),
-    # -- the log and its copies ------------------------------------------------------------------
+    # -- replication -------------------------------------------------------------------------------
     Mutant(
         "stale_append_truncates",
-        "An AppendEntries that is old, repeated or shorter than the log cuts off later entries (§5.3).",
+        "A stale, duplicated or short AppendEntries truncates later entries (§5.3).",
         to.LATE,
         (
             Edit(
@@ -296,8 +300,8 @@ CATALOGUE = (
     ),
     Mutant(
         "commit_beyond_the_append",
-        "A follower commits up to the index in an AppendEntries, beyond what Appends of this term have "
-        "verified (§5.3). It shows with a leader that probes further back than dkv's, as it may.",
+        "A follower commits beyond the entries that it has verified in this term (§5.3). To "
+        "expose this, the leader probes further back than usual, which Raft allows.",
         to.SMALL,
         (
             Edit(
@@ -335,8 +339,7 @@ CATALOGUE = (
     ),
     Mutant(
         "commit_told_before_it_is_one",
-        "The member with waiting clients is told the end of the leader's log as the commit index, "
-        "not what a majority has.",
+        "The leader announces its last index as the commit index to members with waiting clients.",
         to.SYNCS,
         (
             Edit(
@@ -391,7 +394,7 @@ CATALOGUE = (
     # -- reads -----------------------------------------------------------------------------------
     Mutant(
         "read_before_own_commit",
-        "A new leader answers reads before an entry of its own term is committed (thesis 6.4).",
+        "A new leader serves reads before committing an entry of its own term (thesis 6.4).",
         test_reads.read_at_a_new_leader,
         (
             Edit(
@@ -404,7 +407,7 @@ CATALOGUE = (
     ),
     Mutant(
         "read_without_a_round",
-        "A leader answers reads at once, without checking that it still leads.",
+        "A leader serves reads without confirming its leadership.",
         to.READS,
         (
             Edit(
@@ -423,7 +426,7 @@ CATALOGUE = (
     ),
     Mutant(
         "learner_confirms_its_read",
-        "A learner that relays a read makes a majority with the leader.",
+        "A learner that forwards a read counts towards the quorum that confirms it.",
         test_reads.read_relayed_by_a_learner,
         (Edit(read_index, "handle_read_index", "raft.config.is_voter(", "raft.config.is_member("),),
     ),
@@ -435,13 +438,13 @@ CATALOGUE = (
     ),
     Mutant(
         "relayed_read_before_own_commit",
-        "A new leader answers a relayed read before an entry of its own term is committed.",
+        "A new leader serves a forwarded read before committing an entry of its own term.",
         test_reads.read_relayed_to_a_new_leader,
         (Edit(read_index, "handle_read_index", " and index <= raft.commit_index", ""),),
     ),
     Mutant(
         "two_of_five_confirm_a_read",
-        "The leader and the sender of a relayed read are taken for a majority of any cluster.",
+        "The leader and the node that forwards a read count as a quorum in any cluster size.",
         test_reads.read_relayed_by_one_of_five,
         (
             Edit(
@@ -454,7 +457,7 @@ CATALOGUE = (
     ),
     Mutant(
         "old_round_counts",
-        "An answer to an earlier round of heartbeats confirms the latest (etcd #20418).",
+        "A response to an earlier heartbeat round confirms the latest round (etcd #20418).",
         to.READS,
         (
             Edit(
@@ -467,19 +470,19 @@ CATALOGUE = (
     ),
     Mutant(
         "read_before_applied",
-        "A read is answered before the state machine has applied the confirmed index.",
+        "A read is served before the state machine has applied the read index.",
         to.LATE,
         (Edit(ClientReads, "handle_read_index", "requests, msg.index)", "requests, 0)"),),
     ),
     Mutant(
         "early_answer_unconfirmed",
-        "A leader sends the answer that it has read early before its round has confirmed it.",
+        "A leader returns a speculatively executed read before confirming its leadership.",
         to.READS,
         (Edit(ClientReads, "_execute_speculatively", "read_index=None", "read_index=0"),),
     ),
     Mutant(
         "early_answer_too_old",
-        "An answer that was read early is sent although its state lacked the confirmed index.",
+        "A speculative read is returned although it ran before the read index was applied.",
         to.SLOW_READS,
         (
             Edit(
@@ -492,7 +495,7 @@ CATALOGUE = (
     ),
     Mutant(
         "early_answer_outlives_refusal",
-        "A leader that has lost its office sends the answer that it has read early.",
+        "A deposed leader returns the result of a speculative read.",
         to.READS,
         (
             Edit(
@@ -529,8 +532,7 @@ CATALOGUE = (
     # -- clients ---------------------------------------------------------------------------------
     Mutant(
         "answers_not_durable",
-        "The answers that sessions remember are not committed with the state: a retry after a "
-        "restart executes again.",
+        "Cached session responses are not persisted, so a retry after a restart executes again.",
         to.RETRIES,
         (
             Edit(
@@ -543,8 +545,7 @@ CATALOGUE = (
     ),
     Mutant(
         "key_index_forgotten",
-        "After a restart the state machine does not know the existing keys: what was written "
-        "before is absent, and an expected revision of it fails.",
+        "The key index is not rebuilt after a restart, so existing keys appear to be absent.",
         to.CRASHES,
         (
             Edit(
@@ -557,7 +558,7 @@ CATALOGUE = (
     ),
     Mutant(
         "last_answer_only",
-        "A session remembers only its last message: a retry of an earlier one executes again.",
+        "A session caches only its last response, so a retry of an earlier request executes again.",
         to.RETRIES,
         (
             Edit(
@@ -570,7 +571,7 @@ CATALOGUE = (
     ),
     Mutant(
         "single_writes_remembered",
-        "A session remembers only messages of one write: a retry of several executes again.",
+        "A session caches only single-write requests, so a retried batch executes again.",
         to.RETRIES,
         (
             Edit(
@@ -583,7 +584,7 @@ CATALOGUE = (
     ),
     Mutant(
         "refusal_ends_the_message",
-        "A refused write keeps those after it in the same message from being executed.",
+        "A rejected write prevents the later writes of the same request from executing.",
         to.RETRIES,
         (
             Edit(
@@ -596,7 +597,7 @@ CATALOGUE = (
     ),
     Mutant(
         "overlap_accepted",
-        "A message is executed although an executed one has some of its sequences.",
+        "A request is executed although its sequence numbers overlap an earlier request's.",
         to.RETRIES,
         (
             Edit(
@@ -609,7 +610,7 @@ CATALOGUE = (
     ),
     Mutant(
         "other_writes_taken_for_a_retry",
-        "Other writes with the same sequences get the answer of those that were executed.",
+        "A different request with the same sequence numbers gets the cached response.",
         to.RETRIES,
         (
             Edit(
@@ -619,7 +620,7 @@ CATALOGUE = (
     ),
     Mutant(
         "answer_given_to_other_writes",
-        "A gateway gives an answer to every waiting message with that first sequence.",
+        "The gateway sends a response to every pending request with the same sequence numbers.",
         to.RETRIES,
         (
             Edit(
@@ -632,7 +633,7 @@ CATALOGUE = (
     ),
     Mutant(
         "rights_only_for_known_operations",
-        "A message with a session goes into the log unchecked if none of its operations is known.",
+        "A session request with only unknown operations enters the log without authorization.",
         to.INTRUDERS,
         (
             Edit(
@@ -652,7 +653,7 @@ CATALOGUE = (
     ),
     Mutant(
         "answers_in_another_order",
-        "The answers to a message are not in the order of its operations.",
+        "The results of a request are not in the order of its operations.",
         to.RETRIES,
         (Edit(Applier, "_execute", "state.revision, results,", "state.revision, results[::-1],"),),
     ),
@@ -672,14 +673,14 @@ CATALOGUE = (
     ),
     Mutant(
         "time_written_once",
-        "A leader writes the cluster time only once: if that entry is lost with its term, no "
-        "session expires any more.",
+        "A leader proposes an EXPIRE entry only once. If that entry is lost, sessions never "
+        "expire.",
         to.IDLE_SESSIONS,
         (EXPIRY_FORGOTTEN,),
     ),
     Mutant(
         "origin_without_boot",
-        "Results for an earlier run of a node are taken for results of this run's batches.",
+        "Results for requests from before a restart are matched to the node's new requests.",
         to.RESTARTS,
         (
             Edit(
@@ -692,7 +693,7 @@ CATALOGUE = (
     ),
     Mutant(
         "refused_after_a_relay",
-        "A relayed command without an answer is refused as if it had surely not been applied.",
+        "A forwarded write with an unknown outcome is reported as definitely not applied.",
         to.RETRIES,
         (
             Edit(
@@ -796,7 +797,7 @@ CATALOGUE = (
     ),
     Mutant(
         "strangers_may_be_newer",
-        "Any sender that knows the cluster's formation may be a member that is still unknown here.",
+        "Any sender that knows the bootstrap checksum is accepted as a possible new member.",
         to.THIEVES,
         (
             Edit(
@@ -816,7 +817,7 @@ CATALOGUE = (
     ),
     Mutant(
         "removed_leader_is_new",
-        "A node whose log removes it takes itself for a newcomer, which knows no disks yet.",
+        "A removed node acts as if it were bootstrapping, and so stops checking disk ids.",
         to.COPIED_KEY,
         (
             Edit(
@@ -829,8 +830,8 @@ CATALOGUE = (
     ),
     Mutant(
         "nobody_is_introduced",
-        "A member does not pass on its later configuration: a node that was away does not know "
-        "the new leader, and stays out.",
+        "Members do not share newer configurations, so a node that was down never accepts a "
+        "leader that joined in the meantime.",
         to.SUCCESSION,
         (
             Edit(
@@ -844,14 +845,13 @@ CATALOGUE = (
     # -- disks that were rolled back -------------------------------------------------------------
     Mutant(
         "acknowledged_indexes_ignored",
-        "A disk that was put back is recognized only by the leader of the term in which it had "
-        "acknowledged the lost entries.",
+        "A rollback is detected only by the leader to which the lost entries were acknowledged.",
         to.ROLLED_BACK,
-        _NOBODY_REMEMBERS,
+        _DISABLE_ROLLBACK_DETECTION,
     ),
     Mutant(
         "acknowledged_indexes_forgotten",
-        "What a node remembers of other disks is lost at a restart.",
+        "A node loses its record of the other members' acknowledged indexes when it restarts.",
         to.ROLLED_BACK,
         (
             Edit(
@@ -864,15 +864,15 @@ CATALOGUE = (
     ),
     Mutant(
         "disk_told_by_its_leader_alone",
-        "Candidates and voters do not tell each other what they remember of disks.",
+        "Acknowledged indexes are exchanged only in heartbeats, and not during elections.",
         to.FORGETFUL,
         (Edit(handlers, "receive", "_has_acks(msg)", "isinstance(msg, Heartbeat)"),),
     ),
     # -- snapshots -------------------------------------------------------------------------------
     Mutant(
         "snapshot_without_sessions",
-        "A snapshot has no sessions, and neither sender nor receiver notices: a retry is executed "
-        "again, or gets another answer than on other nodes.",
+        "Snapshots silently omit sessions, so a retry executes again or gets a different "
+        "response than on other nodes.",
         to.BEHIND,
         (
             Edit(
@@ -908,7 +908,7 @@ CATALOGUE = (
     # -- compaction ------------------------------------------------------------------------------
     Mutant(
         "deletion_goes_first",
-        "A deletion is removed before the versions that it hides: a crash in between revives them.",
+        "A tombstone is purged before the versions that it hides, so a crash resurrects them.",
         to.HISTORY,
         (Edit(compaction, "_purge_round", ", reverse=True", ""),),
     ),
@@ -928,8 +928,8 @@ CATALOGUE = (
     ),
     Mutant(
         "progress_of_deletion_is_written",
-        "A put to a deleted key refers to that deletion if it still exists, and to nothing if it "
-        "is already removed: replicas differ.",
+        "A new version links to a compacted tombstone only if that has not been purged yet, so "
+        "replicas diverge.",
         to.HISTORY,
         (Edit(state.State, "add_version", "previous_id <= self.compacted_id", "False"),),
     ),

@@ -1,4 +1,4 @@
-"""The mutants of transactions, leases, watches and locks. The models must find them."""
+"""Mutants of transactions, leases, watches and locks, which the reference model must detect."""
 
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
@@ -42,7 +42,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "refused_transaction_writes",
-        "The operations before a refused one are executed.",
+        "A rejected transaction keeps the writes that preceded the failing operation.",
         to.TRANSACTIONS,
         (
             Edit(
@@ -57,7 +57,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "level_not_checked_at_apply",
-        "A replica executes an operation that is in the log before all members know it.",
+        "A replica executes an operation that the cluster's feature level does not allow yet.",
         to.UPGRADE,
         (
             Edit(
@@ -71,14 +71,14 @@ DATA_MODEL = (
     # -- leases ----------------------------------------------------------------------------------
     Mutant(
         "lease_share_forgotten",
-        "A replica that restarts does not count the leases that each name has already.",
+        "After a restart, existing leases do not count towards their owner's quota.",
         check_lease_fair_share,
         (Edit(Leases, "__init__", "record.owner for record in self._by_id.values()", ""),),
     ),
     Mutant(
         "due_cleared_at_append",
-        "A leader forgets what is due when it appends a TICK. If that entry is lost and the same "
-        "node leads again, no lease expires any more.",
+        "A leader clears its expiry deadline when it appends an EXPIRE entry. If that entry is "
+        "lost and the node is reelected, leases never expire.",
         to.NEW_LEADERS,
         (EXPIRY_FORGOTTEN,),
     ),
@@ -90,8 +90,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "lease_keys_in_set_order",
-        "The keys of a lease are deleted in the order of their hashes, as a set has them (etcd "
-        "#6558). This hash is the same in every run, so that a seed repeats.",
+        "A lease's keys are deleted in hash order (etcd #6558). CRC32 keeps the run deterministic.",
         to.LEASES,
         (
             Edit(
@@ -107,13 +106,13 @@ DATA_MODEL = (
     ),
     Mutant(
         "left_counted_from_the_answer",
-        "A holder counts the TTL from the answer to a renewal, not from the moment of sending it.",
+        "A holder counts the TTL from the renewal's response instead of from its request.",
         to.LEASES,
         (Edit(AsyncLease, "_renew", "self._renewed_at = sent_at", "self._renewed_at = clock()"),),
     ),
     Mutant(
         "lease_page_cuts_the_keys",
-        "A read of a lease's keys makes the replica forget those before the token.",
+        "Reading a page of a lease's keys detaches the keys of the earlier pages.",
         read_at_one_replica,
         (
             Edit(
@@ -151,7 +150,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "through_told_before_apply",
-        "A watch is told that it has seen a revision that the node has not applied (etcd #15220).",
+        "A watch reports progress to a revision that the node has not applied (etcd #15220).",
         to.WATCHES,
         (
             Edit(
@@ -165,7 +164,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "cursor_skips_the_rest",
-        "An answer that ends inside a revision has the cursor of that revision's end.",
+        "A response that ends in the middle of a revision has a cursor that skips the rest of it.",
         to.WATCHES,
         (
             Edit(
@@ -179,7 +178,7 @@ DATA_MODEL = (
     # -- locks -----------------------------------------------------------------------------------
     Mutant(
         "no_list_after_waiting",
-        "A waiter takes the lock when the key before its own is deleted, without another list.",
+        "A waiter takes the lock when its predecessor leaves, without listing the queue again.",
         to.LOCKS,
         (
             Edit(
@@ -193,7 +192,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "fence_ignores_the_lease",
-        "The fence of a holder whose key a put has taken from its lease still holds.",
+        "The fencing condition stays true after a put detaches the holder's key from its lease.",
         to.MEDDLING,
         (
             Edit(
@@ -203,7 +202,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "fence_comes_back",
-        "The fence of a former holder holds again when its key gets its lease back.",
+        "A former holder's fencing condition becomes true again when its key is reattached.",
         to.MEDDLING,
         (
             Edit(
@@ -216,7 +215,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "holder_hears_only_deletes",
-        "A holder is not told that a put has taken its key from its lease.",
+        "A holder is not notified when a put detaches its key from its lease.",
         to.MEDDLING,
         (
             Edit(
@@ -232,7 +231,7 @@ DATA_MODEL = (
     ),
     Mutant(
         "waiter_hears_only_deletes",
-        "A waiter sleeps on when a put has taken the key before its own from its lease.",
+        "A waiter keeps waiting after a put detaches its predecessor's key from its lease.",
         to.MEDDLING,
         (
             Edit(

@@ -1,4 +1,4 @@
-"""A short seed of the random simulation, with only some applications and kinds of faults."""
+"""Short runs of the randomized simulation, limited to selected applications and faults."""
 
 from random import Random
 from typing import NamedTuple
@@ -9,6 +9,8 @@ from tests.simulation.random.plan import Plan, draw, draw_faults
 
 
 class Focus(NamedTuple):
+    """Overrides for the fields of a `Plan`. `faults` names the kinds of fault to choose from."""
+
     applications: tuple[str, ...]
     faults: tuple[str, ...] = ("crash", "partition")
     size: int = 3
@@ -18,12 +20,12 @@ class Focus(NamedTuple):
     upgrades: bool = False
 
     def plan(self, seed: int) -> Plan:
-        dice = Random(f"focus {seed}")
+        rng = Random(f"focus {seed}")
         fields = self._asdict()
-        moments = sorted(dice.randrange(self.seconds * 1_000) for _ in range(self.seconds // 4))
-        names = dice.choices(fields.pop("faults"), k=len(moments))
-        steps = tuple(draw_faults(dice, self.size, moments, names))
-        clients = 2 if self.compacts else 0  # only these clients compact
+        times_ms = sorted(rng.randrange(self.seconds * 1_000) for _ in range(self.seconds // 4))
+        names = rng.choices(fields.pop("faults"), k=len(times_ms))
+        steps = tuple(draw_faults(rng, self.size, times_ms, names))
+        clients = 2 if self.compacts else 0  # Only protocol-level clients request compactions.
         return draw(seed)._replace(
             steps=steps, clients=clients, churns=False, chunk_bytes=CHUNK_BYTES, **fields
         )

@@ -18,11 +18,11 @@ def read_found() -> dict[str, Detection]:
     return {name: Detection(**fields) for name, fields in json.loads(PATH.read_text()).items()}
 
 
-def write_found(found: dict[str, Detection]) -> None:
-    PATH.write_text(as_text(found))
+def write_found(detections: dict[str, Detection]) -> None:
+    PATH.write_text(as_text(detections))
 
 
-def as_text(found: dict[str, Detection]) -> str:
+def as_text(detections: dict[str, Detection]) -> str:
     """Format the file with one line per mutant."""
-    lines = [f' "{name}": {json.dumps(found[name]._asdict())}' for name in sorted(found)]
+    lines = [f' "{name}": {json.dumps(detections[name]._asdict())}' for name in sorted(detections)]
     return "{\n" + ",\n".join(lines) + "\n}\n"

@@ -20,7 +20,7 @@ class Failure(NamedTuple):
 
     Attributes:
         reason: The exception's type and the function that raised it, such as
-            "AssertionError in SeedRun._rest". Helpers that set pytest's `__tracebackhide__` are
+            "AssertionError in SeedRun._report". Helpers that set pytest's `__tracebackhide__` are
             skipped, so that the reason names the check that called them.
         message: The types and texts of the exception and its causes.
     """
@@ -30,11 +30,11 @@ class Failure(NamedTuple):
 
     @property
     def is_accident(self) -> bool:
-        """Whether this is the kind of error that an outdated edit causes, which proves nothing."""
+        """Whether this looks like an error caused by an outdated edit, which proves nothing."""
         return _STALE_EDIT_ERRORS.search(self.message) is not None
 
     def matches(self, expected_reason: str | None) -> bool:
-        """Return whether this detects a mutant. None accepts any reason except an accident."""
+        """Return whether this detects a mutant. None accepts any reason but a stale edit."""
         return not self.is_accident and expected_reason in (None, self.reason)
 
 
@@ -45,22 +45,22 @@ def hunt(mutant: Mutant, seed: int) -> Failure | None:
 
 
 def hunt_wide(mutant: Mutant, seed: int) -> Failure | None:
-    """Like `hunt`, but run the general random simulation, which prefers no kind of fault."""
+    """Like `run_mutant`, but use the general randomized simulation instead of the profile."""
     with with_bug(mutant):
-        return _failure_of(lambda: SeedRun(draw(seed)).run())
+        return _capture_failure(lambda: SeedRun(draw(seed)).run())
 
 
 def run_profile(mutant: Mutant, seed: int) -> Failure | None:
     """Run the mutant's profile without applying its edits, and return the failure, if any."""
     profile = mutant.profile
     if callable(profile):
-        return _failure_of(lambda: profile(seed))
+        return _capture_failure(lambda: profile(seed))
     if isinstance(profile, Focus):
-        return _failure_of(lambda: SeedRun(profile.plan(seed)).run())
-    return _failure_of(lambda: replay(Storm(profile, seed).story()))
+        return _capture_failure(lambda: SeedRun(profile.plan(seed)).run())
+    return _capture_failure(lambda: replay(Storm(profile, seed).story()))
 
 
-def _failure_of(simulate: Callable[[], object]) -> Failure | None:
+def _capture_failure(simulate: Callable[[], object]) -> Failure | None:
     try:
         simulate()
     except Exception as error:

@@ -1,4 +1,4 @@
-"""The mutants of nodes that join, and of clusters that grow."""
+"""Mutants that affect new members and cluster growth."""
 
 from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
@@ -14,13 +14,13 @@ from tests.simulation.scenarios.test_single_node_growth import growth_needs_safe
 JOINING = (
     Mutant(
         "replayed_permissions_used",
-        "A node that replays the log serves clients by the permissions of the past.",
+        "A node that is replaying the log authorizes clients with outdated permissions.",
         new_member_waits_for_permissions,
         (Edit(Admission, "set_access_current", "self._verify is None", "True"),),
     ),
     Mutant(
         "half_replayed_member_serves",
-        "A new member that is cut off during its replay serves what it has.",
+        "A new member that is partitioned during log replay serves its incomplete state.",
         new_member_waits_for_permissions,
         (Edit(CatchUp, "update", "if self._is_committed_member():", "if True:"),),
     ),

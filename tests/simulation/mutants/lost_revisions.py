@@ -1,4 +1,8 @@
-"""The mutants with which a client continues from a revision that a restore has lost."""
+"""Mutants that let a client continue from a revision that was lost by restoring a backup.
+
+A restore advances the revision past any that the old cluster could have issued. The skipped range
+is called a gap.
+"""
 
 from dkv.kv.apply import Applier
 from dkv.kv.reads.watch_poll import WatchPoll

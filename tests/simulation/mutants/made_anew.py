@@ -1,4 +1,7 @@
-"""The mutants with which a cluster that is made anew accepts something of the one before it."""
+"""Mutants that make a wiped and recreated cluster accept identifiers from its predecessor.
+
+A random nonce, chosen at bootstrap, normally distinguishes clusters with identical settings.
+"""
 
 from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
@@ -17,7 +20,7 @@ def _mutant(name: str, sentence: str, edit: Edit) -> Mutant:
 MADE_ANEW = (
     _mutant(
         "sessions_count_from_one",
-        "Session ids begin alike in every cluster, so an old and a new client share a session.",
+        "Session ids start at the same value in every cluster, so two clients share a session.",
         Edit(Sessions, "skip_ids", "int.from_bytes(random)", "0"),
     ),
     _mutant(
@@ -32,7 +35,7 @@ MADE_ANEW = (
     ),
     _mutant(
         "cursor_before_the_nonce",
-        "A node judges cursors before it has applied OPENED, by the id of its settings.",
+        "A node validates watch cursors before it has applied the entry with the nonce.",
         Edit(Watches, "add", " and state.is_bootstrapped", ""),
     ),
     _mutant(
@@ -42,7 +45,7 @@ MADE_ANEW = (
     ),
     _mutant(
         "lease_ids_repeat",
-        "Clients begin with the same lease id, so an old fence holds for a new holder's lock.",
+        "Clients reuse lease ids, so an old fencing condition is true for a new holder's lock.",
         Edit(txn, "generate_lease_id", "return ", "return MAX_LEASE_ID or "),
     ),
 )

@@ -1,4 +1,4 @@
-"""The profiles: which faults each prefers, and how often they occur."""
+"""Fault profiles, each tuned to expose certain mutants. `generator` defines the faults."""
 
 from dkv.limits import LogRetention
 from tests.simulation.mutants.focus import Focus
@@ -14,7 +14,8 @@ SMALL = Profile(
     gap_ms=(200, 1_500),
     requests_a_second=30,
 )
-ONCE = (10_000, 10_000)  # one fault, which is a whole sequence of events
+# An interval longer than the run, so that a scripted fault sequence occurs exactly once.
+ONCE = (10_000, 10_000)
 FIGURE_8 = Profile(
     ("figure_8",),
     first="n1",
@@ -36,7 +37,7 @@ SLUMBER = Profile(
     sizes=(5,),
     seconds=4,
     gap_ms=ONCE,
-    settings="steady",
+    settings="no_step_down",
     loss=0.0,
     delays=("30us 300us",),
 )
@@ -87,7 +88,7 @@ COPIED_KEY = Profile(
 HISTORY = Profile(("end_history",), settings="compaction_drops=1", gap_ms=(200, 900))
 FULL = Profile(("full", "crash"))
 
-# -- with applications and their models ------------------------------------------------------------
+# -- profiles that run applications against the reference model ------------------------------------
 TRANSACTIONS = Focus(("transactor",) * 2, size=1)
 INTRUDERS = Focus((), ("thief",), size=1, seconds=4)
 UPGRADE = Focus((), seconds=0, upgrades=True)

@@ -1,4 +1,4 @@
-"""The mutants of grants, revocations and owners of leases."""
+"""Mutants of access control: grants, certificate revocation and lease ownership."""
 
 from dkv.cluster.address_book import AddressBook
 from dkv.kv import access
@@ -15,25 +15,25 @@ from tests.simulation.scenarios.test_revoked_nodes import check_revoked_key_cann
 RIGHTS = (
     Mutant(
         "inner_transaction_unchecked",
-        "The check of rights does not look into a transaction inside a transaction.",
+        "The permission check skips nested transactions.",
         run_workload,
         (Edit(TxnBody, "parts", "yield from op.parts()", "pass"),),
     ),
     Mutant(
         "range_without_an_end_allowed",
-        "A range from a permitted key to the end of all keys is taken as permitted.",
+        "An unbounded range is allowed if its first key is permitted.",
         run_workload,
         (Edit(access.Permissions, "covers", 'b"" < end <=', "end <="),),
     ),
     Mutant(
         "move_only_reads_its_source",
-        "A name that may only read a prefix can move its keys away.",
+        "A principal with read-only access to a prefix can move its keys away.",
         run_workload,
         (Edit(access, "_check_operation", "op.move", "False"),),
     ),
     Mutant(
         "move_takes_a_foreign_lease",
-        "A move attaches new keys to a lease of another name.",
+        "A move attaches new keys to another principal's lease.",
         check_move_of_leased_key,
         # A move authorizes each lease by checking a put with an empty value.
         (
@@ -53,19 +53,19 @@ RIGHTS = (
     ),
     Mutant(
         "revoked_node_joins",
-        "The revoked key of a removed member takes the next invitation of its name.",
+        "A removed member rejoins with its revoked key when its name is added again.",
         check_revoked_key_cannot_join,
         (Edit(AddressBook, "is_revoked", "bool(key)", "False"),),
     ),
     Mutant(
         "watch_outlives_its_grant",
-        "A poll that waits is not checked again when grants change.",
+        "A pending watch is not authorized again when grants change.",
         run_workload,
         (Edit(Watches, "_authorize", "state.check_access(poll.caller, poll.op)", "None"),),
     ),
     Mutant(
         "retry_reads_without_a_grant",
-        "The retry of a transaction gets its reads although the grant was removed.",
+        "A retried transaction returns its read results although the grant was removed.",
         run_workload,
         (Edit(txn, "fill_applied_txn", "state.access.denial_reason(caller, txn)", "None"),),
     ),

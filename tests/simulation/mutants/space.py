@@ -1,4 +1,4 @@
-"""The mutants of disk space and memory."""
+"""Mutants that break the limits on disk space and memory, or the handling of overload."""
 
 from dkv.raft import log_retention, proposals, turn
 from dkv.raft.state_machine_tracker import StateMachineTracker
@@ -51,7 +51,7 @@ SPACE = (
     ),
     Mutant(
         "only_the_window_counts_as_unapplied",
-        "The leader counts only the entries that its state machine has, so it is never busy.",
+        "The leader's apply backlog counts only dispatched entries, so backpressure never starts.",
         test_overload.slow_leader_refuses_puts,
         (
             Edit(
@@ -76,13 +76,13 @@ SPACE = (
     ),
     Mutant(
         "overload_refuses_renewals",
-        "A leader whose state machine lags refuses renewals of leases as soon as puts.",
+        "An overloaded leader rejects lease renewals at the same threshold as puts.",
         test_overload.slow_leader_refuses_puts,
         (Edit(proposals, "rejection_reason", "(1 if needs_space else 2)", "1"),),
     ),
     Mutant(
         "thinned_chunks_keep_their_pages",
-        "A chunk that has lost versions is written back in its place, and keeps its page.",
+        "Partly compacted rows are rewritten in place, so SQLite never frees their pages.",
         test_space.space_follows_live_data,
         (
             Edit(SqliteStateStore, "drop", "self._merge_candidates.add(chunk_id)", "pass"),

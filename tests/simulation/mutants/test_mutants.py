@@ -1,5 +1,7 @@
-"""The simulator still finds every mutant with the recorded seed, and that seed passes without it.
-If a change has moved the seeds, `make mutants` searches new ones."""
+"""Every mutant is detected with its recorded seed, and that seed passes without the mutant.
+
+If a change to the code invalidates the seeds, `make mutants` searches for new ones.
+"""
 
 import builtins
 from collections.abc import Iterable
@@ -16,9 +18,10 @@ from tests.simulation.mutants.matching import replace_fragment
 from tests.simulation.mutants.profiles import WIDE
 from tests.simulation.mutants.stale import project_identifiers, stale_edits
 
-FOUND = read_found()
+# `make test` runs these mutants of the core guarantees, and `make test-system` runs the rest.
+DETECTIONS = read_found()
 # `make test` plays these bugs against the main promises, `make test-system` all others.
-MAIN = {
+CORE_MUTANTS = {
     "ack_before_fsync",
     "two_votes_a_term",
     "vote_for_a_shorter_log",
@@ -38,21 +41,23 @@ MAIN = {
 
 
 def cases(names: Iterable[str]) -> list[Any]:
-    return [pytest.param(name, marks=() if name in MAIN else pytest.mark.slow) for name in names]
+    return [
+        pytest.param(name, marks=() if name in CORE_MUTANTS else pytest.mark.slow) for name in names
+    ]
 
 
-def test_every_mutant_has_a_name_of_its_own_and_was_found() -> None:
+def test_every_mutant_has_a_unique_name_and_a_recorded_seed() -> None:
     assert len(BY_NAME) == len(CATALOGUE) >= 20
-    assert set(FOUND) == set(BY_NAME) >= MAIN
+    assert set(DETECTIONS) == set(BY_NAME) >= CORE_MUTANTS
 
 
-def test_no_merge_has_left_a_mutant_with_two_seeds() -> None:
-    assert PATH.read_text() == as_text(FOUND)
+def test_detections_file_is_sorted_and_has_no_duplicates() -> None:
+    assert PATH.read_text() == as_text(DETECTIONS)
 
 
 @pytest.mark.parametrize("name", cases(BY_NAME))
-def test_the_bug_is_found(name: str) -> None:
-    expected = FOUND[name]
+def test_mutant_is_detected(name: str) -> None:
+    expected = DETECTIONS[name]
     failure = hunt(BY_NAME[name], expected.seed)
     assert failure, f"seed {expected.seed} no longer fails: run `make mutants NAMES={name}`"
     assert failure.matches(expected.reason), f"expected {expected.reason}, got {failure}"
@@ -60,7 +65,7 @@ def test_the_bug_is_found(name: str) -> None:
 
 def test_every_mutant_applies() -> None:
     problems = [f"{bug.name}: {problem}" for bug in CATALOGUE for problem in stale_edits(bug)]
-    for name, expected in FOUND.items():
+    for name, expected in DETECTIONS.items():
         exception, _, function = expected.reason.partition(" in ")
         if not {exception, *function.split(".")} <= project_identifiers() | set(dir(builtins)):
             problems.append(f"{name}: found.json has an outdated name in {expected.reason!r}")
@@ -68,12 +73,16 @@ def test_every_mutant_applies() -> None:
         pytest.fail("\n".join(problems), pytrace=False)
 
 
-SEEDS = {(bug.profile, FOUND[name].seed): name for name, bug in BY_NAME.items() if name in FOUND}
+SEEDS = {
+    (bug.profile, DETECTIONS[name].seed): name
+    for name, bug in BY_NAME.items()
+    if name in DETECTIONS
+}
 
 
 @pytest.mark.parametrize("name", cases(SEEDS.values()))
-def test_without_the_bug_the_same_seed_is_quiet(name: str) -> None:
-    assert run_profile(BY_NAME[name], FOUND[name].seed) is None
+def test_seed_passes_without_the_mutant(name: str) -> None:
+    assert run_profile(BY_NAME[name], DETECTIONS[name].seed) is None
 
 
 @pytest.mark.parametrize(
@@ -117,7 +126,7 @@ def test_an_edit_matches_neither_comments_nor_parts_of_names() -> None:
     assert replace_fragment("def f():\n    return max_size  # size\n", "size", "0") is None
 
 
-def test_a_bug_leaves_with_its_block() -> None:
+def test_mutant_is_reverted_after_its_block() -> None:
     bug = Mutant("all", "", WIDE, (Edit(quorum, "majority", "size // 2 + 1", "size"),))
     with with_bug(bug):
         assert (quorum.majority(3), roles.majority(3)) == (3, 3)

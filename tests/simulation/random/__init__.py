@@ -1,12 +1,12 @@
-"""The random simulation: a seed gives a cluster, its clients, and everything that goes wrong.
+"""The randomized simulation: a seed determines a cluster, its workload and its faults.
 
-plan      what a seed draws             faults         what can go wrong
-clients   the load, with retries        history_check  whether the answers are consistent
-applications  use the real library      checks         their answers, by a model
-runner    runs one seed                 report         figures of one seed and of many
-make sim SEEDS=1000 FROM=1              runs many, on all cores (__main__, pool)
+`run_seed` runs one seed. `make sim SEEDS=1000 FROM=1` runs many seeds on all cores.
 
-run_seed(7) runs one, and raises an AssertionError if a promise is broken.
+- `plan` derives the configuration and the fault schedule from the seed.
+- `runner` executes a plan, using `faults` and `churn` (membership changes).
+- `clients` send raw requests, and `history_check` checks them for linearizability.
+- `applications` use the real client library, and `checks` compares them with a reference model.
+- `report` collects statistics.
 """
 
 from collections.abc import Iterable
@@ -15,16 +15,15 @@ from tests.simulation.random.plan import Step, draw
 from tests.simulation.random.report import Report
 from tests.simulation.random.runner import SeedRun
 
-_TRACED = 10  # one seed of so many also encodes the letters inside nodes
+_TRACE_INTERVAL = 10  # Tracing is slow, so only every tenth seed hashes its messages.
 
 
 def run_seed(seed: int, steps: Iterable[Step] | None = None, *, traced: bool = False) -> Report:
-    """Run the seed's plan, or only these steps of it. Raises AssertionError if something is
-    wrong."""
+    """Run a seed, optionally with other faults. Raise AssertionError if a check fails."""
     plan = draw(seed)
     if steps is not None:
         plan = plan._replace(steps=tuple(steps))
-    return SeedRun(plan, traced=traced or seed % _TRACED == 0).run()
+    return SeedRun(plan, traced=traced or seed % _TRACE_INTERVAL == 0).run()
 
 
-__all__ = ["Report", "Step", "draw", "run_seed"]
+__all__ = ["Report", "Step", "generate_plan", "run_seed"]

@@ -1,8 +1,8 @@
-"""Membership changes in the random simulation.
+"""Membership changes during the randomized simulation.
 
-As an operator would, it makes one change after the other, and asks any node until the change is
-done or refused. A voter is removed only while the others have a majority of healthy disks. `plan`
-decides when a change is due.
+Like an operator, `Churn` makes one change at a time, and retries on random nodes until the change
+succeeds or is rejected. It removes a voter only while the others have a majority of healthy disks.
+`plan` schedules the changes.
 """
 
 from collections import Counter
@@ -18,82 +18,95 @@ from dkv.messages.messages import AdminResponse
 from dkv.raft.configuration import Configuration, initial_configuration
 from tests.support.simulator.world import World
 
-_LOOK_US = 50 * MS
-_LOOKS = 40  # how often it looks for an answer before it asks again
-_TRIES = 8
-_SILENT_US = 1_500 * MS  # after this time a leader knows that a disk does not respond
-_SIZE_MAX = 7
-_DONE = {  # the answers if an earlier attempt was successful, but its answer was lost
+_POLL_INTERVAL_US = 50 * MS
+_MAX_POLLS = 40  # Polls for a response before the request is sent again.
+_MAX_ATTEMPTS = 8
+# How long the leader needs to notice that a member's old disk no longer responds.
+_FAILURE_DETECTION_US = 1_500 * MS
+_MAX_MEMBERS = 7
+# These errors mean that an earlier attempt succeeded but its response was lost.
+_ALREADY_DONE_CODES = {
     "member_add": Code.ALREADY_MEMBER,
     "member_remove": Code.NO_SUCH_MEMBER,
 }
-_FINAL = frozenset((Code.SUCCESSOR_UNFIT, Code.QUORUM_AT_RISK, Code.NOT_INVITED, Code.ANOTHER_DISK))
+_PERMANENT_ERRORS = frozenset(
+    (Code.SUCCESSOR_UNFIT, Code.QUORUM_AT_RISK, Code.NOT_INVITED, Code.ANOTHER_DISK)
+)
 
 
 class Churn:
-    def __init__(self, world: World, dice: Random, lost: set[str]) -> None:
+    def __init__(self, world: World, rng: Random, lost: set[str]) -> None:
         self.world = world
-        self.dice = dice
-        self.lost = lost
+        self.rng = rng
+        self.lost = lost  # Nodes whose disks are lost. Shared with the caller.
         self.size = len(world.names)
         self.made: Counter[str] = Counter()
         self.ever_removed: set[str] = set()
         self.removing = False
-        self.doubtful: set[str] = set()  # their removal was requested, with unknown outcome
+        self.uncertain_removals: set[str] = set()  # Members whose removal has an unknown outcome.
         self.busy = False
         self.over = False
-        self._given = self.size
-        self._last = initial_configuration(world.names)
-        self._seen: dict[int, Configuration] = {}  # by index
+        self._last_node_number = self.size
+        self._latest_config = initial_configuration(world.names)
+        self._configs: dict[int, Configuration] = {}  # By log index.
 
     # -- the current members ---------------------------------------------------------------------
     def config(self) -> Configuration:
         """Return the newest configuration that any node has known to be committed."""
         nodes = [self.world.nodes[n] for n in self.world.running()]
-        known = [n.raft.config_history.committed for n in nodes if hasattr(n.raft, "role")]
-        self._last = max([self._last, *known], key=lambda c: (c.is_formed, c.index))
-        self._seen[self._last.index] = self._last
-        return self._last
+        configs = [n.raft.config_history.committed for n in nodes if hasattr(n.raft, "role")]
+        self._latest_config = max(
+            [self._latest_config, *configs], key=lambda config: (config.is_formed, config.index)
+        )
+        self._configs[self._latest_config.index] = self._latest_config
+        return self._latest_config
 
     def present(self) -> list[str]:
-        """Return the members whose node has the disk that the configuration names."""
-        found = []
-        for seat in self.config().records:
-            hard = (
-                self.world.nodes[seat.name].disk.hard_state
-                if seat.name in self.world.nodes
+        """Return the members whose current disk id matches the configuration."""
+        names = []
+        for member in self.config().records:
+            hard_state = (
+                self.world.nodes[member.name].disk.hard_state
+                if member.name in self.world.nodes
                 else None
             )
-            if hard is not None and hard.disk_id == seat.disk_id:
-                found.append(seat.name)
-        return found
+            if hard_state is not None and hard_state.disk_id == member.disk_id:
+                names.append(member.name)
+        return names
 
     def _could_strand(self) -> bool:
-        """Return whether a member has missed changes, and knows only one of the present members.
-        Without that one it could never return (docs/operations/members.md)."""
+        """Return whether a member with an outdated configuration knows just one current peer.
+
+        If that peer left, the member could never catch up (docs/operations/members.md).
+        """
         disks = [self.world.nodes[name].disk for name in self.present() if name not in self.lost]
         present = {disk.hard_state.disk_id for disk in disks if disk.hard_state}
         for disk in disks:
-            index = max((index for index in self._seen if index <= disk.last_index), default=0)
-            if 0 < index < self._last.index:
-                known = {seat.disk_id for seat in self._seen[index].records}
-                if len(known & present) <= 2:  # with its own
+            index = max((index for index in self._configs if index <= disk.last_index), default=0)
+            if 0 < index < self._latest_config.index:
+                known_disk_ids = {member.disk_id for member in self._configs[index].records}
+                # The count includes the member itself.
+                if len(known_disk_ids & present) <= 2:
                     return True
         return False
 
     def may_lose(self) -> int:
         """Return how many more voters may lose their disks."""
-        if self.removing or self.doubtful or self._could_strand():
+        if self.removing or self.uncertain_removals or self._could_strand():
             return 0
-        least = min(len(self.config().voters), self.size)
-        return max((least - 1) // 2 - len(self.lost), 0)
+        voter_count = min(len(self.config().voters), self.size)
+        return max((voter_count - 1) // 2 - len(self.lost), 0)
 
     # -- changes ---------------------------------------------------------------------------------
-    def do(self, change: str, who: int) -> None:
+    def start_change(self, change: str, who: int) -> None:
+        """Start a change ("grow", "shrink", "replace" or "transfer") unless one is in progress.
+
+        `target` selects a voter by index, or the leader if it is negative.
+        """
         if not self.busy and not self.over and self.world.running():
             getattr(self, f"_{change}")(who)
 
-    def _voter(self, who: int) -> str | None:
+    def _pick_voter(self, who: int) -> str | None:
         leader = self.world.leader()
         if who < 0:
             return leader
@@ -101,25 +114,25 @@ class Churn:
         return voters[who % len(voters)] if voters else None
 
     def _grow(self, who: int) -> None:
-        if len(self.config().names) < _SIZE_MAX:
-            self._given += 1
-            self._invite(f"n{self._given}", "grown", learner=who % 4 == 0)
+        if len(self.config().names) < _MAX_MEMBERS:
+            self._last_node_number += 1
+            self._add_member(f"n{self._last_node_number}", "grown", learner=who % 4 == 0)
 
-    def _invite(self, name: str, what: str, *, learner: bool) -> None:
+    def _add_member(self, name: str, change: str, *, learner: bool) -> None:
         self.busy = True
 
-        def invited() -> None:
+        def on_added() -> None:
             if name not in self.world.nodes:
                 self.world.create_joining_node(name)
             if self.world.nodes[name].actors is None:
                 self.world.start(name)
-            self._ask("join", self._where(name), lambda: self._end(what))
+            self._request("join", self._build_join_fields(name), lambda: self._finish(change))
 
-        self._ask("member_add", {"name": name, "learner": learner}, invited)
+        self._request("member_add", {"name": name, "learner": learner}, on_added)
 
-    def _where(self, name: str) -> dict[str, Any]:
-        hard = self.world.nodes[name].disk.hard_state
-        disk = hard.disk_id if hard else 0
+    def _build_join_fields(self, name: str) -> dict[str, Any]:
+        hard_state = self.world.nodes[name].disk.hard_state
+        disk = hard_state.disk_id if hard_state else 0
         return {
             "name": name,
             "disk": disk,
@@ -128,115 +141,129 @@ class Churn:
         }
 
     def _shrink(self, who: int) -> None:
-        name = self._voter(who)
+        name = self._pick_voter(who)
         if name is None or len(self.config().voters) <= self.size or self.lost - {name}:
             return
-        what = "removed_leader" if name == self.world.leader() else "removed"
-        self._remove(name, lambda: self._end(what))
+        change = "removed_leader" if name == self.world.leader() else "removed"
+        self._remove(name, lambda: self._finish(change))
 
-    def _remove(self, name: str, then: Callable[[], None]) -> None:
+    def _remove(self, name: str, on_success: Callable[[], None]) -> None:
         if name not in self.lost and self._could_strand():
             return
         self.busy = True
         self.removing = True
         self.ever_removed.add(name)
-        self.doubtful.add(name)
+        self.uncertain_removals.add(name)
 
-        def removed() -> None:
-            self.doubtful.discard(name)
-            then()
+        def on_removed() -> None:
+            self.uncertain_removals.discard(name)
+            on_success()
 
-        self._ask("member_remove", {"name": name}, removed)
+        self._request("member_remove", {"name": name}, on_removed)
 
     def _replace(self, who: int) -> None:
-        """Replace a member's disk, under the same name. A member with a lost disk comes first."""
-        name = sorted(self.lost)[0] if self.lost else self._voter(who)
+        """Replace a member's disk under the same name, preferring a member whose disk is lost."""
+        name = sorted(self.lost)[0] if self.lost else self._pick_voter(who)
         config = self.config()
         if name is None or name not in config.names or self.lost - {name}:
             return
         if len(config.voters) < 3 and name in config.voters:
             return
 
-        def begin_anew() -> None:
+        def reset_node() -> None:
             world = self.world
             world.crash(name)
             world.wipe(name)
             world.create_joining_node(name)
 
-        def trust() -> None:
-            """Only after the old disk has left: until then its last acknowledgements count."""
+        def mark_healthy() -> None:
+            # Call this only after the old disk has left the configuration. Until then its
+            # acknowledgements still count towards a quorum.
             self.lost.discard(name)
             self.world.invariants.tampered_nodes.discard(name)
 
-        def removed() -> None:
-            begin_anew()
-            trust()
-            self._invite(name, "replaced", learner=False)
+        def on_removed() -> None:
+            reset_node()
+            mark_healthy()
+            self._add_member(name, "replaced", learner=False)
 
-        def opened() -> None:
-            begin_anew()
+        def on_replace_accepted() -> None:
+            reset_node()
             self.world.start(name)
-            self.world.after(_SILENT_US, lambda: self._ask("join", self._where(name), rejoined))
+            self.world.after(
+                _FAILURE_DETECTION_US,
+                lambda: self._request("join", self._build_join_fields(name), on_rejoined),
+            )
 
-        def rejoined() -> None:
-            trust()
-            self._end("rejoined")
+        def on_rejoined() -> None:
+            mark_healthy()
+            self._finish("rejoined")
 
         if name in self.lost:
             self.busy = True
             self.removing = True
             self.ever_removed.add(name)
-            self._ask("member_replace", {"name": name}, opened)
+            self._request("member_replace", {"name": name}, on_replace_accepted)
         else:
-            self._remove(name, removed)
+            self._remove(name, on_removed)
 
     def _transfer(self, who: int) -> None:
-        name = self._voter(abs(who))
+        name = self._pick_voter(abs(who))
         if name is not None and name != self.world.leader():
             self.busy = True
-            self._ask("leader_transfer", {"name": name}, lambda: self._end("transferred"))
+            self._request("leader_transfer", {"name": name}, lambda: self._finish("transferred"))
 
-    def _end(self, what: str = "") -> None:
+    def _finish(self, change: str = "") -> None:
         self.busy = False
         self.removing = False
-        if what:
-            self.made[what] += 1
+        if change:
+            self.made[change] += 1
 
-    # -- asking ----------------------------------------------------------------------------------
-    def _ask(
+    # -- admin requests ----------------------------------------------------------------------------
+    def _request(
         self,
         op: str,
         fields: dict[str, Any],
-        then: Callable[[], None],
-        tries: int = _TRIES,
+        on_success: Callable[[], None],
+        attempts_left: int = _MAX_ATTEMPTS,
     ) -> None:
-        present = [n for n in self.present() if n in self.world.running()] if self._lives() else []
-        if self.over or not tries or not present:
-            self._end()
+        present = (
+            [n for n in self.present() if n in self.world.running()]
+            if self._is_any_node_ready()
+            else []
+        )
+        if self.over or not attempts_left or not present:
+            self._finish()
             return
-        number = self.world.submit_admin(self.dice.choice(present), op, **fields)
+        request_id = self.world.submit_admin(self.rng.choice(present), op, **fields)
 
-        def again() -> None:
-            self._ask(op, fields, then, tries - 1)
+        def retry() -> None:
+            self._request(op, fields, on_success, attempts_left - 1)
 
-        def look(looks: int) -> None:
-            told = self.world.admin_responses.get(number)
-            if told is None and looks:
-                self.world.after(_LOOK_US, lambda: look(looks - 1))
-            elif told is None or not self._settles(op, told, then):
-                self.world.after(_LOOK_US, again)
+        def poll(polls_left: int) -> None:
+            response = self.world.admin_responses.get(request_id)
+            if response is None and polls_left:
+                self.world.after(_POLL_INTERVAL_US, lambda: poll(polls_left - 1))
+            elif response is None or not self._handle_response(op, response, on_success):
+                self.world.after(_POLL_INTERVAL_US, retry)
 
-        look(_LOOKS)
+        poll(_MAX_POLLS)
 
-    def _lives(self) -> bool:
+    def _is_any_node_ready(self) -> bool:
         return any(hasattr(self.world.nodes[n].raft, "role") for n in self.world.running())
 
-    def _settles(self, op: str, told: AdminResponse, then: Callable[[], None]) -> bool:
-        if told.code in (Code.OK, _DONE.get(op)):
-            assert told.code != Code.OK or isinstance(msgpack.unpackb(told.result), dict)
-            then()
+    def _handle_response(
+        self, op: str, response: AdminResponse, on_success: Callable[[], None]
+    ) -> bool:
+        """Handle a response, and return False if the request should be retried."""
+        if response.code in (Code.OK, _ALREADY_DONE_CODES.get(op)):
+            assert response.code != Code.OK or isinstance(msgpack.unpackb(response.result), dict)
+            on_success()
             return True
-        if told.code in _FINAL or (op, told.code) == ("join", Code.NO_SUCH_MEMBER):
-            self._end()
+        if response.code in _PERMANENT_ERRORS or (op, response.code) == (
+            "join",
+            Code.NO_SUCH_MEMBER,
+        ):
+            self._finish()
             return True
         return False

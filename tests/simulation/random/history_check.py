@@ -1,8 +1,8 @@
-"""Checks the answers that the simulated clients got.
+"""Checks the history that the clients of the randomized simulation have recorded.
 
-They must be linearizable, and fit all versions that ever existed, including
-deleted ones: every answer names revisions. `tests/simulation/scripts/history_check.py` judges
-scripts, whose requests may be sent twice, by the revisions alone.
+The history must be linearizable, and the revisions in each response must match the key versions
+that were actually stored, including compacted ones. Scripts, whose requests may be duplicated, have
+their own check in `tests.simulation.scripts.history_check`.
 """
 
 from bisect import bisect_right
@@ -14,12 +14,12 @@ from tests.support.stores import SimDisk
 
 
 class SerializableRead(NamedTuple):
-    """A serializable read: what the key held at some revision of the store."""
+    """A possibly stale read: a key's value and revision as of a revision of the store."""
 
     key: bytes
-    out: bytes | None
+    value: bytes | None
     revision: int
-    store: int
+    store_revision: int
 
 
 class ClientHistory:
@@ -27,64 +27,71 @@ class ClientHistory:
         self._seed = seed
         self.operations: list[Operation] = []
         self.serializable_reads: list[SerializableRead] = []
-        self.refused: set[bytes] = set()  # values of writes that were surely not executed
-        self.together: list[list[bytes]] = []  # values that one message puts, without conditions
-        self.done = 0  # operations with a definite answer
+        self.refused: set[bytes] = set()  # The values of definitely rejected puts.
+        # The values of the unconditional puts of each request. All or none of them must be stored.
+        self.together: list[list[bytes]] = []
+        self.completed = 0  # Operations with a definite outcome.
         self.unknown = 0
         self.compactions = 0
-        self.lists_ended = 0  # lists that a compaction has ended
+        self.lists_ended = 0  # Listings that a compaction has aborted.
 
     def record(self, operation: Operation) -> None:
         self.operations.append(operation)
         if operation.is_known:
-            self.done += 1
+            self.completed += 1
         else:
             self.unknown += 1
 
-    def _hold(self, holds: bool, *words: object) -> None:
-        if not holds:
+    def _hold(self, condition: bool, *message_parts: object) -> None:
+        if not condition:
             __tracebackhide__ = True
-            raise AssertionError(f"seed {self._seed}: {' '.join(map(str, words))}")
+            raise AssertionError(f"seed {self._seed}: {' '.join(map(str, message_parts))}")
 
     def check(self, disk: SimDisk) -> None:
-        """Check everything at the end. `disk` is the one of a replica with which all others
-        agree."""
+        """Run all checks against the disk of a replica with which all others agree."""
         self._compare(disk)
         report = check_history(self.operations)
-        words = "\n".join(report.lines())
-        self._hold(report.verdict is KeyVerdict.LINEARIZABLE, f"{report.verdict.name}\n{words}")
+        details = "\n".join(report.lines())
+        self._hold(report.verdict is KeyVerdict.LINEARIZABLE, f"{report.verdict.name}\n{details}")
 
-    # -- answers and versions --------------------------------------------------------------------
+    # -- comparison with the stored versions -------------------------------------------------------
     def _compare(self, disk: SimDisk) -> None:
-        kept: dict[bytes, list[tuple[int, bytes | None]]] = {}
+        versions_by_key: dict[bytes, list[tuple[int, bytes | None]]] = {}
         values: set[bytes] = set()
-        for _row, version in sorted(disk.all_versions.items()):
-            kept.setdefault(version.key, []).append((version.revision, version.value))
-            if version.value and not version.key.startswith(b"app/"):  # applications copy values
+        for _id, version in sorted(disk.all_versions.items()):
+            versions_by_key.setdefault(version.key, []).append((version.revision, version.value))
+            # Values are unique, except that applications reuse and copy values under "app/".
+            if version.value and not version.key.startswith(b"app/"):
                 self._hold(version.value not in values, version.value, "was written twice")
                 values.add(version.value)
-        newest = {version.key: row for row, version in sorted(disk.all_versions.items())}
-        for key, row in newest.items():
-            is_there = disk.all_versions[row].value is None or row in disk.versions
-            self._hold(is_there, key, "is no longer there")
-        self._hold(not values & self.refused, "refused, and done:", values & self.refused)
-        for message in self.together:
-            there = [value for value in message if value in values]
-            self._hold(there in ([], message), "executed in part:", message, there)
+        newest = {
+            version.key: version_id for version_id, version in sorted(disk.all_versions.items())
+        }
+        for key, version_id in newest.items():
+            is_stored = disk.all_versions[version_id].value is None or version_id in disk.versions
+            self._hold(is_stored, key, "is missing from the disk")
+        self._hold(not values & self.refused, "rejected but executed:", values & self.refused)
+        for batch in self.together:
+            stored_values = [value for value in batch if value in values]
+            self._hold(stored_values in ([], batch), "partially executed:", batch, stored_values)
         for read in self.serializable_reads:
-            self._fits(kept.get(read.key, []), read)
+            self._check_read(versions_by_key.get(read.key, []), read)
         for operation in self.operations:
             if operation.op == "get":
                 revision = operation.revision or 0
                 store = operation.store or 0
                 read = SerializableRead(operation.key, operation.out, revision, store)
-                self._fits(kept.get(operation.key, []), read)
+                self._check_read(versions_by_key.get(operation.key, []), read)
             elif operation.is_known and operation.value is not None and operation.ok:
-                row = (operation.revision or 0, operation.value)
-                self._hold(row in kept.get(operation.key, []), "acknowledged and lost:", operation)
+                write = (operation.revision or 0, operation.value)
+                self._hold(
+                    write in versions_by_key.get(operation.key, []),
+                    "acknowledged but lost:",
+                    operation,
+                )
 
-    def _fits(self, rows: list[tuple[int, bytes | None]], read: SerializableRead) -> None:
-        place = bisect_right(rows, read.store, key=lambda row: row[0])
-        revision, value = rows[place - 1] if place else (0, None)
-        there = (revision, value) if value is not None else (0, None)
-        self._hold((read.revision, read.out) == there, read, "but there was", there)
+    def _check_read(self, versions: list[tuple[int, bytes | None]], read: SerializableRead) -> None:
+        index = bisect_right([revision for revision, _value in versions], read.store_revision)
+        revision, value = versions[index - 1] if index else (0, None)
+        expected = (revision, value) if value is not None else (0, None)
+        self._hold((read.revision, read.value) == expected, read, "but the store had", expected)

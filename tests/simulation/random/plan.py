@@ -1,8 +1,10 @@
-"""Draws the plan of a seed: number of nodes, limits, and which faults occur when.
+"""Derives a simulation plan from a seed: the cluster size, its limits and the fault schedule.
 
-Each seed has its own mix and leaves some kinds of fault out (swarm testing), because a fault that
-is everywhere hides what others would find. The plan is complete before anything runs, so a failing
-plan can be shortened by leaving steps out.
+Each seed omits some kinds of fault (swarm testing), because a fault that occurs everywhere masks
+the bugs that other faults would find. The plan is fixed before the run starts, so a failing plan
+can be shrunk by removing steps.
+
+Each aspect has its own random generator, so that adding an aspect does not change the others.
 """
 
 from collections.abc import Callable
@@ -15,15 +17,17 @@ from tests.simulation.random.faults import LEADER, ROTS
 
 SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)
 SECONDS = 30
-STEPS_MIN = 8
-CHURNING = 0.3  # share of the seeds
+MIN_STEPS = 8
+CHURN_PROBABILITY = 0.3
 CHANGES = ("grow", "grow", "shrink", "shrink", "replace", "replace", "transfer")
-COMPACTING = 0.4  # share of the seeds
-UPGRADING = 0.1  # share of the seeds
+COMPACTION_PROBABILITY = 0.4
+UPGRADE_PROBABILITY = 0.1
 APPLICATIONS = ("transactor", "watcher", "registrant", *["contender"] * 3)
 
 
 class Step(NamedTuple):
+    """A scheduled call of the `Faults` method that `fault` names."""
+
     at_ms: int
     fault: str
     arguments: tuple[Any, ...]
@@ -33,191 +37,215 @@ class Plan(NamedTuple):
     seed: int
     size: int
     clients: int
-    queues: bool
+    queues: bool  # See `Network.queues_frames`.
     limits: ClusterLimits
     sync_us: tuple[int, int]
     steps: tuple[Step, ...]
-    compacts: bool  # clients compact now and then
-    retention: LogRetention  # with a short log, members often need a snapshot
-    chunk_bytes: int  # of a snapshot
-    churns: bool = False  # members join and leave
-    upgrades: bool = False  # the cluster begins at feature level 3
-    seconds: int = SECONDS  # of faults
+    compacts: bool  # Whether clients request compactions.
+    retention: LogRetention  # With a short log, members often need a snapshot.
+    chunk_bytes: int  # The size of a snapshot chunk.
+    churns: bool = False  # Whether members join and leave.
+    upgrades: bool = False  # Whether the cluster starts at feature level 3.
+    seconds: int = SECONDS  # The duration of the fault phase.
     applications: tuple[str, ...] = APPLICATIONS
 
 
 def draw(seed: int, seconds: int = SECONDS) -> Plan:
-    dice = Random(f"plan {seed}")
-    churn = Random(f"churning {seed}")
-    size = dice.choice(SIZES)
+    rng = Random(f"plan {seed}")
+    churn_rng = Random(f"churning {seed}")
+    size = rng.choice(SIZES)
     limits = ClusterLimits(
-        state_hash_entries=dice.choice((16, 64, 1_024)),
-        session_ttl_ms=dice.choice((10_000, 60_000, 600_000)),
+        state_hash_entries=rng.choice((16, 64, 1_024)),
+        session_ttl_ms=rng.choice((10_000, 60_000, 600_000)),
         sessions_per_name_max=Random(f"crowd {seed}").choice((1_000, 1_000, 1, 2)),
     )
-    churns = churn.random() < CHURNING
-    changes = _changes(churn, seconds * 1_000) if churns else []
-    more = Random(f"short log {seed}")  # of its own, so that the seed's other draws stay the same
-    retention, chunk_bytes = _log(more)
+    churns = churn_rng.random() < CHURN_PROBABILITY
+    changes = _generate_changes(churn_rng, seconds * 1_000) if churns else []
+    log_rng = Random(f"short log {seed}")
+    retention, chunk_bytes = _generate_log_settings(log_rng)
     plan = Plan(
-        seed,
-        size,
-        dice.randint(2, 3),
-        dice.random() < 0.5,
-        limits,
-        dice.choice(((200, 3_000), (200, 3_000), (2_000, 20_000))),
-        tuple(sorted([*_steps(dice, size, seconds * 1_000), *changes], key=_when)),
-        Random(f"compaction {seed}").random() < COMPACTING,
-        retention,
-        chunk_bytes,
-        churns,
-        Random(f"upgrade {seed}").random() < UPGRADING,
-        seconds,
+        seed=seed,
+        size=size,
+        clients=rng.randint(2, 3),
+        queues=rng.random() < 0.5,
+        limits=limits,
+        sync_us=rng.choice(((200, 3_000), (200, 3_000), (2_000, 20_000))),
+        steps=tuple(
+            sorted([*_generate_fault_mix(rng, size, seconds * 1_000), *changes], key=_get_time)
+        ),
+        compacts=Random(f"compaction {seed}").random() < COMPACTION_PROBABILITY,
+        retention=retention,
+        chunk_bytes=chunk_bytes,
+        churns=churns,
+        upgrades=Random(f"upgrade {seed}").random() < UPGRADE_PROBABILITY,
+        seconds=seconds,
     )
-    added = _harder(Random(f"thieves {seed}"), size, seconds * 1_000)
-    added += _stalls(Random(f"stalls {seed}"), size, seconds * 1_000)
+    extra_steps = _generate_rollbacks_and_attacks(Random(f"thieves {seed}"), size, seconds * 1_000)
+    extra_steps += _generate_stalls(Random(f"stalls {seed}"), size, seconds * 1_000)
     if retention != RETENTION:
-        added += _absences(more, size, seconds * 1_000)
-        if more.random() < 0.3:  # the limit in bytes lets the log keep no applied entry
+        extra_steps += _generate_outages(log_rng, size, seconds * 1_000)
+        # With a limit of one byte, the log retains no applied entries.
+        if log_rng.random() < 0.3:
             plan = plan._replace(retention=retention._replace(bytes=1))
-    return plan._replace(steps=tuple(sorted([*plan.steps, *added], key=_when)))
+    return plan._replace(steps=tuple(sorted([*plan.steps, *extra_steps], key=_get_time)))
 
 
-def _log(dice: Random) -> tuple[LogRetention, int]:
-    if dice.random() < 0.6:
+def _generate_log_settings(rng: Random) -> tuple[LogRetention, int]:
+    """Return the log retention and the snapshot chunk size."""
+    if rng.random() < 0.6:
         return RETENTION, CHUNK_BYTES
-    entries = dice.choice((4, 8, 32))
-    return LogRetention(entries // 2, entries, 1), dice.choice((100, 1_000, CHUNK_BYTES))
+    entries = rng.choice((4, 8, 32))
+    return LogRetention(entries // 2, entries, 1), rng.choice((100, 1_000, CHUNK_BYTES))
 
 
-def _harder(dice: Random, size: int, ms: int) -> list[Step]:
-    """Draw thieves with stolen keys, and disks that are put back to an earlier moment."""
-    draw_one = _Draw(dice, size)
-    rolled = [
-        Step(dice.randint(0, ms - 3_000), "roll_back", (draw_one.who(), draw_one.ms(500, 8_000)))
-        for _ in range(dice.choice((0, 0, 1, 3)))
+def _generate_rollbacks_and_attacks(rng: Random, size: int, duration_ms: int) -> list[Step]:
+    """Generate disk rollbacks, and attacks with stolen keys."""
+    generator = _ArgumentGenerator(rng, size)
+    rollbacks = [
+        Step(
+            rng.randint(0, duration_ms - 3_000),
+            "roll_back",
+            (generator.who(), generator.duration_ms(500, 8_000)),
+        )
+        for _ in range(rng.choice((0, 0, 1, 3)))
     ]
-    return rolled + [Step(dice.randint(0, ms), "thief", ()) for _ in range(dice.choice((0, 1, 4)))]
+    return rollbacks + [
+        Step(rng.randint(0, duration_ms), "thief", ()) for _ in range(rng.choice((0, 1, 4)))
+    ]
 
 
-def _stalls(dice: Random, size: int, ms: int) -> list[Step]:
-    """Draw syncs that stall: most of them on the event loop's thread, the others on the second."""
-    draw_one = _Draw(dice, size)
+def _generate_stalls(rng: Random, size: int, duration_ms: int) -> list[Step]:
+    """Generate stalled syncs. Most block the event loop, and the rest only the sync thread."""
+    generator = _ArgumentGenerator(rng, size)
     return [
         Step(
-            dice.randint(0, ms - 5_000),
+            rng.randint(0, duration_ms - 5_000),
             "stalled_sync",
-            (draw_one.who(), draw_one.ms(200, 5_000), dice.random() < 0.7),
+            (generator.who(), generator.duration_ms(200, 5_000), rng.random() < 0.7),
         )
-        for _ in range(dice.choice((0, 1, 3)))
+        for _ in range(rng.choice((0, 1, 3)))
     ]
 
 
-def _absences(dice: Random, size: int, ms: int) -> list[Step]:
-    """Draw absences that are long enough for the log to move on."""
-    draw_one = _Draw(dice, size)
+def _generate_outages(rng: Random, size: int, duration_ms: int) -> list[Step]:
+    """Generate outages that are long enough for the node to need a snapshot."""
+    generator = _ArgumentGenerator(rng, size)
     absences = []
-    for _ in range(dice.randint(2, 4)):
-        at = dice.randint(0, ms - 6_000)
-        who = dice.randrange(size)
-        long_ms = draw_one.ms(2_500, 6_000)
-        fault = dice.choice((("crash", (who, long_ms)), ("partition", ((who,), 0, long_ms))))
-        absences.append(Step(at, *fault))
+    for _ in range(rng.randint(2, 4)):
+        at_ms = rng.randint(0, duration_ms - 6_000)
+        who = rng.randrange(size)
+        outage_ms = generator.duration_ms(2_500, 6_000)
+        fault = rng.choice((("crash", (who, outage_ms)), ("partition", ((who,), 0, outage_ms))))
+        absences.append(Step(at_ms, *fault))
     return absences
 
 
-def _steps(dice: Random, size: int, ms: int) -> list[Step]:
-    kinds = [name for name in _DRAWS if dice.random() < 0.5]
-    kinds = kinds if len(kinds) > 2 else list(_DRAWS)
-    weights = [dice.uniform(0.2, 1.0) for _ in kinds]
-    count = dice.randint(STEPS_MIN, 24)
-    moments = sorted(dice.randint(0, ms) for _ in range(count))
-    return draw_faults(dice, size, moments, dice.choices(kinds, weights, k=count))
+def _generate_fault_mix(rng: Random, size: int, duration_ms: int) -> list[Step]:
+    kinds = [name for name in _ARGUMENT_FACTORIES if rng.random() < 0.5]
+    kinds = kinds if len(kinds) > 2 else list(_ARGUMENT_FACTORIES)
+    weights = [rng.uniform(0.2, 1.0) for _ in kinds]
+    count = rng.randint(MIN_STEPS, 24)
+    times_ms = sorted(rng.randint(0, duration_ms) for _ in range(count))
+    return draw_faults(rng, size, times_ms, rng.choices(kinds, weights, k=count))
 
 
-def draw_faults(dice: Random, size: int, moments: list[int], names: list[str]) -> list[Step]:
-    """Draw the arguments of these faults."""
-    draw_one = _Draw(dice, size)
-    draws = _DRAWS | {"thief": lambda _draw: ()}  # a plan draws thieves apart from the others
-    return [Step(at, name, draws[name](draw_one)) for at, name in zip(moments, names, strict=True)]
+def draw_faults(rng: Random, size: int, times_ms: list[int], names: list[str]) -> list[Step]:
+    """Generate random arguments for the named faults."""
+    generator = _ArgumentGenerator(rng, size)
+    # Attacks are not part of the random mix, because plans schedule them separately.
+    factories = _ARGUMENT_FACTORIES | {"thief": lambda _gen: ()}
+    return [
+        Step(at_ms, name, factories[name](generator))
+        for at_ms, name in zip(times_ms, names, strict=True)
+    ]
 
 
-def _when(step: Step) -> int:
+def _get_time(step: Step) -> int:
     return step.at_ms
 
 
-def _changes(dice: Random, ms: int) -> list[Step]:
-    """Draw membership changes. Members are added first, so that others can leave."""
-    moments = sorted(dice.randint(0, ms) for _ in range(dice.randint(6, 14)))
-    found = []
-    for place, at in enumerate(moments):
-        what = dice.choice(CHANGES) if place else "grow"
-        who = LEADER if dice.random() < 0.4 else dice.randrange(100)
-        found.append(Step(at, "change", (what, who)))
-    return found
+def _generate_changes(rng: Random, duration_ms: int) -> list[Step]:
+    """Generate membership changes. The first adds a member, so that another can be removed."""
+    times_ms = sorted(rng.randint(0, duration_ms) for _ in range(rng.randint(6, 14)))
+    steps = []
+    for index, at_ms in enumerate(times_ms):
+        change = rng.choice(CHANGES) if index else "grow"
+        who = LEADER if rng.random() < 0.4 else rng.randrange(100)
+        steps.append(Step(at_ms, "change_members", (change, who)))
+    return steps
 
 
-class _Draw:
-    """Draws the arguments of one fault."""
+class _ArgumentGenerator:
+    """Generates the arguments of faults."""
 
-    def __init__(self, dice: Random, size: int) -> None:
-        self.dice = dice
+    def __init__(self, rng: Random, size: int) -> None:
+        self.rng = rng
         self.size = size
 
     def who(self) -> int:
-        return LEADER if self.dice.random() < 0.35 else self.dice.randrange(self.size)
+        return LEADER if self.rng.random() < 0.35 else self.rng.randrange(self.size)
 
-    def some(self) -> tuple[int, ...]:
-        if self.dice.random() < 0.4:
+    def targets(self) -> tuple[int, ...]:
+        if self.rng.random() < 0.4:
             return (self.who(),)
-        return tuple(
-            self.dice.sample(range(self.size), self.dice.randint(1, max(self.size // 2, 1)))
-        )
+        return tuple(self.rng.sample(range(self.size), self.rng.randint(1, max(self.size // 2, 1))))
 
-    def ms(self, low: int, high: int) -> int:
-        """Draw a duration. Short ones are as likely as long ones."""
-        return int(low * (high / low) ** self.dice.random())
+    def duration_ms(self, low: int, high: int) -> int:
+        """Return a log-uniformly distributed duration."""
+        return int(low * (high / low) ** self.rng.random())
 
     def delays(self) -> tuple[int, int]:
-        low = self.dice.choice((30, 1_000, 10_000))
-        return low, low * self.dice.randint(2, 12)
+        low = self.rng.choice((30, 1_000, 10_000))
+        return low, low * self.rng.randint(2, 12)
 
 
-_DRAWS: dict[str, Callable[[_Draw], tuple[Any, ...]]] = {
-    "crash": lambda d: (d.who(), d.ms(1, 4_000)),
-    "power_cut": lambda d: (d.ms(1, 1_000),),
-    "crash_inside": lambda d: (
-        d.who(),
-        d.dice.randint(0, 20),
-        d.dice.random() < 0.5,
-        d.ms(500, 3_000),
+_ARGUMENT_FACTORIES: dict[str, Callable[[_ArgumentGenerator], tuple[Any, ...]]] = {
+    "crash": lambda gen: (gen.who(), gen.duration_ms(1, 4_000)),
+    "power_cut": lambda gen: (gen.duration_ms(1, 1_000),),
+    "crash_inside": lambda gen: (
+        gen.who(),
+        gen.rng.randint(0, 20),
+        gen.rng.random() < 0.5,
+        gen.duration_ms(500, 3_000),
     ),
-    "pause": lambda d: (d.who(), d.ms(10, 4_000)),
-    "clock_rate": lambda d: (d.who(), d.dice.uniform(0.5, 2.0), d.ms(1_000, 15_000)),
-    "wall_jump": lambda d: (d.who(), d.dice.choice((-1, 1)) * d.ms(1_000, 10**11)),
-    "partition": lambda d: (d.some(), d.dice.choice((0, 0, 1, 2)), d.ms(100, 5_000)),
-    "comeback": lambda d: (d.ms(1_200, 2_500),),
-    "swizzle": lambda d: (d.some(), d.ms(100, 2_000)),
-    "weather": lambda d: (
-        d.dice.choice((0.0, d.dice.uniform(0, 0.3))),
-        d.dice.choice((0.0, d.dice.uniform(0, 0.5))),
-        d.delays(),
-        d.ms(1_000, 12_000),
+    "pause": lambda gen: (gen.who(), gen.duration_ms(10, 4_000)),
+    "clock_rate": lambda gen: (
+        gen.who(),
+        gen.rng.uniform(0.5, 2.0),
+        gen.duration_ms(1_000, 15_000),
     ),
-    "slow_disk": lambda d: (d.who(), (1_000, d.ms(2_000, 1_000_000)), d.ms(500, 6_000)),
-    "failing_sync": lambda d: (
-        d.who(),
-        d.dice.choice(("log", "log", "state", "watermark")),
-        d.dice.random() < 0.5,
-        d.ms(200, 3_000),
+    "wall_jump": lambda gen: (gen.who(), gen.rng.choice((-1, 1)) * gen.duration_ms(1_000, 10**11)),
+    "partition": lambda gen: (
+        gen.targets(),
+        gen.rng.choice((0, 0, 1, 2)),
+        gen.duration_ms(100, 5_000),
     ),
-    "full_disk": lambda d: (d.who(), d.ms(200, 3_000)),
-    "low_space": lambda d: (d.some(), d.dice.choice((1, 2)), d.ms(200, 4_000)),
-    "older_files": lambda d: (
-        d.who(),
-        d.dice.choice(("log", "state", "watermark")),
-        d.ms(200, 5_000),
+    "comeback": lambda gen: (gen.duration_ms(1_200, 2_500),),
+    "swizzle": lambda gen: (gen.targets(), gen.duration_ms(100, 2_000)),
+    "weather": lambda gen: (
+        gen.rng.choice((0.0, gen.rng.uniform(0, 0.3))),
+        gen.rng.choice((0.0, gen.rng.uniform(0, 0.5))),
+        gen.delays(),
+        gen.duration_ms(1_000, 12_000),
     ),
-    "rot": lambda d: (d.who(), d.dice.choice(ROTS), d.dice.random() < 0.5),
-    "wipe": lambda d: (d.who(),),
+    "slow_disk": lambda gen: (
+        gen.who(),
+        (1_000, gen.duration_ms(2_000, 1_000_000)),
+        gen.duration_ms(500, 6_000),
+    ),
+    "failing_sync": lambda gen: (
+        gen.who(),
+        gen.rng.choice(("log", "log", "state", "watermark")),
+        gen.rng.random() < 0.5,
+        gen.duration_ms(200, 3_000),
+    ),
+    "full_disk": lambda gen: (gen.who(), gen.duration_ms(200, 3_000)),
+    "low_space": lambda gen: (gen.targets(), gen.rng.choice((1, 2)), gen.duration_ms(200, 4_000)),
+    "older_files": lambda gen: (
+        gen.who(),
+        gen.rng.choice(("log", "state", "watermark")),
+        gen.duration_ms(200, 5_000),
+    ),
+    "corrupt": lambda gen: (gen.who(), gen.rng.choice(ROTS), gen.rng.random() < 0.5),
+    "wipe": lambda gen: (gen.who(),),
 }

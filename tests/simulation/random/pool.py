@@ -1,4 +1,4 @@
-"""Runs many seeds on all cores. Each process runs one after another."""
+"""Runs simulation seeds in a pool of processes."""
 
 import gc
 import os
@@ -16,14 +16,14 @@ class Failure(NamedTuple):
 
 
 def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Failure:
-    """Return a seed's figures, or its failure, so that a failing seed does not end the others."""
-    gc.disable()  # a seed takes about a second; its garbage is collected afterwards
+    """Return a seed's report or its failure, so that one failure does not abort the other seeds."""
+    gc.disable()  # A seed takes about a second, so its garbage can wait until the end.
     try:
         return run(seed)
     except Exception:
         return Failure(seed, traceback.format_exc(limit=-3))
     finally:
-        gc.collect(0 if seed % 100 else 2)  # nearly all of it is in the youngest generation
+        gc.collect(0 if seed % 100 else 2)  # Nearly all garbage is in the youngest generation.
 
 
 def cores() -> int:
@@ -31,7 +31,7 @@ def cores() -> int:
 
 
 def run_all(seeds: Iterable[int], processes: int) -> Iterator[Report | Failure]:
-    """Yield the outcomes in the order in which the seeds end."""
+    """Yield the result of each seed, in order of completion."""
     if processes == 1:
         yield from map(run_one, seeds)
         return

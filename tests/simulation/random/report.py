@@ -1,58 +1,63 @@
-"""The figures of one seed, and of many together.
+"""Statistics and coverage requirements of the randomized simulation.
 
-A run must have met each of MUST_OCCUR in some seeds: a simulation without elections or refusals
-proves nothing.
+A run in which important events such as elections hardly occur proves little, so it fails.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-RARE = 0.01  # the least share of the seeds in which each of MUST_OCCUR must occur
+MIN_FRACTION = 0.01  # The minimum fraction of seeds in which each event of MUST_OCCUR must occur.
 MUST_OCCUR = (
     "elections",
     "truncations",
     "retries",
-    "installs",
+    "snapshot_installs",
     "refusals",
     "compactions",
     "lists_ended",
 )
-# What the models have checked → the least share of the seeds in which it must occur.
+# For each event that the oracle checks, the minimum fraction of seeds in which it must occur.
 MUST_BE_CHECKED = {
     **dict.fromkeys(("transactions", "events", "renewals", "locks"), 0.9),
     **dict.fromkeys(("transactions_refused", "expiries", "locks_awaited", "client_faults"), 0.5),
     **dict.fromkeys(("revisions_split", "watches_resumed", "leases_lost"), 0.3),
-    **dict.fromkeys(("watches_compacted", "watches_reset", "writes_fenced", "upgrades"), RARE),
+    **dict.fromkeys(
+        ("watches_compacted", "watches_reset", "writes_fenced", "upgrades"), MIN_FRACTION
+    ),
 }
-_SHARES = dict.fromkeys(MUST_OCCUR, RARE) | MUST_BE_CHECKED
+_REQUIRED_FRACTIONS = dict.fromkeys(MUST_OCCUR, MIN_FRACTION) | MUST_BE_CHECKED
 
 
 class Report(NamedTuple):
+    """The statistics of one seed."""
+
     seed: int
     size: int
-    seconds: float  # virtual
-    operations: int  # with a definite answer
-    unknown: int
-    elections: int  # terms that had a leader, without the first
+    seconds: float  # Virtual time.
+    operations: int  # Operations with a definite outcome.
+    unknown: int  # Operations with an unknown outcome.
+    elections: int  # Successful elections, excluding the first.
     truncations: int
-    retries: int  # answered from what a session remembers
-    installs: int  # of snapshots
-    refusals: int  # nodes that ended, or did not start, with a known reason
-    compactions: int  # acknowledged
-    lists_ended: int  # lists that a compaction has ended
+    retries: int  # Requests that a session deduplicated.
+    snapshot_installs: int
+    refusals: int  # Fatal errors at startup or while running.
+    compactions: int  # Acknowledged compactions.
+    lists_ended: int  # Listings that a compaction aborted.
     faults: dict[str, int]
-    exits: dict[str, int]
+    exits: dict[str, int]  # The fatal exits, by exit code.
     trace: str
-    changes: dict[str, int] = {}  # completed membership changes
-    checked: dict[str, int] = {}  # by the models
+    changes: dict[str, int] = {}  # Completed membership changes.
+    checked: dict[str, int] = {}  # Events that the oracle checked.
 
 
 class Totals:
+    """The statistics of many seeds."""
+
     def __init__(self) -> None:
         self.seeds = 0
         self.sums: Counter[str] = Counter()
-        self.seen_in: Counter[str] = Counter()
+        self.seeds_with: Counter[str] = Counter()
         self.faults: Counter[str] = Counter()
         self.exits: Counter[str] = Counter()
         self.changes: Counter[str] = Counter()
@@ -63,26 +68,30 @@ class Totals:
         self.sizes[report.size] += 1
         for name in ("seconds", "operations", "unknown", *MUST_OCCUR):
             self.sums[name] += getattr(report, name)
-            self.seen_in[name] += getattr(report, name) > 0
+            self.seeds_with[name] += getattr(report, name) > 0
         self.sums.update(report.checked)
-        self.seen_in.update(name for name, count in report.checked.items() if count)
+        self.seeds_with.update(name for name, count in report.checked.items() if count)
         self.faults.update(report.faults)
         self.exits.update(report.exits)
         self.changes.update(report.changes)
 
     def missing(self) -> list[str]:
-        """Return what occurred in too few seeds. With fewer than 100 seeds nothing is required."""
-        if self.seeds < 1 / RARE:
+        """Return the events that occurred in too few seeds. Runs under 100 seeds are exempt."""
+        if self.seeds < 1 / MIN_FRACTION:
             return []
-        return [name for name, share in _SHARES.items() if self.seen_in[name] < share * self.seeds]
+        return [
+            name
+            for name, fraction in _REQUIRED_FRACTIONS.items()
+            if self.seeds_with[name] < fraction * self.seeds
+        ]
 
     def lines(self) -> Iterator[str]:
         yield f"{self.seeds} seeds, {self.sums['seconds']:,.0f} virtual seconds"
         yield "nodes       " + ", ".join(f"{n}: {c}" for n, c in sorted(self.sizes.items()))
         yield f"operations  {self.sums['operations']:,}, outcome unknown {self.sums['unknown']:,}"
-        for name in _SHARES:
-            share = self.seen_in[name] / max(self.seeds, 1)
-            yield f"{name:20s} {self.sums[name]:,} in {share:.0%} of the seeds"
+        for name in _REQUIRED_FRACTIONS:
+            fraction = self.seeds_with[name] / max(self.seeds, 1)
+            yield f"{name:20s} {self.sums[name]:,} in {fraction:.0%} of the seeds"
         yield "faults      " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.faults.items()))
         yield "changes     " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.changes.items()))
-        yield "endings     " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.exits.items()))
+        yield "exits       " + ", ".join(f"{n} {c:,}" for n, c in sorted(self.exits.items()))

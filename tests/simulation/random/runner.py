@@ -1,10 +1,10 @@
-"""Runs one seed: thirty seconds of faults, then a majority must recover, then all nodes.
+"""Runs one seed of the randomized simulation, in three phases.
 
-safety     no invariant may break, after any event
-liveness   a majority is healed, and must commit and agree within ten seconds while the others
-           stay down or cut off. Then the others are healed, too
-the end    nodes with lost disks have ended for a known reason; the clients' history is
-           linearizable; every application can still do its work, and all leases end
+1. Safety: faults are injected, by default for 30 seconds. Invariants are checked after every event.
+2. Liveness: a majority is healed, and must commit and converge within ten seconds while the other
+   nodes stay down or partitioned. Then the other nodes are healed too.
+3. Final checks: every node exit has a legitimate cause, the clients' history is linearizable, every
+   application still makes progress, and all leases expire.
 """
 
 from random import Random
@@ -28,17 +28,20 @@ from tests.simulation.random.seed_world import SeedWorld
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 
 LIVE_WITHIN_US = 10 * SECOND
-OPERATIONS_PER_S_MIN = 10
-SECONDS_PER_FAULT_MAX = 6
-FINISH_WITHIN_US = 150 * SECOND  # an application at its limit of sessions waits 60 s for a new one
-# Time for operations if the faults have left too little. With a limit of one session, a single slow
-# client does all of them.
-QUIET_US_MAX = 180 * SECOND
+MIN_OPERATIONS_PER_SECOND = 10
+MAX_SECONDS_PER_FAULT = 6
+# An application that has reached its session limit waits 60 s for a new session.
+FINISH_TIMEOUT_US = 150 * SECOND
+# Extra time to reach the minimum operation count if the faults prevented it. With a limit of one
+# session, a single slow client may have to perform all the operations.
+MAX_EXTRA_TIME_US = 180 * SECOND
 REMOVED = ExitCode.REMOVED.name.lower()
-STAYS_OUT = {ExitCode.STORAGE_FAULT.name.lower(), ExitCode.DISK_REPLACED.name.lower()}
+LOST_DISK_EXITS = {ExitCode.STORAGE_FAULT.name.lower(), ExitCode.DISK_REPLACED.name.lower()}
 
 
 class SeedRun:
+    """The execution of one plan."""
+
     def __init__(self, plan: Plan, *, traced: bool = False) -> None:
         self.plan = plan
         names = [f"n{i + 1}" for i in range(plan.size)]
@@ -51,9 +54,9 @@ class SeedRun:
             traced=traced,
         )
         self.world.queues_frames = plan.queues
-        self.dice = Random(f"game {plan.seed}")
+        self.rng = Random(f"game {plan.seed}")
         self.history = ClientHistory(plan.seed)
-        self.faults = Faults(self.world, self.dice)
+        self.faults = Faults(self.world, self.rng)
         self.clients = [
             Client(self.world, self.history, i, Random(f"client {plan.seed} {i}"), plan.compacts)
             for i in range(plan.clients)
@@ -61,32 +64,32 @@ class SeedRun:
         self.referee = Referee(self.world)
         self.applications: list[Application] = []
         self.began_us = 0
-        self._operations_min = plan.seconds * OPERATIONS_PER_S_MIN if plan.clients else 0
-        self._faults_min = plan.seconds // SECONDS_PER_FAULT_MAX
+        self._min_operations = plan.seconds * MIN_OPERATIONS_PER_SECOND if plan.clients else 0
+        self._min_faults = plan.seconds // MAX_SECONDS_PER_FAULT
 
-    def _hold(self, holds: bool, *words: object) -> None:
-        if not holds:
+    def _hold(self, condition: bool, *message_parts: object) -> None:
+        if not condition:
             __tracebackhide__ = True
-            raise AssertionError(f"seed {self.plan.seed}: {' '.join(map(str, words))}")
+            raise AssertionError(f"seed {self.plan.seed}: {' '.join(map(str, message_parts))}")
 
     @property
-    def _done(self) -> int:
-        """The number of operations and transactions with a definite answer."""
-        return self.history.done + self.referee.counts["transactions"]
+    def _completed(self) -> int:
+        """The number of operations and transactions with a definite outcome."""
+        return self.history.completed + self.referee.counts["transactions"]
 
     def run(self) -> Report:
         try:
-            self._begin()
-            self._suffer()
-            self._live(self._heal())
+            self._start()
+            self._inject_faults()
+            self._check_liveness(self._heal_majority())
             self._heal_all()
-            self._rest()
+            self._run_final_checks()
             return self._report()
         finally:
             for application in self.applications:
                 application.process.kill()
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         world = self.world
         for node in world.nodes.values():
             node.sync_us = self.plan.sync_us
@@ -104,62 +107,63 @@ class SeedRun:
             self.applications.append(KINDS[kind](self.referee, f"{kind}{number}"))
 
     def _upgrade(self) -> None:
-        """Let an operation of level 4 slip past the gateways, then upgrade the only old node."""
+        """Propose a level 4 operation early, bypassing the gateway, then upgrade the old node."""
         world = self.world
         request = pack_request("early", 0, 0, 0, (("access_unrevoke", "web", 1, "admin"),))
         world.deliver("n1", Local.CONSENSUS, Propose(FIRST_ADMIN_BATCH, 1_000, 0, True, (request,)))
         world.run(SECOND)
         world.reinstall("n1", CURRENT_RELEASE)
         world.run_until(lambda: self.referee.model.level == CURRENT_RELEASE.level)
-        world.run(200 * MS)  # until all have heard of it
+        world.run(200 * MS)  # Let all nodes learn the new feature level.
         self.referee.counts["upgrades"] += 1
 
     # -- safety ----------------------------------------------------------------------------------
-    def _suffer(self) -> None:
+    def _inject_faults(self) -> None:
         world = self.world
         for step in self.plan.steps:
             world.run(max(self.began_us + step.at_ms * MS - world.now_us, 0))
-            self._do(step)
+            self._inject(step)
         world.run(max(self.began_us + self.plan.seconds * SECOND - world.now_us, 0))
-        while sum(self.faults.counted.values()) < self._faults_min:
-            self._do(Step(0, "crash", (self.dice.randrange(self.plan.size), 500)))
+        while sum(self.faults.counted.values()) < self._min_faults:
+            self._inject(Step(0, "crash", (self.rng.randrange(self.plan.size), 500)))
             world.run(SECOND)
 
-    def _do(self, step: Step) -> None:
-        self.faults.do(step.fault, step.arguments)
+    def _inject(self, step: Step) -> None:
+        self.faults.inject(step.fault, step.arguments)
 
     # -- liveness --------------------------------------------------------------------------------
     @property
-    def sound(self) -> list[str]:
-        """The members that have the disk which the cluster knows."""
+    def healthy_members(self) -> list[str]:
+        """The members whose disks are intact and match the configuration."""
         lost = self.faults.lost
         if not self.plan.churns:
             return [name for name in self.world.names if name not in lost]
         return [name for name in self.faults.churn.present() if name not in lost]
 
-    def _heal(self) -> list[str]:
-        """Heal a majority of the healthy nodes and return it. The others are down or cut off."""
+    def _heal_majority(self) -> list[str]:
+        """Heal a majority and return it. The other nodes stay down or partitioned."""
         world = self.world
-        self.faults.end()
+        self.faults.stop()
         world.heal()
         if self.plan.churns:
-            self._settle_members()
+            self._finish_membership_change()
         voters = self.faults.churn.config().voters if self.plan.churns else world.names
-        sound = [name for name in voters if name in self.sound]
-        least = len(voters) // 2 + 1
-        core = sorted(self.dice.sample(sound, self.dice.randint(least, len(sound))))
-        others = [name for name in world.names if name not in core]
+        healthy_members = [name for name in voters if name in self.healthy_members]
+        quorum = len(voters) // 2 + 1
+        majority = sorted(
+            self.rng.sample(healthy_members, self.rng.randint(quorum, len(healthy_members)))
+        )
+        others = [name for name in world.names if name not in majority]
         world.partition(*others)
         for name in others:
-            if self.dice.random() < 0.5:
+            if self.rng.random() < 0.5:
                 world.crash(name)
-        self._serve_at(core)
-        self._bring_up(core)
-        return core
+        self._route_clients_to(majority)
+        self._bring_up(majority)
+        return majority
 
-    def _settle_members(self) -> None:
-        """Run all nodes until the last membership change is finished, because the majority that
-        must recover depends on it."""
+    def _finish_membership_change(self) -> None:
+        """Finish any membership change, because it determines which nodes form a majority."""
         world = self.world
         for name in world.names:
             if world.nodes[name].paused:
@@ -167,19 +171,24 @@ class SeedRun:
             self.faults.start(name)
         world.run_until(lambda: not self.faults.churn.busy, LIVE_WITHIN_US)
 
-        def settled() -> bool:
-            """Return whether no learner is to be promoted, and all nodes know the configuration."""
+        def is_stable() -> bool:
+            """Return whether no promotion is pending and all nodes have the configuration."""
             config = self.faults.churn.config()
-            going = any(
-                not s.is_voter and s.promote and s.name in self.sound for s in config.records
+            is_promoting = any(
+                not member.is_voter and member.promote and member.name in self.healthy_members
+                for member in config.records
             )
-            known = {world.nodes[n].raft.config.index for n in self.sound if world.nodes[n].actors}
+            config_indexes = {
+                world.nodes[n].raft.config.index
+                for n in self.healthy_members
+                if world.nodes[n].actors
+            }
             leader = world.leader()
-            return leader is not None and not going and known == {config.index}
+            return leader is not None and not is_promoting and config_indexes == {config.index}
 
-        world.run_until(settled, LIVE_WITHIN_US)
+        world.run_until(is_stable, LIVE_WITHIN_US)
 
-    def _serve_at(self, names: list[str]) -> None:
+    def _route_clients_to(self, names: list[str]) -> None:
         for client in self.clients:
             client.nodes = tuple(names)
 
@@ -192,117 +201,120 @@ class SeedRun:
                 self.world.resume(name)
             self._hold(node.actors is not None, name, "does not start:", node.exit_error)
 
-    def _live(self, names: list[str]) -> None:
-        """Wait until these nodes have committed something new and agree, within the limit."""
+    def _check_liveness(self, names: list[str]) -> None:
+        """Check that these nodes commit and apply a new entry before the liveness timeout."""
         world = self.world
-        end = world.now_us + LIVE_WITHIN_US
+        deadline_us = world.now_us + LIVE_WITHIN_US
 
-        def left() -> int:
-            return max(end - world.now_us, 1)
+        def remaining_us() -> int:
+            return max(deadline_us - world.now_us, 1)
 
-        world.run_until(lambda: world.leader() in names and world.is_serving(*names), left())
-        while not self._commits(names[0], left()):
+        world.run_until(
+            lambda: world.leader() in names and world.is_serving(*names), remaining_us()
+        )
+        while not self._try_put(names[0], remaining_us()):
             pass
         commit = max(world.nodes[n].raft.commit_index for n in names)
-        world.run_until(lambda: self._applied(names) >= commit, left())
+        world.run_until(lambda: self._min_applied_index(names) >= commit, remaining_us())
 
-    def _commits(self, name: str, left_us: int) -> bool:
-        """Put a key once. Without a session the put may be lost with a leader."""
-        asked = self.world.submit(name, "put", {"ttl_ms": 1_500}, key=b"alive", value=b"")
-        return self.world.wait_for_outcome(asked, left_us).ok
+    def _try_put(self, name: str, timeout_us: int) -> bool:
+        """Try one put. It has no session, so a leader change may lose it."""
+        request_id = self.world.submit(name, "put", {"ttl_ms": 1_500}, key=b"alive", value=b"")
+        return self.world.wait_for_outcome(request_id, timeout_us).ok
 
-    def _applied(self, names: list[str]) -> int:
+    def _min_applied_index(self, names: list[str]) -> int:
         nodes = [self.world.nodes[name] for name in names]
         return min(int(n.state.applied_index) if n.actors else 0 for n in nodes)
 
     def _heal_all(self) -> None:
         world = self.world
         world.heal()
-        self._bring_up(self.sound)
-        self._live(self.sound)
+        self._bring_up(self.healthy_members)
+        self._check_liveness(self.healthy_members)
         for name in self.world.names:
             if name in self.faults.lost and world.nodes[name].exit_error is None:
-                world.restart(name)  # it must notice its loss, or be told
-        self._serve_at(self.sound)
-        self.referee.leases.calm()
+                # The node must detect its data loss, or learn of it from its peers.
+                world.restart(name)
+        self._route_clients_to(self.healthy_members)
+        self.referee.leases.mark_stable()
         for application in self.applications:
             application.is_calm = True
-        quiet = world.now_us + QUIET_US_MAX
-        while self._done < self._operations_min and world.now_us < quiet:
+        deadline_us = world.now_us + MAX_EXTRA_TIME_US
+        while self._completed < self._min_operations and world.now_us < deadline_us:
             world.run(SECOND)
 
-    # -- the end ---------------------------------------------------------------------------------
-    def _rest(self) -> None:
+    # -- final checks ------------------------------------------------------------------------------
+    def _run_final_checks(self) -> None:
         world = self.world
         for client in self.clients:
             client.stopping = True
-        world.run_until(lambda: all(c.is_idle for c in self.clients), patience_us())
+        world.run_until(lambda: all(client.is_idle for client in self.clients), patience_us())
         self._finish_applications()
-        self._live(self.sound)
+        self._check_liveness(self.healthy_members)
         world.run(SECOND)
-        for name in self.sound:
+        for name in self.healthy_members:
             reply = world.call(name, "list")
             self._hold(reply.ok, name, "cannot be read:", reply.error)
-        world.run_until(self._is_level, LIVE_WITHIN_US)  # an entry may be on its way (seed 549)
+        world.run_until(self._has_converged, LIVE_WITHIN_US)  # An entry may still be in flight.
         self._compare_replicas()
         for name, disk in self.faults.rolled_back.items():
             node = world.nodes[name]
-            is_member = name in self.faults.churn.config().names  # else nobody sends it entries
-            if is_member and name in self.faults.lost and node.disk is disk:  # and not replaced
-                self._hold(node.exit_error is not None, name, "was rolled back and runs")
-        for name, ending in world.exits:
-            excused = ending == ExitCode.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
-            excused |= ending in STAYS_OUT and name in self.faults.lost
-            excused |= self._was_replaced(name, ending)
-            self._hold(excused, name, "ended:", ending)
-        self.history.check(world.nodes[self.sound[0]].disk)
+            # A removed node receives no messages, so it cannot detect the rollback.
+            is_member = name in self.faults.churn.config().names
+            # A disk that has been replaced needs no check either.
+            if is_member and name in self.faults.lost and node.disk is disk:
+                self._hold(node.exit_error is not None, name, "was rolled back but still runs")
+        for name, exit_code in world.exits:
+            is_expected = (
+                exit_code == ExitCode.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
+            )
+            is_expected |= exit_code in LOST_DISK_EXITS and name in self.faults.lost
+            is_expected |= self._was_replaced(name, exit_code)
+            self._hold(is_expected, name, "exited unexpectedly:", exit_code)
+        self.history.check(world.nodes[self.healthy_members[0]].disk)
         self.referee.finish()
 
     def _finish_applications(self) -> None:
-        """Wait until each application has succeeded once more, and the last lease has ended."""
+        """Wait until each application has succeeded once more and all leases have expired."""
         world = self.world
-        end_us = self.world.now_us + FINISH_WITHIN_US
+        end_us = self.world.now_us + FINISH_TIMEOUT_US
         while (
-            busy := [x.name for x in self.applications if not x.has_ended]
+            busy := [app.name for app in self.applications if not app.has_ended]
         ) or self.referee.model.ttls:
-            self._hold(world.now_us < end_us, "no end of", busy or "the leases")
+            self._hold(world.now_us < end_us, "timed out waiting for", busy or "the leases")
             self.referee.leases.check_late()
             world.run(100 * MS)
 
-    def _was_replaced(self, name: str, ending: str) -> bool:
-        """Return whether the node ended because it was removed, or lost its disk before that."""
-        return name in self.faults.churn.ever_removed and ending in (REMOVED, *STAYS_OUT)
+    def _was_replaced(self, name: str, exit_code: str) -> bool:
+        """Return whether the node exited because it was removed, or lost its disk before that."""
+        return name in self.faults.churn.ever_removed and exit_code in (REMOVED, *LOST_DISK_EXITS)
 
-    def _is_level(self) -> bool:
+    def _has_converged(self) -> bool:
         """Return whether all nodes have applied the leader's log and finished compaction."""
         leader = self.world.leader()
         last = self.world.nodes[leader].raft.tail.last.index if leader else 0
-        states = [self.world.nodes[name].state for name in self.sound]
-        swept = all(state.purged_id == state.compacted_id for state in states)
-        return leader is not None and self._applied(self.sound) >= last and swept
+        states = [self.world.nodes[name].state for name in self.healthy_members]
+        is_compacted = all(state.purged_id == state.compacted_id for state in states)
+        return (
+            leader is not None
+            and self._min_applied_index(self.healthy_members) >= last
+            and is_compacted
+        )
 
     def _compare_replicas(self) -> None:
         states = {}
-        sound = self.sound
-        for name in self.world.names:
+        for name in self.healthy_members:
             node = self.world.nodes[name]
-            known = name in sound or (name in self.faults.lost and node.actors is not None)
-            if (
-                known
-                and node.actors is not None
-                and not (name in self.faults.lost and node.state.applied_index < 2)
-            ):
+            if node.actors is not None:
                 state = node.state
                 states[name] = (
                     state.applied_index,
                     state.checksum,
                     state.state_hash,
-                    sum(check for _version, check in node.disk.versions.values()),
+                    sum(checksum for _version, checksum in node.disk.versions.values()),
                     len(state.key_index),
                 )
-        lagging = {n for n in states if n in self.faults.lost}
-        different = len({v for n, v in states.items() if n not in lagging})
-        self._hold(different == 1, "replicas differ:", states)
+        self._hold(len(set(states.values())) == 1, "replicas differ:", states)
 
     def _report(self) -> Report:
         world = self.world
@@ -311,28 +323,28 @@ class SeedRun:
             counters.update(world.nodes[name].actors.consensus.counters.as_dict())  # type: ignore[union-attr]
         seconds = (world.now_us - self.began_us) / SECOND
         faults = dict(self.faults.counted)
-        endings: dict[str, int] = {}
-        for _name, ending in world.exits:
-            endings[ending] = endings.get(ending, 0) + 1
-        self._hold(self._done >= self._operations_min, "only", self._done, "operations")
-        self._hold(sum(faults.values()) >= self._faults_min, "only these faults:", faults)
+        exits: dict[str, int] = {}
+        for _name, exit_code in world.exits:
+            exits[exit_code] = exits.get(exit_code, 0) + 1
+        self._hold(self._completed >= self._min_operations, "only", self._completed, "operations")
+        self._hold(sum(faults.values()) >= self._min_faults, "only these faults:", faults)
         self._hold(seconds >= self.plan.seconds, "only", seconds, "virtual seconds")
         return Report(
-            self.plan.seed,
-            self.plan.size,
-            seconds,
-            self._done,
-            self.history.unknown,
-            len(world.invariants.leaders) - 1,
-            counters["truncations"],
-            world.invariants.retry_count,
-            counters["snapshots_installed"],
-            len(world.exits),
-            self.history.compactions,
-            self.history.lists_ended,
-            faults,
-            endings,
-            world.trace,
-            dict(self.faults.churn.made),
-            dict(self.referee.counts),
+            seed=self.plan.seed,
+            size=self.plan.size,
+            seconds=seconds,
+            operations=self._completed,
+            unknown=self.history.unknown,
+            elections=len(world.invariants.leaders) - 1,
+            truncations=counters["truncations"],
+            retries=world.invariants.retry_count,
+            snapshot_installs=counters["snapshots_installed"],
+            refusals=len(world.exits),
+            compactions=self.history.compactions,
+            lists_ended=self.history.lists_ended,
+            faults=faults,
+            exits=exits,
+            trace=world.trace,
+            changes=dict(self.faults.churn.made),
+            checked=dict(self.referee.counts),
         )

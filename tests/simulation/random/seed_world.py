@@ -1,4 +1,4 @@
-"""The world of a seed: its clients have names, and it knows how fast any clock has run."""
+"""The simulated cluster in which a seed of the randomized simulation runs."""
 
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv_actors.assembly import Plan
@@ -7,21 +7,25 @@ from tests.support.simulator.world import World
 
 
 class SeedWorld(World):
-    _fastest = 0, 0.0, 1.0  # at the last change of a rate: time, `fastest_us`, the highest rate
+    """A `World` that authenticates clients and tracks clock drift, for checking leases."""
+
+    # The virtual time, `fastest_us` and the highest clock rate at the last change of any rate.
+    _rate_changed_us = 0
+    _fastest_at_change_us = 0.0
+    _max_rate = 1.0
 
     @property
     def fastest_us(self) -> float:
-        """The time by a clock that always runs like the fastest of all nodes, and never slowly."""
-        since_us, fastest_us, rate = self._fastest
-        return fastest_us + (self.now_us - since_us) * rate
+        """The time on a clock that runs at the highest rate of any node, and at least at 1.0."""
+        return self._fastest_at_change_us + (self.now_us - self._rate_changed_us) * self._max_rate
 
     def set_clock_rate(self, name: str, rate: float) -> None:
         super().set_clock_rate(name, rate)
-        highest = max(1.0, *[node.clock_rate for node in self.nodes.values()])
-        self._fastest = self.now_us, self.fastest_us, highest
+        self._fastest_at_change_us = self.fastest_us
+        self._rate_changed_us = self.now_us
+        self._max_rate = max(1.0, *[node.clock_rate for node in self.nodes.values()])
 
     def start_node(self, name: str, plan: Plan | None = None) -> None:
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
-        self.send(
-            name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode())
-        )  # for all later calls of `send`
+        # Authenticate the connection that `send` uses.
+        self.send(name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode()))

@@ -1,8 +1,4 @@
-"""Tests of the simulator itself: a seed determines everything, a run in which too little happens
-fails, and wrong answers are found.
-
-The seeds are a suite of their own: `make sim`, and test_seeds.py.
-"""
+"""Tests of the simulator itself: determinism, coverage requirements and the history check."""
 
 import os
 import subprocess
@@ -38,7 +34,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 @pytest.mark.slow
 def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
     """The order of sets depends on how an interpreter hashes strings, which no seed controls."""
-    told = subprocess.run(
+    process = subprocess.run(
         [
             sys.executable,
             "-c",
@@ -49,7 +45,7 @@ def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
         check=True,
         text=True,
     )
-    assert told.stdout.strip() == REPORT.trace
+    assert process.stdout.strip() == REPORT.trace
 
 
 @pytest.mark.slow
@@ -58,7 +54,7 @@ def test_a_plan_can_run_with_fewer_steps() -> None:
     assert run_seed(3, steps, traced=True).trace != REPORT.trace
 
 
-def test_every_seed_draws_a_mix_of_its_own() -> None:
+def test_seeds_generate_varied_fault_mixes() -> None:
     plans = [draw(seed) for seed in range(1, 301)]
     kinds = [frozenset(step.fault for step in plan.steps) for plan in plans]
     assert len(set(kinds)) > 200
@@ -66,28 +62,28 @@ def test_every_seed_draws_a_mix_of_its_own() -> None:
     assert min(map(len, kinds)) < len(set().union(*kinds)) / 3
 
 
-# -- the figures -----------------------------------------------------------------------------------
+# -- coverage --------------------------------------------------------------------------------------
 CHECKED = dict.fromkeys(MUST_BE_CHECKED, 1)
 
 
-def _totals(checked: dict[str, int] = CHECKED, **figures: int) -> Totals:
+def _create_totals(checked: dict[str, int] = CHECKED, **counts: int) -> Totals:
     totals = Totals()
     for _ in range(200):
-        totals.add(REPORT._replace(checked=checked, **{**dict.fromkeys(MUST_OCCUR, 0), **figures}))
+        totals.add(REPORT._replace(checked=checked, **{**dict.fromkeys(MUST_OCCUR, 0), **counts}))
     return totals
 
 
 def test_a_run_reports_events_that_were_too_rare() -> None:
-    most = {**dict.fromkeys(MUST_OCCUR, 1), "refusals": 0}
-    assert _totals(**most).missing() == ["refusals"]
-    totals = _totals(**most)
+    counts = {**dict.fromkeys(MUST_OCCUR, 1), "refusals": 0}
+    assert _create_totals(**counts).missing() == ["refusals"]
+    totals = _create_totals(**counts)
     totals.add(REPORT._replace(refusals=1))
-    assert totals.missing() == ["refusals"]  # in one of 201 seeds: fewer than one in a hundred
-    assert _totals(**dict.fromkeys(MUST_OCCUR, 1)).missing() == []
+    assert totals.missing() == ["refusals"]  # One seed of 201 is below the required 1%.
+    assert _create_totals(**dict.fromkeys(MUST_OCCUR, 1)).missing() == []
 
 
-def test_a_run_reports_a_model_that_had_too_little_to_check() -> None:
-    totals = _totals(**dict.fromkeys(MUST_OCCUR, 1))
+def test_low_oracle_coverage_is_reported() -> None:
+    totals = _create_totals(**dict.fromkeys(MUST_OCCUR, 1))
     for _ in range(50):
         totals.add(REPORT._replace(checked=CHECKED | {"locks": 0}))
     assert totals.missing() == ["locks"]
@@ -102,8 +98,8 @@ def test_a_failing_seed_is_reported_as_a_failure() -> None:
     assert (outcome.seed, "two leaders" in outcome.message) == (5, True)
 
 
-# -- wrong answers ---------------------------------------------------------------------------------
-def _disk() -> tuple[SimDisk, int]:
+# -- the history check -----------------------------------------------------------------------------
+def _create_disk() -> tuple[SimDisk, int]:
     """Return a disk with k = 1, then 2, then deleted, and the revision of the first put."""
     world = World(seed=1, names=("n1",))
     world.serve()
@@ -114,8 +110,8 @@ def _disk() -> tuple[SimDisk, int]:
     return world.nodes["n1"].disk, first
 
 
-def test_consistent_answers_are_accepted() -> None:
-    disk, first = _disk()
+def test_consistent_history_is_accepted() -> None:
+    disk, first = _create_disk()
     history = ClientHistory(1)
     history.record(Operation("put", b"k", 1, 2, value=b"1", revision=first, store=first))
     history.record(Operation("put", b"k", 3, None, value=b"2"))
@@ -125,35 +121,39 @@ def test_consistent_answers_are_accepted() -> None:
     history.check(disk)
 
 
-@pytest.mark.parametrize("lie", ["lost", "twice", "gone", "refused", "in part", "read", "history"])
-def test_a_wrong_answer_is_found(lie: str) -> None:
-    disk, first = _disk()
+@pytest.mark.parametrize(
+    "anomaly", ["lost", "duplicated", "missing", "rejected", "partial", "read", "history"]
+)
+def test_anomaly_is_detected(anomaly: str) -> None:
+    disk, first = _create_disk()
     history = ClientHistory(1)
-    match lie:
+    match anomaly:
         case "lost":
             history.record(Operation("put", b"k", 1, 2, value=b"x", revision=first + 9, store=9))
-        case "twice":
-            row, version = max(disk.all_versions.items())
-            disk.all_versions[row] = replace(version, value=b"1")
-        case "gone":  # although no later write has replaced it
+        case "duplicated":
+            version_id, version = max(disk.all_versions.items())
+            disk.all_versions[version_id] = replace(version, value=b"1")
+        # The key's latest version disappears.
+        case "missing":
             del disk.versions[max(disk.versions)]
-        case "refused":
+        case "rejected":
             history.refused.add(b"2")
-        case "in part":
+        case "partial":
             history.together.append([b"2", b"never"])
         case "read":
             history.serializable_reads.append(SerializableRead(b"k", b"1", first, first + 1))
-        case "history":  # a read after the second put returns the first
+        # A read after the second put returns the first value.
+        case "history":
             history.record(Operation("put", b"k", 3, 4, value=b"2", revision=first + 1, store=9))
             history.record(Operation("get", b"k", 5, 6, out=b"1", revision=first, store=first))
-    words = {
-        "lost": "acknowledged and lost",
-        "twice": "was written twice",
-        "gone": "no longer there",
-        "refused": "refused, and done",
-        "in part": "executed in part",
-        "read": "but there was",
+    messages = {
+        "lost": "acknowledged but lost",
+        "duplicated": "was written twice",
+        "missing": "missing from the disk",
+        "rejected": "rejected but executed",
+        "partial": "partially executed",
+        "read": "but the store had",
         "history": "NOT_LINEARIZABLE",
     }
-    with pytest.raises(AssertionError, match=words[lie]):
+    with pytest.raises(AssertionError, match=messages[anomaly]):
         history.check(disk)

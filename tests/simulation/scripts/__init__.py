@@ -1,0 +1,1 @@
+"""Data-driven Raft tests, written as text scripts. `language` describes the format."""

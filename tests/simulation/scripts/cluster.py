@@ -1,6 +1,7 @@
-"""The simulated cluster of a script, with rules that hold back or drop single letters.
+"""The simulated cluster that a script controls.
 
-It records the letters since the stanza began, the clients' requests and the times of their answers.
+It can hold back or drop selected messages, and it records peer messages, client requests and
+response times for the script's assertions.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
 from dkv.protocol.schema import RawOp
 from tests.support.outcome import Outcome
-from tests.support.simulator.world import World
+from tests.support.simulator.world import HeldFrame, World
 
 KINDS = {name: kind for name, kind in vars(messages).items() if isinstance(kind, type)}
 
@@ -26,7 +27,10 @@ class Spoken(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """`holds`: the letters can be released later; otherwise they are lost. No names: all nodes."""
+    """Selects peer messages by type, sender and receiver. An empty selection matches all.
+
+    If `holds` is true, matching messages are kept for later release. Otherwise they are dropped.
+    """
 
     holds: bool
     kinds: tuple[type, ...]
@@ -42,9 +46,9 @@ class Rule(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """One message of a client. `session` and `first` are 0 without a session."""
+    """A client request. `first` is its first sequence number; without a session, it is 0."""
 
-    number: int  # the message's id
+    id: int
     called_us: int
     ops: tuple[RawOp, ...]
     session: int
@@ -52,51 +56,54 @@ class Asked(NamedTuple):
 
     @property
     def unit(self) -> tuple[Any, ...]:
-        """What all attempts to send these writes have in common."""
-        return (self.session, self.first, self.ops) if self.session else (0, self.number)
+        """A key that is equal for all retries of this request."""
+        return (self.session, self.first, self.ops) if self.session else (0, self.id)
 
 
 class Answered(NamedTuple):
-    """An operation and its answer."""
+    """An operation with its outcome and the time of the response."""
 
-    asked: Asked
+    request: Asked
     op: RawOp
     outcome: Outcome
     when_us: int
 
 
-class Answers(dict[tuple[int, int | None], Outcome]):
-    """The outcomes, and when each arrived."""
+class TimedOutcomes(dict[tuple[int, int | None], Outcome]):
+    """A replacement for `World.replies` that also records when each outcome arrived."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
         self.world = world
-        self.when: dict[tuple[int, int | None], int] = {}
+        self.arrival_us: dict[tuple[int, int | None], int] = {}
 
-    def __setitem__(self, place: tuple[int, int | None], outcome: Outcome) -> None:
-        super().__setitem__(place, outcome)
-        self.when.setdefault(place, self.world.now_us)
+    def __setitem__(self, key: tuple[int, int | None], outcome: Outcome) -> None:
+        super().__setitem__(key, outcome)
+        self.arrival_us.setdefault(key, self.world.now_us)
 
 
 class WatchedWorld(World):
-    """A world that also checks that a leader's match index of a member never falls."""
+    """A `World` that also checks that a leader's match index for a member never decreases."""
 
-    def __init__(self, *args: Any, **named: Any) -> None:
-        super().__init__(*args, **named)
-        self.replies = Answers(self)
-        self._match: dict[tuple[str, int, str, int], int] = {}  # leader, term, member, its disk
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.replies = TimedOutcomes(self)
+        # Keyed by leader, term, member and the member's disk id.
+        self._match_indexes: dict[tuple[str, int, str, int], int] = {}
 
-    def _turn(self, node: Any, desk: Any) -> None:
-        super()._turn(node, desk)
+    def _turn(self, node: Any, runner: Any) -> None:
+        super()._turn(node, runner)
         if node.is_leader:
-            self._watch(node.name, node.raft)
+            self._check_match_indexes(node.name, node.raft)
 
-    def _watch(self, name: str, raft: Any) -> None:
+    def _check_match_indexes(self, name: str, raft: Any) -> None:
         for member, progress in raft.role.progress.items():
-            place = (name, raft.term, member, progress.acked_disk_id)
-            before = self._match.get(place, 0)
-            assert progress.match_index >= before, f"{name}: match of {member} fell from {before}"
-            self._match[place] = progress.match_index
+            key = (name, raft.term, member, progress.acked_disk_id)
+            previous = self._match_indexes.get(key, 0)
+            assert progress.match_index >= previous, (
+                f"{name}: match of {member} decreased from {previous}"
+            )
+            self._match_indexes[key] = progress.match_index
 
 
 class ScriptCluster:
@@ -120,93 +127,98 @@ class ScriptCluster:
             sizes=sizes,
             append_bytes=append_bytes,
         )
-        self.world.peer_filter = self._passes
-        self.world.message_filter = self._reaches
+        self.world.peer_filter = self._filter_peer_message
+        self.world.message_filter = self._filter_actor_message
         self.rules: list[Rule] = []
         self.spoken: list[Spoken] = []
-        self.candidates: frozenset[str] = frozenset(names)
-        self.stuck: dict[str, list[Any]] = {}  # node → the letters that its log has not got
+        self.candidates: frozenset[str] = frozenset(names)  # The nodes that may campaign.
+        # The messages that are withheld from each node's log actor.
+        self.log_backlogs: dict[str, list[Any]] = {}
         self.asked: dict[str, Asked] = {}
-        self.questions: dict[str, int] = {}  # admin requests, by name
-        self.before: dict[str, dict[str, Any]] = {}  # what `remember` has stored
-        self.damaged: set[str] = set()  # nodes with a damaged disk: these may end
-        self.must_refuse: set[str] = set()  # these must end
-        self.walks: list[tuple[int, list[bytes]]] = []  # lists that were read to their end
-        self._lost: list[Spoken] = []
-        self._letting = False
+        self.questions: dict[str, int] = {}  # Request ids, by label.
+        # The node properties that the `baseline` command has recorded.
+        self.before: dict[str, dict[str, Any]] = {}
+        self.damaged: set[str] = set()  # Nodes that may exit because of a disk fault.
+        self.must_refuse: set[str] = set()  # Nodes that have lost durable data.
+        # The revision and keys of each completed listing.
+        self.walks: list[tuple[int, list[bytes]]] = []
+        self._dropped: list[Spoken] = []
+        self._is_releasing = False
 
     def answered(self) -> Iterator[Answered]:
-        """Yield every operation that was answered, also those of messages that were refused."""
-        answers: Any = self.world.replies
-        for asked in self.asked.values():
-            for place, op in enumerate(asked.ops):
-                key = (asked.number, place)
-                key = key if key in answers else (asked.number, None)
-                if key in answers:
-                    yield Answered(asked, op, answers[key], answers.when[key])
+        """Yield every operation that has an outcome, including those of rejected requests."""
+        outcomes: Any = self.world.replies
+        for request in self.asked.values():
+            for index, op in enumerate(request.ops):
+                key = (request.id, index)
+                key = key if key in outcomes else (request.id, None)
+                if key in outcomes:
+                    yield Answered(request, op, outcomes[key], outcomes.arrival_us[key])
 
-    # -- letters between nodes -------------------------------------------------------------------
-    def _passes(self, sender: str, receiver: str, msg: Any) -> bool:
-        spoken = Spoken(sender, receiver, msg)
-        self.spoken.append(spoken)
+    # -- messages between nodes --------------------------------------------------------------------
+    def _filter_peer_message(self, sender: str, receiver: str, msg: Any) -> bool:
+        record = Spoken(sender, receiver, msg)
+        self.spoken.append(record)
         if isinstance(msg, PreVote) and sender not in self.candidates:
-            self._lost.append(spoken)
+            self._dropped.append(record)
             return False
         for rule in self.rules:
-            if rule.meets(*spoken):
+            if rule.meets(*record):
                 if not rule.holds:
-                    self._lost.append(spoken)
+                    self._dropped.append(record)
                 return False
         return True
 
-    def take_held(self, rule: Rule) -> list[tuple[str, str, bytes]]:
-        """Remove the held letters that match a rule, and return them with one frame per letter."""
-        taken = []
-        left = []
+    def take_held(self, rule: Rule) -> list[HeldFrame]:
+        """Remove the held messages that match a rule, and return one frame for each."""
+        matching = []
+        remaining = []
         for sender, receiver, frame in self.world.held_frames:
-            envelope, letters = decode_frame(frame)
-            for msg in letters:
-                one = (sender, receiver, encode_frame(envelope, [msg]))
-                if Spoken(sender, receiver, msg) in self._lost:
+            envelope, decoded_messages = decode_frame(frame)
+            for msg in decoded_messages:
+                held_frame = HeldFrame(sender, receiver, encode_frame(envelope, [msg]))
+                if Spoken(sender, receiver, msg) in self._dropped:
                     continue
-                (taken if rule.meets(sender, receiver, msg) else left).append(one)
-        self.world.held_frames[:] = left
-        self._lost.clear()
-        return taken
+                (matching if rule.meets(sender, receiver, msg) else remaining).append(held_frame)
+        self.world.held_frames[:] = remaining
+        self._dropped.clear()
+        return matching
 
-    def release_held_frames(self, frames: list[tuple[str, str, bytes]]) -> None:
+    def release_held_frames(self, frames: list[HeldFrame]) -> None:
         """Deliver these frames now, in this order, even across a cut."""
         for sender, receiver, frame in frames:
             self.world.receive(sender, receiver, frame)
 
-    # -- letters inside a node -------------------------------------------------------------------
-    def _reaches(self, name: str, actor: Local, msg: Any) -> bool:
-        held = self.stuck.get(name)
-        if held is None or self._letting or actor is not Local.LOG:
+    # -- messages between actors -------------------------------------------------------------------
+    def _filter_actor_message(self, name: str, actor: Local, msg: Any) -> bool:
+        backlog = self.log_backlogs.get(name)
+        if backlog is None or self._is_releasing or actor is not Local.LOG:
             return True
-        held.append(msg)
+        backlog.append(msg)
         return False
 
     def stick(self, name: str) -> None:
-        """Hold back all letters to this node's log from now on."""
-        self.stuck.setdefault(name, [])
+        """Withhold all messages from this node's log actor."""
+        self.log_backlogs.setdefault(name, [])
 
     def loosen(self, name: str, writes: int | None) -> None:
-        """Deliver the letters of the first `writes` Writes. None: deliver all, and stop holding
-        back."""
-        held = self.stuck.get(name, [])
-        self._letting = True
-        while held and writes != 0:
-            msg = held.pop(0)
+        """Deliver withheld messages through the first `writes` Persist messages.
+
+        If `writes` is None, deliver all of them and stop withholding.
+        """
+        backlog = self.log_backlogs.get(name, [])
+        self._is_releasing = True
+        while backlog and writes != 0:
+            msg = backlog.pop(0)
             if writes is not None and isinstance(msg, Persist):
                 writes -= 1
             self.world.deliver(name, Local.LOG, msg)
-        self._letting = False
+        self._is_releasing = False
         if writes is None:
-            self.stuck.pop(name, None)
+            self.log_backlogs.pop(name, None)
 
     def forget_stuck(self, name: str) -> None:
-        self.stuck.get(name, []).clear()
+        self.log_backlogs.get(name, []).clear()
 
     # -- time ------------------------------------------------------------------------------------
     def turn_now(self, name: str) -> None:
@@ -214,17 +226,17 @@ class ScriptCluster:
         if node.actors is not None:
             self.world._wake(node, node.runners[Local.CONSENSUS], self.world.now_us)
 
-    def until(self, holds: Callable[[], bool], within_us: int) -> bool:
-        """Run until `holds` is true, and return whether that happened in time."""
+    def until(self, condition: Callable[[], bool], within_us: int) -> bool:
+        """Run until `condition` is true, and return whether that happened in time."""
         end_us = self.world.now_us + within_us
-        self.world.run_until(lambda: holds() or self.world.now_us >= end_us, 2 * within_us)
-        return holds()
+        self.world.run_until(lambda: condition() or self.world.now_us >= end_us, 2 * within_us)
+        return condition()
 
     # -- names -----------------------------------------------------------------------------------
-    def name_of_disk(self, disk: int) -> str:
-        if not disk:
-            return "nobody"
+    def name_of_disk(self, disk_id: int) -> str:
+        if not disk_id:
+            return "none"
         for name, node in self.world.nodes.items():
-            if node.disk.hard_state is not None and node.disk.hard_state.disk_id == disk:
+            if node.disk.hard_state is not None and node.disk.hard_state.disk_id == disk_id:
                 return name
         return "an unknown disk"

@@ -1,4 +1,4 @@
-"""Finds the shortest script that fails in the same way as a story."""
+"""Reduces a failing `Schedule` to a short script that reproduces the failure."""
 
 from collections.abc import Sequence
 
@@ -7,7 +7,7 @@ from tests.simulation.scripts.steps import Step, Story, as_script, replay
 
 
 def complaint(story: Story) -> str | None:
-    """Return what fails in this story, or None."""
+    """Run a schedule, and return its failure message, or None if it passes."""
     try:
         replay(story)
     except Exception as error:
@@ -16,16 +16,16 @@ def complaint(story: Story) -> str | None:
 
 
 def explain(story: Story, tries_max: int = 500) -> str:
-    """Return the shortest script that fails alike. Its first lines say what fails."""
-    words = complaint(story)
-    assert words is not None, "nothing is wrong with this story"
-    kind = kind_of(words)
+    """Return a minimal script with the same kind of failure, headed by the failure message."""
+    original_failure = complaint(story)
+    assert original_failure is not None, "the schedule does not fail"
+    kind = kind_of(original_failure)
 
     def fails(steps: Sequence[Step]) -> bool:
-        said = complaint(story._replace(steps=tuple(steps)))
-        return said is not None and kind_of(said) == kind
+        failure = complaint(story._replace(steps=tuple(steps)))
+        return failure is not None and kind_of(failure) == kind
 
-    short = story._replace(steps=shrink(story.steps, fails, tries_max))
-    said = (complaint(short) or "").splitlines()[0]
-    found = f"{len(short.steps)} of {len(story.steps)} steps are left."
-    return as_script(short, f"A simulation fails; {found}\n\n{said[:300]}")
+    minimal = story._replace(steps=shrink(story.steps, fails, tries_max))
+    failure = (complaint(minimal) or "").splitlines()[0]
+    summary = f"{len(minimal.steps)} of {len(story.steps)} steps are left."
+    return as_script(minimal, f"A simulation fails; {summary}\n\n{failure[:300]}")

@@ -1,13 +1,19 @@
-"""The facts that a script can state about a cluster. They are observable states, not messages.
+"""The assertions of the script language.
 
-n1 n2: follower, term 2, last 7/2, commit 7     one node, several, or `all`
-n1: match n2 >= 7, next n3 8, commit same       of a leader; `same`, `+1`: since `remember`
-letter AppendEntries from n1 to n2: yes                since the stanza began; also `no`, `<= 7`
-p1: ok | unanswered | change_pending | ...      an admin request
-w1: ok | unanswered | value v | not applied | unknown | no_leader ...    a client's request
-equal n1 n2                                     these nodes have the same log and state
-log n1: 1 1 1 4 4                               the terms of the log on disk
-history: holds                                  all answers fit the stored versions
+Node properties (see `inspect_node`) apply to one node, several nodes or `all`. `same` and `+1`
+compare with the last `baseline` command:
+
+    n1 n2: follower, term 2, last 7/2, commit 7
+    n1: match n2 >= 7, next n3 8, commit same
+
+Other assertions:
+
+    message AppendEntries from n1 to n2: yes    Sent in this block. Also `no` or `<= 7`.
+    p1: ok | pending | change_pending | ...     The outcome of the admin request labelled p1.
+    w1: ok | pending | value v | unknown | ...  The outcome of the client request labelled w1.
+    equal n1 n2                                 The nodes have the same log and state.
+    log n1: 1 1 1 4 4                           The terms of the entries on disk.
+    history: valid                              All responses match the stored versions.
 """
 
 import operator
@@ -36,60 +42,64 @@ COMPARE: dict[str, Callable[[Any, Any], bool]] = {
 
 
 def objection(cluster: ScriptCluster, text: str) -> str | None:
-    """Return what is true instead of `text`, or None if `text` is true."""
+    """Return why the assertion `text` is false, or None if it is true."""
     subject, _colon, rest = text.partition(":")
-    words = subject.split()
-    if words[0] == "letter":
-        return _letters(cluster, words[1:], rest.strip())
-    if words[0] == "equal":
-        return _equal(cluster, _names(cluster, words[1:]))
-    if words[0] == "history":
+    tokens = subject.split()
+    if tokens[0] == "message":
+        return _check_messages(cluster, tokens[1:], rest.strip())
+    if tokens[0] == "equal":
+        return _check_equal(cluster, _resolve_names(cluster, tokens[1:]))
+    if tokens[0] == "history":
         return next(objections(cluster), None)
-    if words[0] == "log":
-        found = terms_of(cluster.world.nodes[words[1]].disk.entries)
-        return None if found == [int(w) for w in rest.split()] else f"log {words[1]} is {found}"
-    if words[0] in cluster.questions:
-        return _told(cluster, words[0], rest.strip())
-    if words[0] in cluster.asked:
-        return _answer(cluster, words[0], rest.strip())
-    for name in _names(cluster, words):
+    if tokens[0] == "log":
+        actual = terms_of(cluster.world.nodes[tokens[1]].disk.entries)
+        return (
+            None
+            if actual == [int(term) for term in rest.split()]
+            else f"log {tokens[1]} is {actual}"
+        )
+    if tokens[0] in cluster.questions:
+        return _check_admin_response(cluster, tokens[0], rest.strip())
+    if tokens[0] in cluster.asked:
+        return _check_client_response(cluster, tokens[0], rest.strip())
+    for name in _resolve_names(cluster, tokens):
         for part in rest.split(","):
-            said = _of_node(cluster, name, part.split())
-            if said:
-                return f"{name}: {said}"
+            failure = _check_node(cluster, name, part.split())
+            if failure:
+                return f"{name}: {failure}"
     return None
 
 
-def _names(cluster: ScriptCluster, words: list[str]) -> list[str]:
-    names = list(cluster.world.names) if words in ([], ["all"]) else words
+def _resolve_names(cluster: ScriptCluster, tokens: list[str]) -> list[str]:
+    names = list(cluster.world.names) if tokens in ([], ["all"]) else tokens
     unknown = set(names) - set(cluster.world.names)
-    assert not unknown, f"nobody is called {', '.join(sorted(unknown))}"
+    assert not unknown, f"unknown nodes: {', '.join(sorted(unknown))}"
     return names
 
 
 # -- nodes ---------------------------------------------------------------------------------------
 def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
-    """Return everything that facts can say about a node."""
+    """Return the properties of a node that assertions can refer to."""
     node = cluster.world.nodes[name]
     if node.actors is None or getattr(node.raft, "role", None) is None:
-        return {"role": "ended" if node.exit_error else "down"}
+        return {"role": "exited" if node.exit_error else "down"}
     raft = node.raft
     role = node.raft.role
-    hard = node.disk.hard_state
+    hard_state = node.disk.hard_state
     return {
         "role": ROLES[type(role)],
         "term": raft.term,
         "vote": cluster.name_of_disk(raft.voted_for),
-        "leader": role.leader.name if role.leader else "nobody",
+        "leader": role.leader.name if role.leader else "none",
         "last": f"{raft.tail.last.index}/{raft.tail.last.term}",
-        "length": raft.tail.last.index,
-        "base": raft.tail.base.index,
-        "installs": raft.counters.get("snapshots_installed"),
+        "last-index": raft.tail.last.index,
+        "trimmed-index": raft.tail.base.index,
+        "snapshots": raft.counters.get("snapshots_installed"),
         "commit": raft.commit_index,
-        "saved": raft.persisted_index,
+        "persisted": raft.persisted_index,
         "applied": node.state.applied_index,
-        "disk": max(node.disk.entries, default=0) if not node.disk.undo else "syncing",
-        "disk-term": hard.term if hard else 0,
+        "disk-index": max(node.disk.entries, default=0) if not node.disk.undo else "syncing",
+        "disk-term": hard_state.term if hard_state else 0,
         "match": {n: p.match_index for n, p in role.progress.items()} if node.is_leader else {},
         "next": {n: p.next_index for n, p in role.progress.items()} if node.is_leader else {},
         "voters": "+".join(sorted(raft.config.voters)),
@@ -98,112 +108,115 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     }
 
 
-def _of_node(cluster: ScriptCluster, name: str, words: list[str]) -> str | None:
-    facts = look(cluster, name)
-    key = words[0]
-    expected = words[1:]
-    if key in ("leader", "follower", "candidate", "pre-candidate", "down", "ended", "no"):
-        if key == "no":  # `no leader`, `no candidate`
-            return facts["role"] if facts["role"] == expected[0] else None
+def _check_node(cluster: ScriptCluster, name: str, tokens: list[str]) -> str | None:
+    properties = look(cluster, name)
+    key = tokens[0]
+    expected = tokens[1:]
+    if key in ("leader", "follower", "candidate", "pre-candidate", "down", "exited", "no"):
+        # For example `no leader`.
+        if key == "no":
+            return properties["role"] if properties["role"] == expected[0] else None
         if not expected:
-            return None if facts["role"] == key else f"is {facts['role']}"
+            return None if properties["role"] == key else f"is {properties['role']}"
     if key == "up":
-        return facts["role"] if facts["role"] in ("down", "ended") else None
-    if key not in facts:
-        return f"is {facts['role']}, there is no {key!r}"
-    found = facts[key]
-    before = cluster.before.get(name, {}).get(key)
-    if isinstance(found, dict):
+        return properties["role"] if properties["role"] in ("down", "exited") else None
+    if key not in properties:
+        return f"is {properties['role']}, there is no {key!r}"
+    actual = properties[key]
+    baseline = cluster.before.get(name, {}).get(key)
+    if isinstance(actual, dict):
         member, *expected = expected
-        found = found.get(member)
-        before = (before or {}).get(member)
-    return None if _holds(found, expected, before) else f"{key} is {found}"
+        actual = actual.get(member)
+        baseline = (baseline or {}).get(member)
+    return None if _compare(actual, expected, baseline) else f"{key} is {actual}"
 
 
-def _holds(found: Any, expected: list[str], before: Any) -> bool:
+def _compare(actual: Any, expected: list[str], baseline: Any) -> bool:
     compare = operator.eq
     if expected[0] in COMPARE:
         compare = COMPARE[expected[0]]
         expected = expected[1:]
-    word = expected[0]
-    if word == "same":
-        return compare(found, before)
-    if word.startswith("+"):
-        return compare(found, before + int(word))
-    return compare(found, int(word) if isinstance(found, int) else word)
+    token = expected[0]
+    if token == "same":
+        return compare(actual, baseline)
+    if token.startswith("+"):
+        return compare(actual, baseline + int(token))
+    return compare(actual, int(token) if isinstance(actual, int) else token)
 
 
-# -- letters -------------------------------------------------------------------------------------
-def rule_of(cluster: ScriptCluster, words: list[str], *, holds: bool = True) -> Rule:
+# -- messages --------------------------------------------------------------------------------------
+def rule_of(cluster: ScriptCluster, tokens: list[str], *, holds: bool = True) -> Rule:
     """Parse `KIND,KIND from A,B to C`, of which each part is optional."""
-    named: dict[str, list[str]] = {"": [], "from": [], "to": []}
+    clauses: dict[str, list[str]] = {"": [], "from": [], "to": []}
     part = ""
-    for word in words:
-        if word in ("from", "to"):
-            part = word
+    for token in tokens:
+        if token in ("from", "to"):
+            part = token
         else:
-            named[part] += word.split(",")
-    kinds = tuple(KINDS[kind] for kind in named[""] if kind != "all")
-    for names in (named["from"], named["to"]):
-        _names(cluster, names)
-    return Rule(holds, kinds, frozenset(named["from"]), frozenset(named["to"]))
+            clauses[part] += token.split(",")
+    kinds = tuple(KINDS[kind] for kind in clauses[""] if kind != "all")
+    for names in (clauses["from"], clauses["to"]):
+        _resolve_names(cluster, names)
+    return Rule(holds, kinds, frozenset(clauses["from"]), frozenset(clauses["to"]))
 
 
-def _letters(cluster: ScriptCluster, words: list[str], expected: str) -> str | None:
-    empty = words[0] in ("granted", "empty", "full")
-    which = words.pop(0) if empty else ""
-    rule = rule_of(cluster, words)
-    count = sum(rule.meets(*s) and _is(which, s.msg) for s in cluster.spoken)
+def _check_messages(cluster: ScriptCluster, tokens: list[str], expected: str) -> str | None:
+    has_qualifier = tokens[0] in ("granted", "empty", "nonempty")
+    qualifier = tokens.pop(0) if has_qualifier else ""
+    rule = rule_of(cluster, tokens)
+    count = sum(
+        rule.meets(*record) and _has_qualifier(qualifier, record.msg) for record in cluster.spoken
+    )
     if expected in ("yes", "no"):
-        holds = (count > 0) is (expected == "yes")
+        is_satisfied = (count > 0) is (expected == "yes")
     else:
-        holds = _holds(count, expected.split(), None)
-    return None if holds else f"there were {count} of them"
+        is_satisfied = _compare(count, expected.split(), None)
+    return None if is_satisfied else f"{count} such messages were sent"
 
 
-def _is(which: str, msg: Any) -> bool:
-    match which:
+def _has_qualifier(qualifier: str, msg: Any) -> bool:
+    match qualifier:
         case "granted":
             return bool(msg.granted)
         case "empty":
             return not msg.entries
-        case "full":
+        case "nonempty":
             return bool(msg.entries)
     return True
 
 
 # -- clients -------------------------------------------------------------------------------------
-def _answer(cluster: ScriptCluster, name: str, expected: str) -> str | None:
-    """Compare with the answer to the message's first operation."""
-    asked = cluster.asked[name]
-    reply = cluster.world.get_outcome(asked.number)
+def _check_client_response(cluster: ScriptCluster, name: str, expected: str) -> str | None:
+    """Check the outcome of a client request's first operation."""
+    request = cluster.asked[name]
+    reply = cluster.world.get_outcome(request.id)
     if reply is None:
-        return None if expected == "unanswered" else "is unanswered"
-    said = [reply.code, "answered"]
+        return None if expected == "pending" else "is pending"
+    labels = [reply.code, "completed"]
     if not reply.ok:
-        said.append({"no": "not applied"}.get(reply.applied, reply.applied))
-    elif asked.ops[0][0] == "get":
-        said += [f"value {reply.item.value.decode()}"] if reply.item else ["not found"]
-    wanted = {part.strip() for part in expected.split(",")}
-    return None if wanted <= set(said) else f"was answered {', '.join(said)}"
+        labels.append({"no": "not applied"}.get(reply.applied, reply.applied))
+    elif request.ops[0][0] == "get":
+        labels += [f"value {reply.item.value.decode()}"] if reply.item else ["not found"]
+    expected_labels = {part.strip() for part in expected.split(",")}
+    return None if expected_labels <= set(labels) else f"returned {', '.join(labels)}"
 
 
-def _told(cluster: ScriptCluster, name: str, expected: str) -> str | None:
-    told = cluster.world.admin_responses.get(cluster.questions[name])
-    said = "unanswered" if told is None else Code(told.code).name.lower()
-    return None if said == expected else f"was answered {said}"
+def _check_admin_response(cluster: ScriptCluster, name: str, expected: str) -> str | None:
+    response = cluster.world.admin_responses.get(cluster.questions[name])
+    actual = "pending" if response is None else Code(response.code).name.lower()
+    return None if actual == expected else f"returned {actual}"
 
 
 # -- replicas ------------------------------------------------------------------------------------
-def _equal(cluster: ScriptCluster, names: list[str]) -> str | None:
-    found = {}
+def _check_equal(cluster: ScriptCluster, names: list[str]) -> str | None:
+    states = {}
     for name in names:
         node = cluster.world.nodes[name]
         if node.actors is None:
             return f"{name} is down"
         state = node.state
         raft = node.raft
-        found[name] = (raft.tail.last, state.applied_index, state.checksum, state.state_hash)
-    if len(set(found.values())) == 1:
+        states[name] = (raft.tail.last, state.applied_index, state.checksum, state.state_hash)
+    if len(set(states.values())) == 1:
         return None
-    return "; ".join(f"{n} ends at {f[0].index}/{f[0].term}, {f[1]}" for n, f in found.items())
+    return f"the nodes differ: {states}"

@@ -1,19 +1,15 @@
-"""Checks all requests and answers of a script's clients against the final content of the store.
+"""Checks a script's client requests and responses against the final content of the store.
 
-The store numbers its writes, so their order is known and no search for one is needed.
+Revisions give the order of all writes, so no search for a linearization is needed.
 
-    kept        an acknowledged write exists, at the revision in its answer
-    once        a write in a session exists only once, and no other with its sequence; a definitely
-                refused write does not exist. (A write without a session is executed twice if the
-                network duplicates its letter.)
-    together    the unconditional puts of a message in a session all exist, or none; the revisions
-                of all its puts follow each other
-    in time     a request that began after an answer is not older than that answer
-    as read     a read returns what the key held at the revision that it names
-    whole       a list, with all pages, has the keys of the revision it names, or says `compacted`
-    equal       replicas that serve clients have the same versions and state hash
-    refused     a node whose disk lost what it had promised ends
-    ended       an unused session expires when its time is over
+- An acknowledged write exists at the revision in its response. A rejected write does not exist.
+- Each sequence number of a session is executed at most once. Writes without a session are exempt.
+- The unconditional puts of one session request are atomic, and its puts have consecutive revisions.
+- A request never observes an older revision than a response that preceded it.
+- A read, or a complete paginated listing, matches the store at the revision that it reports.
+- All serving replicas have the same versions and state hash.
+- A node that has lost durable data exits.
+- An idle session expires on time.
 """
 
 from collections.abc import Iterator
@@ -21,204 +17,215 @@ from typing import Any
 
 from dkv.errors import ExitCode
 from dkv.kv.version import Version
+from dkv.protocol.ops import Get, Put
 from tests.simulation.scripts.cluster import Answered, Asked, ScriptCluster
 
-_LATE_MS = 1_000
+_MAX_EXPIRY_DELAY_MS = 1_000
 
 
 def objections(cluster: ScriptCluster) -> Iterator[str]:
-    """Yield everything that is wrong in a world that has come to rest."""
-    yield from _nodes(cluster)
+    """Yield a description of every violation. The cluster must be idle."""
+    yield from _check_exits(cluster)
     serving = [n for n in cluster.world.running() if cluster.world.is_serving(n)]
     if not serving:
-        yield "nobody serves"
+        yield "no node is serving"
         return
-    yield from _replicas(cluster, serving)
-    yield from _sessions(cluster)
+    yield from _check_replicas(cluster, serving)
+    yield from _check_session_expiry(cluster)
     trusted = [n for n in serving if n not in cluster.damaged] or serving
     disk = cluster.world.nodes[trusted[0]].disk
-    history = [*disk.all_versions.values()]  # deleted ones too
-    for key, row in {
-        version.key: row for row, version in sorted(disk.all_versions.items())
+    history = [*disk.all_versions.values()]  # Includes compacted versions.
+    for key, version_id in {
+        version.key: version_id for version_id, version in sorted(disk.all_versions.items())
     }.items():
-        if disk.all_versions[row].value is not None and row not in disk.versions:
-            yield f"{key!r} is no longer there"
+        if disk.all_versions[version_id].value is not None and version_id not in disk.versions:
+            yield f"{key!r} is missing from the disk"
     history.sort(key=lambda v: v.revision)
-    yield from _writes(cluster, history)
-    yield from _reads(cluster, history)
-    yield from _in_time(cluster)
-    yield from _walks(cluster, history)
+    yield from _check_writes(cluster, history)
+    yield from _check_reads(cluster, history)
+    yield from _check_real_time_order(cluster)
+    yield from _check_listings(cluster, history)
 
 
-def _nodes(cluster: ScriptCluster) -> Iterator[str]:
+def _check_exits(cluster: ScriptCluster) -> Iterator[str]:
     for name, node in cluster.world.nodes.items():
         if (
             node.exit_error is not None
             and name not in cluster.damaged
-            and not _is_gone(cluster, node)
+            and not _was_removed(cluster, node)
         ):
-            yield f"{name} ended: {node.exit_error}"
+            yield f"{name} exited: {node.exit_error}"
         if node.exit_error is None and name in cluster.must_refuse:
-            yield f"{name} goes on with a disk that lost what it had promised"
+            yield f"{name} still runs although it has lost durable data"
 
 
-def _is_gone(cluster: ScriptCluster, node: Any) -> bool:
-    """Return whether the node ended because its disk was removed from the members."""
+def _was_removed(cluster: ScriptCluster, node: Any) -> bool:
+    """Return whether the node exited because it was removed from the cluster."""
     leader = cluster.world.leader()
     disks = (
         {disk for _name, disk in cluster.world.nodes[leader].raft.config.members} if leader else {}
     )
-    hard = node.disk.hard_state
+    hard_state = node.disk.hard_state
     return node.exit_error.exit_code is ExitCode.REMOVED and (
-        hard is None or hard.disk_id not in disks
+        hard_state is None or hard_state.disk_id not in disks
     )
 
 
-def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
-    found = {}
+def _check_replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
+    states = {}
     for name in names:
         node = cluster.world.nodes[name]
-        versions = tuple(sorted(check for _version, check in node.disk.versions.values()))
-        found[name] = (
+        versions = tuple(sorted(checksum for _version, checksum in node.disk.versions.values()))
+        states[name] = (
             node.state.applied_index,
             node.state.checksum,
             node.state.state_hash,
             versions,
         )
     for name in names[1:]:
-        if found[name] != found[names[0]]:
-            yield f"{name} and {names[0]} differ: {found[name][:3]}, {found[names[0]][:3]}"
+        if states[name] != states[names[0]]:
+            yield f"{name} and {names[0]} differ: {states[name][:3]}, {states[names[0]][:3]}"
 
 
-def _sessions(cluster: ScriptCluster) -> Iterator[str]:
+def _check_session_expiry(cluster: ScriptCluster) -> Iterator[str]:
     leader = cluster.world.nodes[cluster.world.leader() or ""]
-    due = leader.state.sessions.next_expiry()
-    now = leader.raft.role.clock.advance(leader.raft.now.us)
-    if 0 < due < now - _LATE_MS:
-        yield f"a session should have ended at {due}, and it is {now}"
+    expiry_ms = leader.state.sessions.next_expiry()
+    now_ms = leader.raft.role.clock.advance(leader.raft.now.us)
+    if 0 < expiry_ms < now_ms - _MAX_EXPIRY_DELAY_MS:
+        yield f"a session should have expired at {expiry_ms}, and it is {now_ms}"
 
 
-def _writes(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
+def _check_writes(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
     by_value: dict[bytes, list[int]] = {}
-    at = {}
+    by_revision = {}
     for version in history:
-        at[version.revision] = version
+        by_revision[version.revision] = version
         if version.value is not None:
             by_value.setdefault(version.value, []).append(version.revision)
-    for answered in cluster.answered():
-        if answered.outcome.ok:
-            yield from _kept(answered, at)
-    yield from _refused(cluster, by_value)
-    yield from _once(cluster, by_value)
-    for asked in {asked.unit: asked for asked in cluster.asked.values() if asked.session}.values():
-        yield from _together(asked, by_value)
+    for completed_op in cluster.answered():
+        if completed_op.outcome.ok:
+            yield from _check_durable(completed_op, by_revision)
+    yield from _check_rejected(cluster, by_value)
+    yield from _check_at_most_once(cluster, by_value)
+    for request in {
+        request.unit: request for request in cluster.asked.values() if request.session
+    }.values():
+        yield from _check_atomic(request, by_value)
 
 
-def _kept(answered: Answered, at: dict[int, Version]) -> Iterator[str]:
-    revision = answered.outcome.result
-    match answered.op:
+def _check_durable(completed_op: Answered, by_revision: dict[int, Version]) -> Iterator[str]:
+    revision = completed_op.outcome.result
+    match completed_op.op:
         case ("put", key, value, *_expected):
-            told = key, value
+            client_view = key, value
         case ("delete", key, *_expected) if revision:
-            told = key, None
+            client_view = key, None
         case _:
             return
-    version = at.get(revision)
-    if version is None or (version.key, version.value) != told:
-        held = "nothing" if version is None else f"{version.key!r} {version.value!r}"
-        yield f"{told} was acknowledged at {revision}, where the store has {held}"
+    version = by_revision.get(revision)
+    if version is None or (version.key, version.value) != client_view:
+        store_view = "nothing" if version is None else f"{version.key!r} {version.value!r}"
+        yield f"{client_view} was acknowledged at {revision}, where the store has {store_view}"
 
 
-def _refused(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) -> Iterator[str]:
-    """Yield the values that exist although every attempt to put them was refused definitely."""
+def _check_rejected(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) -> Iterator[str]:
+    """Report values that were stored although every attempt to put them was rejected."""
     attempts: dict[bytes, int] = {}
-    for asked in cluster.asked.values():
-        for value in _values(asked):
+    for request in cluster.asked.values():
+        for value in _get_put_values(request):
             attempts[value] = attempts.get(value, 0) + 1
-    for _asked, op, outcome, _when in cluster.answered():
+    for _request, op, outcome, _when in cluster.answered():
         if op[0] == "put" and outcome.applied == "no":
-            attempts[op[2]] -= 1
-    for value, left in attempts.items():
-        if not left and value in by_value:
-            yield f"{value!r} was refused definitely, and executed"
+            attempts[Put.from_wire(op).value] -= 1
+    for value, unrejected_count in attempts.items():
+        if not unrejected_count and value in by_value:
+            yield f"{value!r} was rejected but executed"
 
 
-def _values(asked: Asked) -> list[bytes]:
-    return [op[2] for op in asked.ops if op[0] == "put"]
+def _get_put_values(request: Asked) -> list[bytes]:
+    return [Put.from_wire(op).value for op in request.ops if op[0] == "put"]
 
 
-def _together(asked: Asked, by_value: dict[bytes, list[int]]) -> Iterator[str]:
-    """Check the unconditional puts of one message in a session."""
-    puts = [op[2] for op in asked.ops if op[0] == "put" and len(op) == 3]
-    found = [value for value in puts if value in by_value]
-    if found and found != puts:
-        yield f"of the puts {puts} of one message, only {found} were executed"
-    revisions = [at for value in _values(asked) for at in by_value.get(value, [])]
+def _check_atomic(request: Asked, by_value: dict[bytes, list[int]]) -> Iterator[str]:
+    """Check that the puts of one session request are atomic and consecutive."""
+    all_puts = [Put.from_wire(op) for op in request.ops if op[0] == "put"]
+    puts = [put.value for put in all_puts if put.expected is None]
+    stored_values = [value for value in puts if value in by_value]
+    if stored_values and stored_values != puts:
+        yield f"of the puts {puts} of one message, only {stored_values} were executed"
+    revisions = [
+        revision for value in _get_put_values(request) for revision in by_value.get(value, [])
+    ]
     if revisions and revisions != list(range(revisions[0], revisions[0] + len(revisions))):
         yield f"the puts of one message, {puts}, have the revisions {revisions}"
 
 
-def _once(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) -> Iterator[str]:
-    """Check that each sequence of a session was executed once, with one value."""
+def _check_at_most_once(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) -> Iterator[str]:
+    """Check that each sequence number of a session was executed at most once."""
     executed: dict[tuple[int, int], set[bytes]] = {}
-    for asked in cluster.asked.values():
-        for sequence, op in enumerate(asked.ops if asked.session else (), asked.first):
-            if op[0] == "put" and op[2] in by_value:
-                executed.setdefault((asked.session, sequence), set()).add(op[2])
-                if len(by_value[op[2]]) > 1:
-                    times = by_value[op[2]]
-                    yield f"{op[2]!r} was executed {len(times)} times: {times}"
+    for request in cluster.asked.values():
+        for sequence, op in enumerate(request.ops if request.session else (), request.first):
+            if op[0] != "put":
+                continue
+            value = Put.from_wire(op).value
+            if revisions := by_value.get(value):
+                executed.setdefault((request.session, sequence), set()).add(value)
+                if len(revisions) > 1:
+                    yield f"{value!r} was executed {len(revisions)} times: {revisions}"
     for (_session, sequence), values in executed.items():
         if len(values) > 1:
             yield f"the sequence {sequence} was executed with {len(values)} values: {values}"
 
 
-def _reads(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
+def _check_reads(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
     by_key: dict[bytes, list[Version]] = {}
     for version in history:
         by_key.setdefault(version.key, []).append(version)
-    for _asked, op, outcome, _when in cluster.answered():
+    for _request, op, outcome, _when in cluster.answered():
         if op[0] == "get" and outcome.ok:
-            seen = [v for v in by_key.get(op[1], []) if v.revision <= outcome.revision]
-            held = seen[-1].value if seen else None
-            told = outcome.item and outcome.item.value
-            if told != held:
+            key = Get.from_wire(op).key
+            versions = [v for v in by_key.get(key, []) if v.revision <= outcome.revision]
+            store_view = versions[-1].value if versions else None
+            client_view = outcome.item and outcome.item.value
+            if client_view != store_view:
                 yield (
-                    f"a read of {op[1]!r} at {outcome.revision} shows {told!r}, the store held "
-                    f"{held!r}"
+                    f"a read of {key!r} at {outcome.revision} shows {client_view!r}, the store held "
+                    f"{store_view!r}"
                 )
 
 
-def _walks(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
+def _check_listings(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
     for revision, keys in cluster.walks:
-        held = {v.key: v.value for v in history if v.revision <= revision}
-        there = sorted(key for key, value in held.items() if value is not None)
-        if keys != there:
-            yield f"a list as of {revision} had {keys}, the store {there}"
+        store_view = {v.key: v.value for v in history if v.revision <= revision}
+        expected_keys = sorted(key for key, value in store_view.items() if value is not None)
+        if keys != expected_keys:
+            yield f"a list as of {revision} had {keys}, the store {expected_keys}"
 
 
-def _in_time(cluster: ScriptCluster) -> Iterator[str]:
-    """Check that real time and revisions agree. As revisions are the order, this is
-    linearizability."""
-    called: dict[tuple[Any, ...], int] = {}
-    for asked in cluster.asked.values():
-        called[asked.unit] = min(asked.called_us, called.get(asked.unit, asked.called_us))
+def _check_real_time_order(cluster: ScriptCluster) -> Iterator[str]:
+    """Check that the order of revisions respects real time, which implies linearizability."""
+    first_sent_us: dict[tuple[Any, ...], int] = {}
+    for request in cluster.asked.values():
+        first_sent_us[request.unit] = min(
+            request.called_us, first_sent_us.get(request.unit, request.called_us)
+        )
     events = []
-    for asked, op, outcome, when in cluster.answered():
+    for request, op, outcome, when_us in cluster.answered():
         match op:
             case ("put" | "delete", *_) if outcome.ok:
-                wrote = outcome.result > 0  # else the key to be deleted was absent
-            case ("get", _key) if outcome.ok:  # not serializable
-                wrote = False
+                is_write = outcome.result > 0  # Deleting an absent key returns 0.
+            # A get without further arguments is linearizable.
+            case ("get", _key) if outcome.ok:
+                is_write = False
             case _:
                 continue
-        revision = outcome.result if wrote else outcome.revision
-        events.append((called[asked.unit], 1, revision, wrote))
-        events.append((when, 0, revision, wrote))
+        revision = outcome.result if is_write else outcome.revision
+        events.append((first_sent_us[request.unit], 1, revision, is_write))
+        events.append((when_us, 0, revision, is_write))
     newest = 0
-    for when, is_call, revision, wrote in sorted(events):
+    for when_us, is_call, revision, is_write in sorted(events):
         if not is_call:
             newest = max(newest, revision)
-        elif revision < newest or (wrote and revision == newest):
-            what = "a write" if wrote else "a read"
-            yield f"{what} asked at {when} us is of {revision}, after an answer of {newest}"
+        elif revision < newest or (is_write and revision == newest):
+            kind = "a write" if is_write else "a read"
+            yield f"{kind} sent at {when_us} us has revision {revision}, after one with {newest}"

@@ -1,12 +1,12 @@
-"""Parses scripts. The beginning of a line says whether it is prose, a command or a fact.
+"""Parses the script language, in which the first character of a line determines its meaning.
 
-    A sentence that says what the script shows. A picture if it helps.
+    The first line is a sentence that summarizes what the script tests.
 
-    > crash n1                  a command: a verb and its arguments
-    = n2: leader, term 2        a fact that must be true now
+    > crash n1                  A command with its arguments (see `commands`).
+    = n2: leader, term 2        An assertion that must be true now (see `assertions`).
 
-Every other line is prose. A stanza is commands followed by facts. Facts about letters refer to the
-letters since the beginning of the stanza.
+All other lines are comments. A block is a run of commands followed by assertions. Assertions about
+messages count only those sent since the block began.
 """
 
 from typing import NamedTuple
@@ -25,20 +25,20 @@ class Script(NamedTuple):
 
 def read(text: str) -> Script:
     sentence, _end, _rest = text.partition("\n")
-    assert sentence.endswith("."), "a script begins with a sentence that says what it shows"
-    found = tuple(
+    assert sentence.endswith("."), "a script must begin with a summary sentence"
+    lines = tuple(
         Line(number, line[0] == "=", line[2:].strip())
         for number, line in enumerate(text.splitlines(), 1)
         if line.startswith(("> ", "= "))
     )
-    assert any(line.is_fact for line in found), "a script without a fact shows nothing"
-    return Script(sentence, found)
+    assert any(line.is_fact for line in lines), "a script must contain an assertion"
+    return Script(sentence, lines)
 
 
-def microseconds(word: str) -> int:
-    """Return the microseconds of `500ms`, `2s` or `30us`."""
-    for unit, size in (("us", 1), ("ms", 1_000), ("s", 1_000_000)):
-        number = word.removesuffix(unit)
-        if number != word and number.lstrip("-").isdigit():
-            return int(number) * size
-    raise ValueError(f"{word!r} is no time: write 30us, 500ms or 2s")
+def microseconds(text: str) -> int:
+    """Convert a duration such as `30us`, `500ms` or `2s` to microseconds."""
+    for unit, factor in (("us", 1), ("ms", 1_000), ("s", 1_000_000)):
+        number = text.removesuffix(unit)
+        if number != text and number.lstrip("-").isdigit():
+            return int(number) * factor
+    raise ValueError(f"{text!r} is not a duration: write 30us, 500ms or 2s")

@@ -1,10 +1,10 @@
-"""Puts hand-made logs on the disks, as the figures of the paper need them.
+"""Writes predefined logs to the simulated disks, to reproduce the figures of the Raft paper.
 
-A log is given by the terms of its entries. Entries with the same index and term are equal on all
-nodes, as the protocol guarantees.
+A log is specified by the terms of its entries. Entries with the same index and term are identical
+on all nodes, as Raft guarantees.
 
-The first entry of every log is dkv's own (index 1, term 0). The first two that a script names are
-FORMED and OPENED, so entry k of a figure has the index k + 1.
+Every log starts with an implicit genesis entry (index 1, term 0), so entry k of a figure has index
+k + 1. The first two specified entries bootstrap the cluster, and the rest are puts.
 """
 
 from dkv.ids import generate_id
@@ -27,24 +27,28 @@ from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
 
 
-def prepare(world: World, logs: dict[str, list[int]], seen: dict[str, int]) -> None:
-    """Write these logs to the nodes' disks. `seen` has the last term that each node knows."""
-    disks = {name: generate_id(world.rng) for name in world.names}
+def prepare(world: World, logs: dict[str, list[int]], current_terms: dict[str, int]) -> None:
+    """Write the logs to the nodes' disks, with each node's current term."""
+    disk_ids = {name: generate_id(world.rng) for name in world.names}
     for name in world.names:
-        world.nodes[name].disk = _disk(world, name, disks, logs.get(name, []), seen.get(name, 0))
+        world.nodes[name].disk = _build_disk(
+            world, name, disk_ids, logs.get(name, []), current_terms.get(name, 0)
+        )
 
 
-def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term: int) -> SimDisk:
+def _build_disk(
+    world: World, name: str, disk_ids: dict[str, int], terms: list[int], term: int
+) -> SimDisk:
     plan = world.nodes[name].plan
-    first = genesis(plan.seed, plan.settings.limits)
-    entries = [first]
-    for index, of in enumerate(terms, 2):
-        kind, payload = _content(index, of, disks)
+    genesis_entry = genesis(plan.seed, plan.settings.limits)
+    entries = [genesis_entry]
+    for index, entry_term in enumerate(terms, 2):
+        kind, payload = _build_payload(index, entry_term, disk_ids)
         entries.append(
             create_entry(
                 entries[-1].checksum,
                 index=index,
-                term=of,
+                term=entry_term,
                 kind=kind,
                 cluster_time_ms=index,
                 wall_ms=index,
@@ -55,10 +59,10 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
     disk.hard_state = HardState(
         DIRECTORY_FORMAT,
         name,
-        disks[name],
+        disk_ids[name],
         False,
-        first.payload,
-        first.checksum,
+        genesis_entry.payload,
+        genesis_entry.checksum,
         term=max(term, *terms, 0),
     )
     disk.entries = {entry.index: entry for entry in entries}
@@ -66,20 +70,20 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
     return disk
 
 
-def _content(index: int, term: int, disks: dict[str, int]) -> tuple[EntryKind, bytes]:
+def _build_payload(index: int, term: int, disk_ids: dict[str, int]) -> tuple[EntryKind, bytes]:
     if index == 2:
-        seats = (
+        members = (
             MemberRecord(
-                n,
-                d,
-                peer_address=f"{n}:2380",
-                client_address=f"{n}:3000",
-                key=fake_key(n),
-                certificate=fake_certificate(n),
+                name,
+                disk_id,
+                peer_address=f"{name}:2380",
+                client_address=f"{name}:3000",
+                key=fake_key(name),
+                certificate=fake_certificate(name),
             )
-            for n, d in disks.items()
+            for name, disk_id in disk_ids.items()
         )
-        return EntryKind.INITIAL_CONFIG, pack_members(seats)
+        return EntryKind.INITIAL_CONFIG, pack_members(members)
     if index == 3:
         return EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level)
     put = operation("put", key=b"%d" % index, value=b"of term %d" % term)

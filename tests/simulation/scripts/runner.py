@@ -1,4 +1,4 @@
-"""Runs a script: its commands and facts in order, and reports the line that fails."""
+"""Runs the commands and assertions of a script, and reports the line that fails."""
 
 from tests.simulation.random import draw
 from tests.simulation.scripts.facts import objection
@@ -8,37 +8,37 @@ from tests.simulation.scripts.verbs import Interpreter
 
 
 class Untrue(AssertionError):
-    """A fact of a script is not true."""
+    """An assertion of a script is false."""
 
 
 def run_script(text: str) -> Interpreter:
-    """Execute the commands and check the facts. Raises `Untrue` with the line that fails."""
+    """Run a script. Any exception gets a note with the failing line."""
     interpreter = Interpreter()
-    in_facts = True
+    after_assertion = True
     for line in read(text).lines:
-        if in_facts and not line.is_fact and interpreter.cluster:
-            interpreter.cluster.spoken.clear()  # a stanza begins
+        if after_assertion and not line.is_fact and interpreter.cluster:
+            interpreter.cluster.spoken.clear()  # A new block begins.
         try:
-            _run(interpreter, line)
+            _run_line(interpreter, line)
         except Exception as error:
             mark = "=" if line.is_fact else ">"
             error.add_note(f"line {line.number}: {mark} {line.text}")
             raise
-        in_facts = line.is_fact
+        after_assertion = line.is_fact
     return interpreter
 
 
-def _run(interpreter: Interpreter, line: Line) -> None:
+def _run_line(interpreter: Interpreter, line: Line) -> None:
     if not line.is_fact:
         interpreter.execute(line.text)
         return
-    said = _objection(interpreter, line.text)
-    if said is not None:
-        raise Untrue(said)
+    failure = _check(interpreter, line.text)
+    if failure is not None:
+        raise Untrue(failure)
 
 
-def _objection(interpreter: Interpreter, text: str) -> str | None:
+def _check(interpreter: Interpreter, text: str) -> str | None:
     if text == "seed: holds":
         return complaint_of(draw(interpreter.seed_number)._replace(steps=tuple(interpreter.faults)))
-    said = objection(interpreter.cluster, text)
-    return said and f"{said}; {interpreter.cluster.world.describe()}"
+    failure = objection(interpreter.cluster, text)
+    return failure and f"{failure}; {interpreter.cluster.world.describe()}"

@@ -1,8 +1,12 @@
-"""Converts a seed of the random simulation to a script and back.
+"""Converts a seed of the randomized simulation to a script and back.
 
-> seed 71
-> at 1200ms crash [0,500]         a fault of `tests.simulation.random.faults`, arguments as JSON
-= seed: holds                     clients and all else follow from the seed
+Each `at` command is a fault of `tests.simulation.random.faults`, with its arguments as JSON. The
+seed determines everything else.
+
+Example:
+    > seed 71
+    > at 1200ms crash [0,500]
+    = seed: passes
 """
 
 import json
@@ -16,7 +20,7 @@ from tests.simulation.scripts.shrink import kind_of, shrink
 
 
 def complaint_of(plan: Plan) -> str | None:
-    """Return what fails with this plan, or None."""
+    """Run a plan, and return its failure message, or None if it passes."""
     try:
         SeedRun(plan).run()
     except Exception as error:
@@ -25,11 +29,11 @@ def complaint_of(plan: Plan) -> str | None:
 
 
 def read_step(when: str, fault: str, arguments: str) -> Step:
-    return Step(int(when.removesuffix("ms")), fault, _tuples(json.loads(arguments)))
+    return Step(int(when.removesuffix("ms")), fault, _lists_to_tuples(json.loads(arguments)))
 
 
-def _tuples(value: Any) -> Any:
-    return tuple(map(_tuples, value)) if isinstance(value, list) else value
+def _lists_to_tuples(value: Any) -> Any:
+    return tuple(map(_lists_to_tuples, value)) if isinstance(value, list) else value
 
 
 def script_of(seed: int, steps: Sequence[Step], sentence: str) -> str:
@@ -41,17 +45,17 @@ def script_of(seed: int, steps: Sequence[Step], sentence: str) -> str:
 
 
 def explain_seed(seed: int, tries_max: int = 60) -> str:
-    """Return the shortest script of a failing seed. Each try runs the seed, which takes seconds."""
+    """Shrink a failing seed to a short script. Each attempt takes seconds."""
     steps = draw(seed).steps
-    words = complaint_of(draw(seed))
-    assert words is not None, f"nothing is wrong with seed {seed}"
-    kind = kind_of(words.replace(f"seed {seed}: ", ""))
+    original_failure = complaint_of(draw(seed))
+    assert original_failure is not None, f"seed {seed} does not fail"
+    kind = kind_of(original_failure.replace(f"seed {seed}: ", ""))
 
-    def fails(fewer: Sequence[Step]) -> bool:
-        said = complaint_of(draw(seed)._replace(steps=tuple(fewer)))
-        return said is not None and kind_of(said.replace(f"seed {seed}: ", "")) == kind
+    def fails(subset: Sequence[Step]) -> bool:
+        failure = complaint_of(draw(seed)._replace(steps=tuple(subset)))
+        return failure is not None and kind_of(failure.replace(f"seed {seed}: ", "")) == kind
 
-    left = shrink(steps, fails, tries_max)
-    first = words.splitlines()[0][:300]
-    sentence = f"Seed {seed} fails; {len(left)} of {len(steps)} faults are left.\n\n{first}"
-    return script_of(seed, left, sentence)
+    minimal = shrink(steps, fails, tries_max)
+    headline = original_failure.splitlines()[0][:300]
+    sentence = f"Seed {seed} fails; {len(minimal)} of {len(steps)} faults are left.\n\n{headline}"
+    return script_of(seed, minimal, sentence)

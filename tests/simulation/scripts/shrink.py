@@ -10,28 +10,30 @@ T = TypeVar("T")
 def shrink(
     steps: Sequence[T], fails: Callable[[Sequence[T]], bool], tries_max: int = 2_000
 ) -> tuple[T, ...]:
-    """Return a failing subsequence from which no single step can be removed (or `tries_max` is
-    reached)."""
-    left = tuple(steps)
+    """Return a failing subsequence from which no single step can be removed.
+
+    The search stops early after about `max_attempts` calls of `fails`.
+    """
+    remaining = tuple(steps)
     chunks = 2
-    tries = 0
-    while left and tries < tries_max:
-        size = -(-len(left) // chunks)
-        for start in range(0, len(left), size):
-            tries += 1
-            fewer = (*left[:start], *left[start + size :])
-            if fails(fewer):
-                left = fewer
+    attempts = 0
+    while remaining and attempts < tries_max:
+        size = -(-len(remaining) // chunks)
+        for start in range(0, len(remaining), size):
+            attempts += 1
+            candidate = (*remaining[:start], *remaining[start + size :])
+            if fails(candidate):
+                remaining = candidate
                 chunks = max(chunks - 1, 2)
                 break
         else:
             if size == 1:
                 break
-            chunks = min(chunks * 2, len(left))
-    return left
+            chunks = min(chunks * 2, len(remaining))
+    return remaining
 
 
-def kind_of(words: str) -> str:
-    """Return a failure's text without the parts that differ from run to run."""
-    first = words.splitlines()[0]
-    return re.sub(r"b'[^']*'|\bn\d+\b|\d+|[\[{].*", "", first)[:80]
+def kind_of(message: str) -> str:
+    """Strip the parts of a failure message that vary between runs."""
+    first_line = message.splitlines()[0]
+    return re.sub(r"b'[^']*'|\bn\d+\b|\d+|[\[{].*", "", first_line)[:80]

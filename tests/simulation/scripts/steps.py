@@ -1,10 +1,9 @@
-"""A story as data: commands that begin it, and timed steps. It can be run, or printed as a script.
+"""A schedule of timed script commands, which can be run, shrunk or printed as a script.
 
-Every generator of faults records its steps in this format, so a failing seed can be printed.
-
-    story = Story(("world 3 nodes seed=7", "loss 0.1"), (Step(1_500_000, "crash", ("n1",)), ...))
-    replay(story)       raises what went wrong
-    as_script(story)    the same as a text for tests/simulation/scripts
+Example:
+    schedule = Schedule(("create 3 nodes seed=7", "start"), (Step(1_500_000, "crash", ("n1",)),))
+    replay(schedule)
+    print(as_script(schedule, "The cluster survives a crash."))
 """
 
 from typing import NamedTuple
@@ -12,53 +11,53 @@ from typing import NamedTuple
 from tests.simulation.scripts.facts import objection
 from tests.simulation.scripts.verbs import Interpreter
 
-CLOSING = ("calm", "settle")
+FINAL_COMMANDS = ("stop-faults", "check-recovery")
 
 
 class Step(NamedTuple):
-    when_us: int  # since the end of the opening
+    when_us: int  # Relative to the end of the setup.
     verb: str
-    words: tuple[str, ...] = ()
+    arguments: tuple[str, ...] = ()
 
     @property
     def command(self) -> str:
-        return " ".join((self.verb, *self.words))
+        return " ".join((self.verb, *self.arguments))
 
 
 class Story(NamedTuple):
-    opening: tuple[str, ...]  # commands: the world, its network, its start
+    opening: tuple[str, ...]  # The commands that create and start the cluster.
     steps: tuple[Step, ...]
 
 
 class Broken(AssertionError):
-    """Something is wrong at the end of a story."""
+    """The history check at the end of a schedule has failed."""
 
 
 def replay(story: Story) -> Interpreter:
-    """Run the story. Invariants are checked after every event, the clients' history at the end."""
+    """Run a schedule, checking invariants after every event and the history at the end."""
     interpreter = Interpreter()
     for command in story.opening:
         interpreter.execute(command)
     world = interpreter.cluster.world
     began_us = world.now_us
-    for step in sorted(story.steps, key=lambda s: s.when_us):
+    for step in sorted(story.steps, key=lambda step: step.when_us):
         world.run(max(began_us + step.when_us - world.now_us, 0))
         interpreter.execute(step.command)
-    for command in CLOSING:
+    for command in FINAL_COMMANDS:
         interpreter.execute(command)
-    said = objection(interpreter.cluster, "history: holds")
-    if said is not None:
-        raise Broken(said)
+    failure = objection(interpreter.cluster, "history: holds")
+    if failure is not None:
+        raise Broken(failure)
     return interpreter
 
 
 def as_script(story: Story, sentence: str) -> str:
     lines = [sentence, "", *(f"> {command}" for command in story.opening)]
     now_us = 0
-    for step in sorted(story.steps, key=lambda s: s.when_us):
+    for step in sorted(story.steps, key=lambda step: step.when_us):
         if step.when_us > now_us:
             lines.append(f"> run {step.when_us - now_us}us")
             now_us = step.when_us
         lines.append(f"> {step.command}")
-    lines += [*(f"> {command}" for command in CLOSING), "= history: holds", ""]
+    lines += [*(f"> {command}" for command in FINAL_COMMANDS), "= history: holds", ""]
     return "\n".join(lines)

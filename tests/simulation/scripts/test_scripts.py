@@ -1,4 +1,4 @@
-"""Every script in this folder holds."""
+"""Runs every script in this directory, and tests how script errors are reported."""
 
 from pathlib import Path
 
@@ -10,11 +10,11 @@ SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
-def test_the_script_holds(script: Path) -> None:
+def test_script_passes(script: Path) -> None:
     run_script(script.read_text())
 
 
-def test_a_fact_that_does_not_hold_is_told_with_its_line() -> None:
+def test_failed_assertion_reports_its_line() -> None:
     text = "Two nodes cannot both lead.\n> world 2 nodes\n> start\n> until serving\n= all: leader"
     with pytest.raises(Untrue, match="is follower") as failure:
         run_script(text)
@@ -22,6 +22,6 @@ def test_a_fact_that_does_not_hold_is_told_with_its_line() -> None:
 
 
 @pytest.mark.parametrize("text", ["> world 2 nodes\n= all: down", "It shows nothing.\n> start"])
-def test_a_script_has_a_sentence_and_a_fact(text: str) -> None:
+def test_script_requires_summary_and_assertion(text: str) -> None:
     with pytest.raises(AssertionError, match="a script"):
         run_script(text)

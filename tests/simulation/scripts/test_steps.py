@@ -1,4 +1,4 @@
-"""A failing story can be shortened and printed as a script that fails alike."""
+"""A failing schedule or seed can be shrunk to a short script that reproduces the failure."""
 
 import pytest
 
@@ -16,21 +16,21 @@ from tests.simulation.scripts.verbs import Interpreter
 
 
 def test_shrinking_keeps_exactly_the_steps_that_fail() -> None:
-    asked = []
+    attempts = []
 
     def fails(steps: object) -> bool:
-        asked.append(steps)
+        attempts.append(steps)
         return {17, 40, 41} <= set(steps)  # type: ignore[call-overload]
 
     assert shrink(range(100), fails) == (17, 40, 41)
-    assert len(asked) < 200
+    assert len(attempts) < 200
 
 
 def test_shrinking_leaves_no_steps_if_every_subsequence_fails() -> None:
     assert shrink(range(10), lambda _steps: True) == ()
 
 
-STORY = Story(
+SCHEDULE = Story(
     ("world 3 nodes seed=3", "start", "until serving"),
     (
         Step(0, "open", ("n1", "as", "s0")),
@@ -45,35 +45,35 @@ STORY = Story(
 )
 
 
-def test_a_story_and_its_script_are_the_same_world() -> None:
-    text = as_script(STORY, "A client tries again.")
-    assert run_script(text).cluster.world.trace == replay(STORY).cluster.world.trace
-    other = STORY._replace(steps=STORY.steps[:-2])
-    assert replay(other).cluster.world.trace != replay(STORY).cluster.world.trace
+def test_schedule_and_its_script_have_the_same_trace() -> None:
+    text = as_script(SCHEDULE, "A client tries again.")
+    assert run_script(text).cluster.world.trace == replay(SCHEDULE).cluster.world.trace
+    other = SCHEDULE._replace(steps=SCHEDULE.steps[:-2])
+    assert replay(other).cluster.world.trace != replay(SCHEDULE).cluster.world.trace
 
 
-def test_a_failing_story_is_explained_by_a_short_script_that_fails_alike() -> None:
-    assert complaint(STORY) is None
+def test_failing_schedule_shrinks_to_a_reproducing_script() -> None:
+    assert complaint(SCHEDULE) is None
     with with_bug(BY_NAME["last_answer_only"]):
-        words = complaint(STORY)
-        assert words is not None
-        text = explain(STORY)
+        failure = complaint(SCHEDULE)
+        assert failure is not None
+        text = explain(SCHEDULE)
         with pytest.raises(AssertionError, match="executed 2 times"):
             run_script(text)
     assert "4 of 8 steps are left" in text
     assert "executed 2 times" in text.splitlines()[2]
     assert "> crash" not in text
-    run_script(text)  # without the bug it holds
+    run_script(text)  # The script passes without the mutant.
 
 
-def test_failures_of_one_kind_are_equal_whatever_their_numbers() -> None:
+def test_normalized_failures_ignore_numbers_and_values() -> None:
     assert kind_of("Broken: b'v7' was executed 2 times: [1]") == kind_of(
         "Broken: b'v19' was executed 3 times: [4, 5]"
     )
-    assert kind_of("n1 ended: x") != kind_of("n2: match of n1 fell")
+    assert kind_of("n1 exited: x") != kind_of("n2: match of n1 fell")
 
 
-def test_a_seed_of_a_storm_is_always_the_same_story() -> None:
+def test_schedule_generation_is_deterministic() -> None:
     profile = BY_NAME["two_votes_a_term"].profile
     assert Storm(profile, 5).story() == Storm(profile, 5).story()
     assert Storm(profile, 5).story() != Storm(profile, 6).story()

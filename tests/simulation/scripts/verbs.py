@@ -1,7 +1,7 @@
-"""The commands of a script, one method each: `> crash n1` calls `crash("n1")`.
+"""The commands of the script language. `> hold-writes n1` calls `Interpreter.hold_writes("n1")`.
 
-A command that finds nothing to do, such as to pause a node that is down, does nothing, because a
-shrunk script has gaps. Recorded steps use the same commands (see `steps`).
+A command that does not apply, such as pausing a stopped node, does nothing, because shrinking
+removes arbitrary steps from a script.
 """
 
 from random import Random
@@ -33,16 +33,16 @@ from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.rollback import is_rollback_detectable
 from tests.support.stores import FaultInjector, SimDisk
 
-WITHIN_US = 20 * SECOND
+DEFAULT_TIMEOUT_US = 20 * SECOND
 LIVE_WITHIN_US = 10 * SECOND
 
 
 class Interpreter:
-    """Executes commands on a simulated cluster, which the command `world` creates."""
+    """Executes commands on a simulated cluster. The first command must be `create` or `seed`."""
 
     def __init__(self) -> None:
-        self.cluster: ScriptCluster = None  # type: ignore[assignment]  # a script begins with `world`
-        self.seed_number = 0  # if the script repeats a seed (see `seeds`)
+        self.cluster: ScriptCluster = None  # type: ignore[assignment]
+        self.seed_number = 0  # Set if the script replays a seed (see `seeds`).
         self.faults: list[Step] = []
         self._logs: dict[str, list[int]] = {}
         self._terms: dict[str, int] = {}
@@ -50,17 +50,17 @@ class Interpreter:
         self._images: dict[str, SimDisk] = {}
 
     def execute(self, command: str) -> None:
-        verb, *words = command.split()
+        verb, *args = command.split()
         method = getattr(self, verb.replace("-", "_"))
-        if {"leader", "follower"} & set(words) and verb != "until":
+        if {"leader", "follower"} & set(args) and verb != "until":
             roles = self._roles()
             if not roles:
-                return  # there is no leader: skip the step
-            words = [roles.get(word, word) for word in words]
-        method(*words)
+                return  # Skip the command, because no node has the role.
+            args = [roles.get(arg, arg) for arg in args]
+        method(*args)
 
     def _roles(self) -> dict[str, str]:
-        """Return the nodes that a recorded step calls `leader` and `follower`."""
+        """Resolve the placeholders `leader` and `follower` to node names."""
         leader = self._world.leader()
         others = [n for n in self._world.running() if n != leader]
         return {"leader": leader, "follower": others[0]} if leader and others else {}
@@ -74,55 +74,64 @@ class Interpreter:
         self.seed_number = int(number)
 
     def at(self, when: str, fault: str, arguments: str) -> None:
-        """`at 1200ms crash [0,500]`: a fault of tests.simulation.random, and its time."""
+        """Schedule a fault of the randomized simulation: `at 1200ms crash [0,500]`."""
         self.faults.append(read_step(when, fault, arguments))
 
-    # -- the world -------------------------------------------------------------------------------
-    def world(self, size: str, _nodes: str, *settings: str) -> None:
-        """`world 3 nodes seed=7 steady session_ttl=2s state_hash_entries=16 log_entries=8`"""
-        given = dict(s.split("=") if "=" in s else (s, "") for s in settings)
+    # -- setup -------------------------------------------------------------------------------------
+    def create(self, size: str, _nodes: str, *settings: str) -> None:
+        """Create the cluster: `create 3 nodes seed=7 session_ttl=2s log_entries=8`."""
+        options = dict(
+            setting.split("=") if "=" in setting else (setting, "") for setting in settings
+        )
         timing = Timing()
         limits = ClusterLimits()
-        if "steady" in given:  # a leader without a majority does not step down
+        # With this option, a leader that has lost its quorum does not step down.
+        if "no_step_down" in options:
             timing = timing._replace(step_down_us=3_600 * SECOND)
-        if "session_ttl" in given:
-            limits = limits._replace(session_ttl_ms=microseconds(given["session_ttl"]) // MS)
-        if "state_hash_entries" in given:
-            limits = limits._replace(state_hash_entries=int(given["state_hash_entries"]))
-        kept = int(given.get("log_entries", RETENTION.entries))
-        retention = LogRetention(kept // 2, kept, 1) if "log_entries" in given else RETENTION
-        steps = ("chunk_bytes", "compaction_drops")
-        sizes = StepSizes(**{name: int(given[name]) for name in steps if name in given})
+        if "session_ttl" in options:
+            limits = limits._replace(session_ttl_ms=microseconds(options["session_ttl"]) // MS)
+        if "state_hash_entries" in options:
+            limits = limits._replace(state_hash_entries=int(options["state_hash_entries"]))
+        log_entries = int(options.get("log_entries", RETENTION.entries))
+        retention = (
+            LogRetention(log_entries // 2, log_entries, 1)
+            if "log_entries" in options
+            else RETENTION
+        )
+        size_options = ("chunk_bytes", "compaction_drops")
+        sizes = StepSizes(**{name: int(options[name]) for name in size_options if name in options})
         names = tuple(f"n{i}" for i in range(1, int(size) + 1))
         self.cluster = ScriptCluster(
             names,
-            int(given.get("seed", 1)),
+            int(options.get("seed", 1)),
             timing=timing,
             limits=limits,
             retention=retention,
             sizes=sizes,
-            append_bytes=int(given.get("append_bytes", MAX_APPEND_BYTES)),
+            append_bytes=int(options.get("append_bytes", MAX_APPEND_BYTES)),
         )
 
     def log(self, name: str, *terms: str) -> None:
+        """Predefine a node's log by the terms of its entries."""
         self._logs[name] = [int(t) for t in terms]
 
     def term(self, number: str, *names: str) -> None:
-        """The last term that nodes with a prepared log have seen: these nodes, or all."""
+        """Set the current term of these nodes (default: all), for use with `log`."""
         for name in names or self._world.names:
             self._terms[name] = int(number)
 
-    def loss(self, share: str) -> None:
-        self._world.loss = float(share)
+    def loss(self, probability: str) -> None:
+        self._world.loss = float(probability)
 
-    def duplication(self, share: str) -> None:
-        self._world.duplication = float(share)
+    def duplication(self, probability: str) -> None:
+        self._world.duplication = float(probability)
 
-    def delay(self, least: str, most: str) -> None:
-        self._world.delay_us = (microseconds(least), microseconds(most))
+    def delay(self, minimum: str, maximum: str) -> None:
+        self._world.delay_us = (microseconds(minimum), microseconds(maximum))
 
-    def sync(self, name: str, least: str, most: str) -> None:
-        self._world.nodes[name].sync_us = (microseconds(least), microseconds(most))
+    def sync(self, name: str, minimum: str, maximum: str) -> None:
+        """Set the range of a node's log sync latency."""
+        self._world.nodes[name].sync_us = (microseconds(minimum), microseconds(maximum))
 
     def clock(self, name: str, rate: str) -> None:
         self._world.set_clock_rate(name, float(rate))
@@ -131,23 +140,26 @@ class Interpreter:
     def run(self, time: str) -> None:
         self._world.run(microseconds(time))
 
-    def until(self, *words: str) -> None:
-        """Wait for `serving n1 n2`, or for any fact, such as `n1: leader`. May end in `within
-        300ms`."""
-        within_us = WITHIN_US
-        if "within" in words:
-            within_us = microseconds(words[-1])
-            words = words[:-2]
-        text = " ".join(words)
-        if words[0] == "serving":
-            reached = self.cluster.until(lambda: self._world.is_serving(*words[1:]), within_us)
+    def until(self, *args: str) -> None:
+        """Run until `serving n1 n2` or an assertion is true: `until n1: leader within 300ms`."""
+        within_us = DEFAULT_TIMEOUT_US
+        if "within" in args:
+            within_us = microseconds(args[-1])
+            args = args[:-2]
+        text = " ".join(args)
+        if args[0] == "serving":
+            is_reached = self.cluster.until(lambda: self._world.is_serving(*args[1:]), within_us)
         else:
-            reached = self.cluster.until(lambda: objection(self.cluster, text) is None, within_us)
-        missing = objection(self.cluster, text) if words[0] != "serving" else "does not serve"
-        assert reached, f"not within {within_us // MS} ms: {missing}; {self._world.describe()}"
+            is_reached = self.cluster.until(
+                lambda: objection(self.cluster, text) is None, within_us
+            )
+        failure = objection(self.cluster, text) if args[0] != "serving" else "does not serve"
+        assert is_reached, (
+            f"timed out after {within_us // MS} ms: {failure}; {self._world.describe()}"
+        )
 
-    def remember(self) -> None:
-        """Remember the current state. The words `same` and `+1` in facts compare with it."""
+    def baseline(self) -> None:
+        """Record the node properties with which `same` and `+1` in assertions compare."""
         self.cluster.before = {name: look(self.cluster, name) for name in self._world.names}
 
     # -- nodes -----------------------------------------------------------------------------------
@@ -195,8 +207,8 @@ class Interpreter:
         self.until(f"{name}:", "leader", "within", "3s")
 
     # -- the network -----------------------------------------------------------------------------
-    def cut(self, *names: str) -> None:
-        """Stop all letters between these nodes and the others."""
+    def partition(self, *names: str) -> None:
+        """Block all messages between these nodes and the others."""
         self._world.partition(*names)
 
     def block(self, sender: str, receiver: str) -> None:
@@ -205,77 +217,77 @@ class Interpreter:
     def heal(self) -> None:
         self._world.heal()
 
-    def hold(self, *words: str) -> None:
-        """`hold AppendEntries from n1 to n2,n3`: hold these letters back until they are released."""
-        self.cluster.rules.append(rule_of(self.cluster, list(words)))
+    def hold(self, *args: str) -> None:
+        """Hold messages back until `release`: `hold AppendEntries from n1 to n2,n3`."""
+        self.cluster.rules.append(rule_of(self.cluster, list(args)))
 
-    def drop(self, *words: str) -> None:
-        self.cluster.rules.append(rule_of(self.cluster, list(words), holds=False))
+    def drop(self, *args: str) -> None:
+        self.cluster.rules.append(rule_of(self.cluster, list(args), holds=False))
 
-    def let(self, *_through: str) -> None:
-        """`let all through`: end all rules of `hold` and `drop`. What was held stays held."""
+    def clear_rules(self) -> None:
+        """Remove all `hold` and `drop` rules. Messages that are already held stay held."""
         self.cluster.rules.clear()
 
-    def release(self, *words: str) -> None:
-        """`release AppendEntries from n1 reversed twice`: deliver held letters, even across a cut."""
-        kept = [w for w in words if w not in ("reversed", "twice")]
-        frames = self.cluster.take_held(rule_of(self.cluster, kept))
-        if "reversed" in words:
+    def release(self, *args: str) -> None:
+        """Deliver held messages, even across a partition: `release from n1 reversed twice`."""
+        selector = [w for w in args if w not in ("reversed", "twice")]
+        frames = self.cluster.take_held(rule_of(self.cluster, selector))
+        if "reversed" in args:
             frames.reverse()
-        self.cluster.release(frames * (2 if "twice" in words else 1))
+        self.cluster.release(frames * (2 if "twice" in args else 1))
 
     # -- disks -----------------------------------------------------------------------------------
     def hold_writes(self, *names: str) -> None:
-        """Let the logs of these nodes answer nothing, as during a long sync."""
+        """Stall the log actors of these nodes, as during a long sync."""
         for name in names:
             self.cluster.stick(name)
 
     def finish_writes(self, name: str, count: str = "") -> None:
+        """Complete `count` stalled writes, or end the stall."""
         self.cluster.loosen(name, int(count) if count else None)
 
-    def fuse(self, name: str, steps: str, when: str) -> None:
-        """Cut the node's power before or after so many further steps of its disk."""
-        fuse: FaultInjector = self._world.nodes[name].disk.injector
-        fuse.crash_at = len(fuse.steps) + int(steps)
-        fuse.crash_after = when == "after"
+    def crash_at_step(self, name: str, steps: str, when: str) -> None:
+        """Cut the node's power `before` or `after` the disk write that is `steps` from now."""
+        injector: FaultInjector = self._world.nodes[name].disk.injector
+        injector.crash_at = len(injector.steps) + int(steps)
+        injector.crash_after = when == "after"
 
-    def defuse(self) -> None:
+    def cancel_crashes(self) -> None:
         for node in self._world.nodes.values():
             node.disk.injector.crash_at = None
 
-    def fail(self, name: str, step: str) -> None:
-        """Let the next step of this name fail on the node's disk, as on a full disk."""
+    def fail_disk(self, name: str, step: str) -> None:
+        """Fail the named write step of the node's disk, as a full disk would."""
         self._world.nodes[name].disk.injector.fail_next = step
-        self.cluster.damaged.add(name)  # it may end, and be started again
+        self.cluster.damaged.add(name)  # The node may exit and be restarted.
 
-    def works(self, name: str) -> None:
+    def repair_disk(self, name: str) -> None:
         """Repair the node's disk."""
         self._world.nodes[name].disk.injector.fail_next = ""
 
     def wipe(self, name: str) -> None:
         """Empty the node's data directory, unless that could lose data."""
-        if self._may_harm(name):
+        if self._try_mark_faulty(name):
             self.crash(name)
             self._world.wipe(name)
 
-    def shorten(self, name: str) -> None:
-        """Cut the node's log off at the last entry that its watermark knows."""
+    def truncate_log(self, name: str) -> None:
+        """Truncate the log just below the position that the node's watermark file records."""
         disk = self._world.nodes[name].disk
-        if self._may_harm(name):
+        if self._try_mark_faulty(name):
             self.crash(name)
-            seen = _watermark_index(disk)
-            if seen in disk.entries:
-                for index in [i for i in disk.entries if i >= seen]:
+            watermark_index = _watermark_index(disk)
+            if watermark_index in disk.entries:
+                for index in [i for i in disk.entries if i >= watermark_index]:
                     del disk.entries[index]
                 self.cluster.must_refuse.add(name)
 
-    def flip(self, name: str, which: str) -> None:
-        """Flip a bit in the `last` entry of the log, or in the last one of the watermark
-        (`seen`)."""
+    def corrupt_entry(self, name: str, position: str) -> None:
+        """Flip a bit in the `last` log entry, or in the entry at the `watermark` position."""
         disk = self._world.nodes[name].disk
-        if self._may_harm(name):
+        if self._try_mark_faulty(name):
             self.crash(name)
-            index = max(disk.entries, default=0) if which == "last" else _watermark_index(disk)
+            index = max(disk.entries, default=0) if position == "last" else _watermark_index(disk)
             entry = disk.entries.get(index)
             if entry is not None and index > 1:
                 flipped = bytes([*entry.payload[:-1], *(b ^ 1 for b in entry.payload[-1:])])
@@ -284,43 +296,43 @@ class Interpreter:
                 )
                 self.cluster.must_refuse.add(name)
 
-    def image(self, name: str) -> None:
+    def copy_disk(self, name: str) -> None:
         """Copy the node's whole directory, as a power cut would leave it."""
         self._images[name] = self._world.nodes[name].disk.copy()
 
     def roll_back(self, name: str) -> None:
-        """Put the copy back, if other members can know what it lacks."""
+        """Restore the copy from `copy-disk`, if the other members are sure to detect that."""
         image = self._images.pop(name, None)
         world = self._world
         if image is None or not is_rollback_detectable(world, name, image):
             return
-        if self._may_harm(name):
+        if self._try_mark_faulty(name):
             self.crash(name)
             world.nodes[name].disk.roll_back(image)
             self.cluster.must_refuse.add(name)
 
-    def _may_harm(self, name: str) -> bool:
-        """Return whether the disk may be damaged: each only once, and only a minority of all."""
-        harmed = self.cluster.damaged | {name}
-        if name in self.cluster.damaged or 2 * len(harmed) >= len(self._world.names):
+    def _try_mark_faulty(self, name: str) -> bool:
+        """Mark a disk as faulty, unless it already is or healthy disks would lose the majority."""
+        faulty = self.cluster.damaged | {name}
+        if name in self.cluster.damaged or 2 * len(faulty) >= len(self._world.names):
             return False
         self.cluster.damaged.add(name)
         self._world.invariants.tampered_nodes.add(name)
         return True
 
     # -- the membership --------------------------------------------------------------------------
-    def thief(self) -> None:
-        """Send lies with the keys of all removed members."""
+    def forge_messages(self) -> None:
+        """Send forged messages with the keys of all removed members."""
         send_forged_messages(self._world, self._world.rng)
 
-    def newcomer(self, *names: str) -> None:
+    def start_new(self, *names: str) -> None:
         """Start nodes with empty disks. They know the members, but are not members."""
         for name in names:
             self._world.create_joining_node(name)
             self._world.start_node(name)
 
-    def ask(self, node: str, op: str, name: str = "", *words: str) -> None:
-        """`ask n1 promote n5 force as p1`: add, join, promote, remove, transfer."""
+    def admin(self, node: str, op: str, name: str = "", *args: str) -> None:
+        """Send add, join, promote, remove or transfer: `admin n1 promote n5 force as p1`."""
         if self._world.nodes[node].actors is None:
             return
         fields: dict[str, Any] = {"name": name}
@@ -328,26 +340,26 @@ class Interpreter:
             disk = self._world.nodes[name].actors.disk_id
             address = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
             fields = {"name": name, "disk": disk, **address}
-        fields |= {word: True for word in words if word in ("force", "learner")}
-        called = {"transfer": "leader_transfer", "join": "join"}.get(op, f"member_{op}")
-        number = self._world.submit_admin(node, called, **fields)
-        if "as" in words:
-            self.cluster.questions[words[-1]] = number
+        fields |= {arg: True for arg in args if arg in ("force", "learner")}
+        operation_name = {"transfer": "leader_transfer", "join": "join"}.get(op, f"member_{op}")
+        request_id = self._world.submit_admin(node, operation_name, **fields)
+        if "as" in args:
+            self.cluster.questions[args[-1]] = request_id
 
-    def change(self, what: str, who: str) -> None:
-        """`change grow 3`: a membership change as in `tests.simulation.random.churn`."""
+    def change(self, kind: str, who: str) -> None:
+        """Start a membership change of `tests.simulation.random.churn`: `change grow 3`."""
         if self._churn is None:
             world = self._world
             self._churn = Churn(world, Random(f"churn {world.seed}"), self.cluster.damaged)
-        self._churn.do(what, int(who))
+        self._churn.start_change(kind, int(who))
 
-    # -- the end ---------------------------------------------------------------------------------
-    def calm(self) -> None:
+    # -- recovery ----------------------------------------------------------------------------------
+    def stop_faults(self) -> None:
         """End all faults, and start the nodes that are down."""
         world = self._world
         self.heal()
-        self.let()
-        self.defuse()
+        self.clear_rules()
+        self.cancel_crashes()
         self.candidates("all")
         self.cluster.release(self.cluster.take_held(rule_of(self.cluster, [])))
         world.loss = 0.0
@@ -363,23 +375,26 @@ class Interpreter:
         if self._churn is not None:
             self._churn.over = True
 
-    def settle(self) -> None:
+    def check_recovery(self) -> None:
         """Check that within ten seconds the cluster serves and replicates a write."""
         world = self._world
         if self._members() != list(world.names):
-            world.run(2 * SECOND)  # removed nodes learn of it; invited ones do not join any more
+            # Let removed nodes learn of their removal, and pending joins finish or give up.
+            world.run(2 * SECOND)
 
-        def well() -> list[str]:  # perhaps only a leader that has ended knew of its own removal
+        # Recompute the members each time: an exited leader may have been the only node that knew of
+        # its own removal.
+        def healthy_members() -> list[str]:
             return [n for n in self._members() if n not in self.cluster.damaged]
 
-        world.run_until(lambda: world.is_serving(*well()), LIVE_WITHIN_US)
-        asked = world.submit(
+        world.run_until(lambda: world.is_serving(*healthy_members()), LIVE_WITHIN_US)
+        request_id = world.submit(
             world.leader(), "put", {"ttl_ms": 10_000}, key=b"alive", value=b"alive"
         )
-        assert world.wait_for_outcome(asked, LIVE_WITHIN_US).ok, world.describe()
+        assert world.wait_for_outcome(request_id, LIVE_WITHIN_US).ok, world.describe()
         commit = world.nodes[world.leader()].raft.commit_index
         world.run_until(
-            lambda: all(world.nodes[n].state.applied_index >= commit for n in well()),
+            lambda: all(world.nodes[n].state.applied_index >= commit for n in healthy_members()),
             LIVE_WITHIN_US,
         )
         world.run(3 * SECOND)
@@ -389,49 +404,56 @@ class Interpreter:
         return churn.present() if churn.config().is_formed else list(self._world.names)
 
     # -- clients ---------------------------------------------------------------------------------
-    def put(self, node: str, key: str, value: str, *words: str) -> None:
-        """`put n1 a 1 and b 2 expected 7`: one message with two puts, the second conditional."""
-        self._ask(node, "put", {"key": key.encode(), "value": value.encode()}, words)
+    def put(self, node: str, key: str, value: str, *args: str) -> None:
+        """Send one request with one or more puts: `put n1 a 1 and b 2 expected 7`."""
+        self._send_request(node, "put", {"key": key.encode(), "value": value.encode()}, args)
 
-    def get(self, node: str, key: str, *words: str) -> None:
-        self._ask(node, "get", {"key": key.encode()}, words)
+    def get(self, node: str, key: str, *args: str) -> None:
+        self._send_request(node, "get", {"key": key.encode()}, args)
 
-    def delete(self, node: str, key: str, *words: str) -> None:
-        self._ask(node, "delete", {"key": key.encode()}, words)
+    def delete(self, node: str, key: str, *args: str) -> None:
+        self._send_request(node, "delete", {"key": key.encode()}, args)
 
-    def compact(self, node: str, *words: str) -> None:
-        self._ask(node, "compact", {}, words)
+    def compact(self, node: str, *args: str) -> None:
+        self._send_request(node, "compact", {}, args)
 
-    def walk(self, node: str, pause: str) -> None:
-        """Read a list of all keys, two per page, with a pause between the pages."""
-        self._walk(node, microseconds(pause), b"", [])
+    def list_pages(self, node: str, pause: str) -> None:
+        """List all keys, two per page, with a pause between the pages."""
+        self._list_page(node, microseconds(pause), b"", [])
 
-    def _walk(self, node: str, pause_us: int, token: bytes, found: list[bytes]) -> None:
+    def _list_page(self, node: str, pause_us: int, token: bytes, earlier_keys: list[bytes]) -> None:
         request = self._world.submit(node, "list", {"ttl_ms": 500}, limit=2, token=token)
 
-        def turned(told: list[Outcome]) -> None:
-            (page,) = told
+        def on_page(outcomes: list[Outcome]) -> None:
+            (page,) = outcomes
             if not page.ok:
                 return
-            items, _count, again = page.result
-            keys = found + [item[0] for item in items]
-            if again:
-                self._world.after(pause_us, lambda: self._walk(node, pause_us, again, keys))
+            items, _count, next_token = page.result
+            keys = earlier_keys + [key for key, *_fields in items]
+            if next_token:
+                self._world.after(
+                    pause_us, lambda: self._list_page(node, pause_us, next_token, keys)
+                )
             else:
                 self.cluster.walks.append((page.revision, keys))
 
-        self._world.on_outcomes(request, 1, turned)
+        self._world.on_outcomes(request, 1, on_page)
 
-    def open(self, node: str, *words: str) -> None:
-        """`open n1 as s1`: open a session. `session s1 3` then names it and a sequence."""
-        self._ask(node, "open_session", {}, words)
+    def open(self, node: str, *args: str) -> None:
+        """Open a session: `open n1 as s1`. Then `session s1 3` uses its sequence number 3."""
+        self._send_request(node, "open_session", {}, args)
 
-    def _ask(self, node: str, op: str, fields: dict[str, Any], words: tuple[str, ...]) -> None:
-        """`and KEY VALUE`, `as w1`, `ttl 500ms`, `session s1 3 [lowest 2]`, `expected 7`,
-        `serializable`"""
+    def _send_request(
+        self, node: str, op: str, fields: dict[str, Any], args: tuple[str, ...]
+    ) -> None:
+        """Parse a client request's options and send it.
+
+        The options are `and KEY VALUE`, `as LABEL`, `ttl 500ms`, `session s1 3 [lowest 2]`,
+        `expected 7` and `serializable`.
+        """
         header = {"ttl_ms": DEFAULT_REQUEST_TTL_MS}
         ops = [fields]
-        rest = list(words)
+        rest = list(args)
         name = f"request {len(self.cluster.asked) + 1}"
         while rest:
             match rest.pop(0):
@@ -453,22 +475,27 @@ class Interpreter:
                     ops[-1]["expected"] = int(rest.pop(0))
                 case "serializable":
                     fields["serializable"] = True
-                case word:
-                    raise ValueError(f"a request knows no {word!r}")
+                case arg:
+                    raise ValueError(f"unknown request option {arg!r}")
+        # Skip the request if its session was never opened.
         if header.get("session", 1):
-            message = tuple(operation(op, **each) for each in ops)
-            number = self._world.send(node, *message, **header)
-            place = header.get("session", 0), header.get("first", 0)
-            self.cluster.asked[name] = Asked(number, self._world.now_us, message, *place)
+            message = tuple(operation(op, **op_fields) for op_fields in ops)
+            request_id = self._world.send(node, *message, **header)
+            self.cluster.asked[name] = Asked(
+                request_id,
+                self._world.now_us,
+                message,
+                header.get("session", 0),
+                header.get("first", 0),
+            )
 
     def _session(self, name: str) -> int:
-        """Return the session's number, or 0 if it was never opened: then its requests are
-        skipped."""
-        opened = self.cluster.asked.get(name)
-        reply = self._world.get_outcome(opened.number) if opened else None
+        """Return the id of the session with this label, or 0 if it was never opened."""
+        request = self.cluster.asked.get(name)
+        reply = self._world.get_outcome(request.id) if request else None
         return int(reply.result[0]) if reply is not None and reply.ok else 0
 
 
 def _watermark_index(disk: SimDisk) -> int:
-    slots = [slot for slot in disk.slots if slot is not None]
-    return max(slots)[1].index if slots else 0
+    watermarks = disk.watermarks()
+    return watermarks[-1].index if watermarks else 0

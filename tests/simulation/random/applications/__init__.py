@@ -1,11 +1,10 @@
-"""Programs that use the real client library in the random simulation, each in its own process.
+"""Simulated programs that use the real client library, each in its own process.
 
-application     what they have in common, and what happens to their processes
-transactor      sends random transactions
-watcher         watches with random options
-registrant      keeps keys under a lease
-contender       takes a lock, and writes to a resource while it holds it
-meddler         writes to the keys of that lock
+- `Transactor` sends random transactions.
+- `Watcher` watches keys with random options.
+- `Registrant` registers keys under a lease.
+- `Contender` acquires a lock and writes to the resource that the lock protects.
+- `Meddler` tampers with the keys of that lock.
 """
 
 from tests.simulation.random.applications.contender import Contender

@@ -1,4 +1,4 @@
-"""A program in a process that hangs, sleeps, loses its network, is killed and starts again."""
+"""The base class of simulated applications, whose processes hang, disconnect and restart."""
 
 import asyncio
 from contextlib import suppress
@@ -13,36 +13,41 @@ from tests.simulation.random.checks.referee import Referee
 from tests.support.simulator.client_process import ClientProcess
 
 OUTAGES = Unavailable, Uncertain
-_MISHAPS = ("block", "suspend", "cut", "deaf", "fading", "kill")
+_PROCESS_FAULTS = ("block", "suspend", "partition", "drop_replies", "delay_then_partition", "kill")
 
 
 class CheckedClient(AsyncClient):
-    """Shows each call and its answer to the referee. Some polls ask for few events, so that answers
-    end inside revisions."""
+    """A client that reports every call and its result to the `Oracle`."""
 
     referee: Referee
 
-    async def execute(self, op: str, *values: Any, **named: Any) -> Any:
+    async def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
+        # Small limits make some watch responses end in the middle of a revision.
         if op == "watch":
-            named["limit"] = self._rng.choice((None, None, None, 1, 3))
-        return await super().execute(op, *values, **named)
+            kwargs["limit"] = self._rng.choice((None, None, None, 1, 3))
+        return await super().execute(op, *args, **kwargs)
 
     async def _call(self, request: CallSpec[Any]) -> Any:
         referee = self.referee
-        asked = self.referee.asks(request.op)
-        # The world checks, because the library may swallow an exception in one of its tasks.
+        call = self.referee.asks(request.op)
+        # Run the checks as simulator events, because the library may swallow an exception that is
+        # raised in one of its tasks.
         try:
-            answer = await super()._call(request._replace(parse=lambda answer: answer))
+            response = await super()._call(request._replace(parse=lambda response: response))
         except RequestError as error:
-            referee.world.at(0, referee.answered, asked, error)
+            referee.world.at(0, referee.answered, call, error)
             raise
-        referee.world.at(0, referee.answered, asked, answer[0])
-        return request.parse(answer)
+        result, *_metadata = response
+        referee.world.at(0, referee.answered, call, result)
+        return request.parse(response)
 
 
 class Application:
-    """Each of its `tasks` repeats `work`. After `is_calm` nothing happens to its process any more,
-    and it ends when it has shown that it can still do its work."""
+    """A program that repeats `work` in `tasks` concurrent tasks while its process suffers faults.
+
+    Setting `is_finishing` stops the faults. Each task then exits after its next successful
+    iteration, which demonstrates liveness.
+    """
 
     tasks = 1
 
@@ -52,32 +57,32 @@ class Application:
         self.model = referee.model
         self.counts = referee.counts
         self.name = name
-        self.dice = Random(f"{name} {self.world.seed}")
+        self.rng = Random(f"{name} {self.world.seed}")
         self.is_calm = False
-        self._starts = 0
-        self._uniques = 0
+        self._start_count = 0
+        self._value_count = 0
         self._start()
         self._recover()
 
     async def work(self) -> bool:
-        """Do one round of work. Returns whether it was a success."""
+        """Run one iteration, and return whether it succeeded."""
         raise NotImplementedError
 
-    async def rest(self, seconds_max: float) -> None:
-        await asyncio.sleep(self.dice.uniform(0, 0.05 if self.is_calm else seconds_max))
+    async def rest(self, max_seconds: float) -> None:
+        await asyncio.sleep(self.rng.uniform(0, 0.05 if self.is_calm else max_seconds))
 
     def unique(self) -> bytes:
-        self._uniques += 1
-        return f"{self.name}/{self._uniques}".encode()
+        self._value_count += 1
+        return f"{self.name}/{self._value_count}".encode()
 
     @property
     def has_ended(self) -> bool:
-        return all(task.done() for task in self._running)
+        return all(task.done() for task in self._tasks)
 
     def _start(self) -> None:
-        self._starts += 1
-        name = f"{self.name}.{self._starts}"
-        rate = self.dice.choice((0.95, 1.0, 1.05))
+        self._start_count += 1
+        name = f"{self.name}.{self._start_count}"
+        rate = self.rng.choice((0.95, 1.0, 1.05))
         self.process = ClientProcess(
             self.world,
             name,
@@ -86,11 +91,13 @@ class Application:
             clock_rate=rate,
         )
         self.kv = self.process.kv
-        self.kv.referee, self.kv.timeout = self.referee, self.dice.choice((2.0, 5.0))
+        self.kv.referee = self.referee
+        self.kv.timeout = self.rng.choice((2.0, 5.0))
         self.referee.leases.clients.append(self.kv)
-        self._running = [self.process.start(self._repeat()) for _ in range(self.tasks)]
-        for task in self._running:
-            task.add_done_callback(lambda ended: ended.cancelled() or ended.result())
+        self._tasks = [self.process.start(self._repeat()) for _ in range(self.tasks)]
+        for task in self._tasks:
+            # Re-raise a task's exception, so that it fails the simulation.
+            task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.result())
 
     async def _repeat(self) -> None:
         while True:
@@ -99,32 +106,34 @@ class Application:
                 if await self.work() and self.is_calm:
                     return
 
-    def _suffer(self) -> None:
+    def _inject_fault(self) -> None:
         if self.is_calm:
             return
         process = self.process
-        us = self.dice.randint(100, 4_000) * MS
-        match self.dice.choice(_MISHAPS):
+        duration_us = self.rng.randint(100, 4_000) * MS
+        match self.rng.choice(_PROCESS_FAULTS):
             case "block":
-                process.loop.block(us)
+                process.loop.block(duration_us)
             case "suspend":
-                process.loop.suspend(us)
-            case "cut":
+                process.loop.suspend(duration_us)
+            case "partition":
                 process.partition()
-            case "deaf":
+            case "drop_replies":
                 process.engine.can_receive = False
-            case "fading":  # frames take long, and then the network is gone
-                way = self.dice.choice(("reply_us", "reply_us", "request_us"))
-                setattr(process.engine, way, self.dice.randint(200, 900) * MS)
-                self.world.after(us // 3, process.partition)
+            case "delay_then_partition":
+                direction = self.rng.choice(("reply_us", "reply_us", "request_us"))
+                setattr(process.engine, direction, self.rng.randint(200, 900) * MS)
+                self.world.after(duration_us // 3, process.partition)
             case "kill":
                 process.kill()
                 self._start()
         self.counts["client_faults"] += 1
-        self.world.after(us, self._recover)
+        self.world.after(duration_us, self._recover)
 
     def _recover(self) -> None:
         engine = self.process.engine
         self.process.heal()
-        engine.request_us = engine.reply_us = self.dice.choice((100, 1_000, 20_000))
-        self.world.after(self.dice.randint(500, 14_000) * MS, self._suffer)
+        latency_us = self.rng.choice((100, 1_000, 20_000))
+        engine.request_us = latency_us
+        engine.reply_us = latency_us
+        self.world.after(self.rng.randint(500, 14_000) * MS, self._inject_fault)

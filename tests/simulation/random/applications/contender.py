@@ -1,7 +1,8 @@
-"""Takes a lock, and writes to a resource without asking whether it still holds it.
+"""An application that acquires a lock and writes to a resource, relying only on fencing.
 
-Some attempts give up early. Rarely it acts as an operator, and meddles with the lock's keys. If its
-own key has left the queue it waits to be told, so a holder that is never told fails the run.
+Some attempts time out early, and some first tamper with the lock's keys as an operator might. If
+its own key leaves the lock's queue, the application waits for the library to report the loss, so a
+missing notification fails the run.
 """
 
 from contextlib import suppress
@@ -14,14 +15,14 @@ from tests.simulation.random.checks.locks import LOCK, RESOURCE
 
 class Contender(Application):
     async def work(self) -> bool:
-        dice = self.dice
+        rng = self.rng
         check = self.referee.locks
         await self.rest(3.0)
-        if dice.random() < 0.1:
+        if rng.random() < 0.1:
             await meddle(self)
-        lock = self.kv.election(LOCK, ttl=dice.choice((2, 3)))
+        lock = self.kv.election(LOCK, ttl=rng.choice((2, 3)))
         is_taken = bool(check.queue())
-        timeout = None if self.is_calm else dice.choice((None, None, 0, 0.5, 1.5))
+        timeout = None if self.is_calm else rng.choice((None, None, 0, 0.5, 1.5))
         token = await lock.campaign(b"", timeout)
         if not token:
             return False
@@ -30,7 +31,7 @@ class Contender(Application):
         try:
             await self.rest(2.0)
             with suppress(LeaseLost):
-                while dice.random() < 0.2:
+                while rng.random() < 0.2:
                     await lock.proclaim(self.unique())
             put = Do.put(RESOURCE, b"%d %b" % (token, self.unique()))
             if not await self.kv.txn([lock.held], [put]):

@@ -1,13 +1,13 @@
-"""Writes to the keys of a lock in every way, and then often tries to undo that."""
+"""An application that tampers with a lock's keys, and then often tries to undo the change."""
 
 from dkv.client import Do, Rejected
 from dkv.client.txn import generate_lease_id
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.locks import LOCK
 
-_QUEUE = LOCK + b"/"
-_ASIDE = b"app/aside/"
-_SCRATCH = b"app/meddled"
+_QUEUE_PREFIX = LOCK + b"/"
+_COPY_PREFIX = b"app/aside/"
+_SCRATCH_KEY = b"app/meddled"
 
 
 class Meddler(Application):
@@ -18,40 +18,57 @@ class Meddler(Application):
 
 
 async def meddle(app: Application) -> None:
-    dice = app.dice
+    """Apply a random sequence of transactions to the key of the lock's holder or of a waiter."""
+    rng = app.rng
     keys = app.referee.locks.keys()
-    leased = sorted((item for item in keys if item.lease), key=lambda item: item.created)
-    if app.is_calm or not leased:
+    leased_items = sorted((item for item in keys if item.lease), key=lambda item: item.created)
+    if app.is_calm or not leased_items:
         return
-    victim = dice.choice((leased[0], dice.choice(leased)))
-    other = generate_lease_id(dice)
+    victim = rng.choice((leased_items[0], rng.choice(leased_items)))
+    other_lease = generate_lease_id(rng)
     key = victim.key
     lease = victim.lease
     value = app.unique()
-    aside = _ASIDE + key.removeprefix(_QUEUE)
-    back = Do.put(key, value, lease=lease)
-    foreign = _QUEUE + dice.choice((b"7", b"x", b"inner/%x" % other, b"0%x" % other))
-    stories = (
-        ([Do.put(key, value)], [back]),
-        ([Do.put(key, value)], [Do.put(key, value)], [back]),
-        ([Do.put(key, value)], [Do.revoke(lease)], [Do.grant(lease, 4), back]),
-        ([Do.grant(other, 2), Do.put(key, value, lease=other)], [back]),
-        ([Do.put(key, value, lease=dice.choice(leased).lease)], [back]),
-        ([Do.put(key, value, keep_lease=True)], [Do.put(key, None, keep_lease=True)], [back]),
-        ([Do.delete(key)], [back]),
-        ([Do.delete_prefix(_QUEUE)], [back]),
-        ([Do.put(aside, value)], [Do.copy(aside, key)], [back]),
-        ([Do.copy(_QUEUE, _ASIDE, move=True)], [Do.copy(_ASIDE, _QUEUE, move=True)]),
-        ([Do.grant(other, 2), Do.put(foreign, value, lease=other)], [Do.put(foreign, value)]),
-        ([Do.grant(other, 2), Do.put(_QUEUE + b"%x" % other, value, lease=other)],),
+    copy_key = _COPY_PREFIX + key.removeprefix(_QUEUE_PREFIX)
+    restore = Do.put(key, value, lease=lease)
+    foreign_key = _QUEUE_PREFIX + rng.choice(
+        (b"7", b"x", b"inner/%x" % other_lease, b"0%x" % other_lease)
     )
-    for number, step in enumerate(dice.choice(stories)):
+    sequences = (
+        ([Do.put(key, value)], [restore]),
+        ([Do.put(key, value)], [Do.put(key, value)], [restore]),
+        ([Do.put(key, value)], [Do.revoke(lease)], [Do.grant(lease, 4), restore]),
+        ([Do.grant(other_lease, 2), Do.put(key, value, lease=other_lease)], [restore]),
+        ([Do.put(key, value, lease=rng.choice(leased_items).lease)], [restore]),
+        ([Do.put(key, value, keep_lease=True)], [Do.put(key, None, keep_lease=True)], [restore]),
+        ([Do.delete(key)], [restore]),
+        ([Do.delete_prefix(_QUEUE_PREFIX)], [restore]),
+        ([Do.put(copy_key, value)], [Do.copy(copy_key, key)], [restore]),
+        (
+            [Do.copy(_QUEUE_PREFIX, _COPY_PREFIX, move=True)],
+            [Do.copy(_COPY_PREFIX, _QUEUE_PREFIX, move=True)],
+        ),
+        (
+            [Do.grant(other_lease, 2), Do.put(foreign_key, value, lease=other_lease)],
+            [Do.put(foreign_key, value)],
+        ),
+        (
+            [
+                Do.grant(other_lease, 2),
+                Do.put(_QUEUE_PREFIX + b"%x" % other_lease, value, lease=other_lease),
+            ],
+        ),
+    )
+    for index, step in enumerate(rng.choice(sequences)):
         try:
             # The first write makes the transaction unique.
-            await app.kv.txn(then=[Do.put(_SCRATCH, app.unique()), *step])
-        except Rejected:  # a disk is full, or a lease or key has gone meanwhile
-            if not number:
-                return  # the key is still in the queue, so nothing would excuse its holder
-        if dice.random() < 0.25:
+            await app.kv.txn(then=[Do.put(_SCRATCH_KEY, app.unique()), *step])
+        except Rejected:
+            # A disk is full, or the lease or key has been deleted in the meantime.
+            if not index:
+                # The key never left the queue, so the later steps would disturb a holder that the
+                # lock check still expects to be correct.
+                return
+        if rng.random() < 0.25:
             return
-        await app.rest(dice.choice((0.0, 0.3)))
+        await app.rest(rng.choice((0.0, 0.3)))

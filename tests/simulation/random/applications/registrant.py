@@ -1,4 +1,4 @@
-"""Keeps some keys under a lease for a while, as a service does with its address."""
+"""An application that keeps keys under a lease for a while, as in service registration."""
 
 import asyncio
 from contextlib import suppress
@@ -12,28 +12,30 @@ _KEYS = [b"app/service/%d" % number for number in range(12)]
 
 class Registrant(Application):
     async def work(self) -> bool:
-        dice = self.dice
-        lost = []
+        rng = self.rng
+        lost_leases = []
         with suppress(LeaseLost):
-            async with self.kv.lease(dice.choice((2, 3)), on_lost=lost.append) as lease:
+            async with self.kv.lease(rng.choice((2, 3)), on_lost=lost_leases.append) as lease:
                 await self._register(lease.id)
-                end = self.kv._clock() + dice.uniform(1, 12)
-                while lease.remaining and self.kv._clock() < end and not self.is_calm:
+                deadline = self.kv._clock() + rng.uniform(1, 12)
+                while lease.remaining and self.kv._clock() < deadline and not self.is_calm:
                     await asyncio.sleep(0.3)
                 if lease.remaining:
                     return True
                 await asyncio.sleep(1.1)
-                await asyncio.sleep(0.01)  # after a pause, its timer and ours fire in one iteration
-                assert (lost, lease.remaining) == ([lease], 0), "a lost lease must say so once"
+                # After a process pause, the lease's timer and the sleep above fire in the same loop
+                # iteration. Sleep again so that the callback has run.
+                await asyncio.sleep(0.01)
+                assert (lost_leases, lease.remaining) == ([lease], 0), "on_lost must fire once"
                 self.counts["leases_lost"] += 1
         return False
 
     async def _register(self, lease: int) -> None:
-        keys = self.dice.sample(_KEYS, self.dice.choice((1, 3, 12)))
+        keys = self.rng.sample(_KEYS, self.rng.choice((1, 3, 12)))
         try:
             await self.kv.txn(then=[Do.put(key, self.unique(), lease=lease) for key in keys])
         except Rejected as error:
             if error.code is not Code.NO_SUCH_LEASE:
                 raise
-        if self.dice.random() < 0.3:
-            await self.kv.put(keys[0], self.unique())  # this key now outlives the lease
+        if self.rng.random() < 0.3:
+            await self.kv.put(keys[0], self.unique())  # Detaches the key from the lease.

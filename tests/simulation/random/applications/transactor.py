@@ -1,4 +1,4 @@
-"""Sends random transactions and single writes. The referee judges their answers."""
+"""An application that sends random transactions and writes, which the `Oracle` checks."""
 
 from contextlib import suppress
 
@@ -12,14 +12,14 @@ class Transactor(Application):
 
     async def work(self) -> bool:
         await self.rest(0.7)
-        drawing = TxnGenerator(self.dice, self.model)
-        pick = self.dice.random()
+        generator = TxnGenerator(self.rng, self.model)
+        roll = self.rng.random()
         with suppress(Rejected):
-            if pick < 0.65:
-                await self.kv.execute("txn", drawing.body(tag=self.unique()))
+            if roll < 0.65:
+                await self.kv.execute("txn", generator.body(tag=self.unique()))
                 return True
-            if pick < 0.8:
-                await self.kv.execute("read", drawing.body(writes=False))
+            if roll < 0.8:
+                await self.kv.execute("read", generator.body(writes=False))
             else:
-                await self.kv.execute(*drawing.single())
+                await self.kv.execute(*generator.single())
         return False

@@ -1,7 +1,7 @@
-"""Watches a key or prefix from the past, the present or the future, quickly or slowly.
+"""An application that watches keys from past, current or future revisions, at varying speeds.
 
-Now and then it continues with a new watch from the cursor of the old one. Its two tasks often watch
-the same keys, so that they share polls.
+It sometimes resumes a watch from its cursor. Its two tasks often use the same options, so that the
+library shares one long poll between them.
 """
 
 from contextlib import suppress
@@ -22,52 +22,58 @@ class Watcher(Application):
     tasks = 2
 
     @cached_property
-    def _favourite(self) -> dict[str, Any]:
-        return self._draw()
+    def _shared_options(self) -> dict[str, Any]:
+        return self._generate_options()
 
-    def _draw(self) -> dict[str, Any]:
-        dice = self.dice
-        keys = {"prefix": dice.choice(_PREFIXES)} if dice.random() < 0.8 else {"key": KEYS[0]}
-        flags = {name: dice.random() < 0.3 for name in ("previous", "progress", "initial")}
-        return keys | flags | {"only": dice.choice((None, None, None, "puts", "deletes"))}
+    def _generate_options(self) -> dict[str, Any]:
+        rng = self.rng
+        keys = {"prefix": rng.choice(_PREFIXES)} if rng.random() < 0.8 else {"key": KEYS[0]}
+        flags = {name: rng.random() < 0.3 for name in ("previous", "progress", "initial")}
+        return keys | flags | {"only": rng.choice((None, None, None, "puts", "deletes"))}
 
     async def work(self) -> bool:
-        options = self._favourite if self.dice.random() < 0.5 else self._draw()
-        with suppress(Compacted):  # the referee has judged it
-            watch, check = await self._begin(options)
-            await self._follow(watch, check)
-            while self.dice.random() < 0.5 and not self.is_calm:
+        options = self._shared_options if self.rng.random() < 0.5 else self._generate_options()
+        # The oracle has already checked that a Compacted error is justified.
+        with suppress(Compacted):
+            watch, check = await self._open_watch(options)
+            await self._consume(watch, check)
+            while self.rng.random() < 0.5 and not self.is_calm:
                 await self.rest(1.0)
                 watch = self.kv.watch(cursor=watch.cursor, **options)
-                await self._follow(watch, check)
+                await self._consume(watch, check)
                 self.counts["watches_resumed"] += 1
             return True
         return False
 
-    async def _begin(self, options: dict[str, Any]) -> tuple[Any, WatchCheck]:
-        dice = self.dice
+    async def _open_watch(self, options: dict[str, Any]) -> tuple[Any, WatchCheck]:
+        rng = self.rng
         model = self.model
-        near = max(model.revision + dice.randint(-30, 3), 1)
-        revision = 0 if options["initial"] else dice.choice((0, near, model.compacted))
+        nearby_revision = max(model.revision + rng.randint(-30, 3), 1)
+        revision = 0 if options["initial"] else rng.choice((0, nearby_revision, model.compacted))
         start = options.get("key") or options["prefix"]
         end = start + b"\0" if "key" in options else end_of_prefix(start)
         check = WatchCheck(model, options | {"start": start, "end": end}, None)
         watch = await self.kv.watch(revision=revision, **options)
         if not options["initial"]:
-            check.after = row_before(revision) if revision else read_cursor(watch.cursor).version_id
-        elif watch.cursor:  # there are no initial keys
+            check.position = (
+                row_before(revision) if revision else read_cursor(watch.cursor).version_id
+            )
+        # A cursor at this point means that there are no initial keys.
+        elif watch.cursor:
             check.end_initial(watch.cursor)
         return watch, check
 
-    async def _follow(self, watch: Any, check: WatchCheck) -> None:
-        """Take events for a while. When the faults are over, take all that are left."""
+    async def _consume(self, watch: Any, check: WatchCheck) -> None:
+        """Consume events for a while or, once the faults have stopped, until none are missing."""
         clock = self.kv._clock
-        pause = self.dice.choice((0.1, 0.5, 1.5))
-        end = clock() + self.dice.uniform(0.5, 6)
+        pause = self.rng.choice((0.1, 0.5, 1.5))
+        deadline = clock() + self.rng.uniform(0.5, 6)
         async with watch:
-            while check.after is None or (check.missing() if self.is_calm else clock() < end):
+            while check.position is None or (
+                check.next_change() if self.is_calm else clock() < deadline
+            ):
                 if event := await watch.next(timeout=0.5):
-                    check.take(event, watch.cursor)
+                    check.check_event(event, watch.cursor)
                     self.counts["events"] += event.kind in ("put", "delete")
                     self.counts["watches_reset"] += event.kind == "reset"
                     if not watch._events:

@@ -1,16 +1,15 @@
-"""Checks in real time when leases expire. (The model checks it in cluster time.)
+"""Checks lease expiry against elapsed time. The reference model checks it against log timestamps.
 
-early      A lease lasts for its TTL after the holder has sent a grant or renewal that was
-confirmed.
-           The fastest clock of any node measures this.
-trusted    No lease expires while `left` of its holder is above 0, unless a node's clock was more
-           than 5 % too fast. `left` never reaches beyond the time that `early` ensures.
-election   No lease expires in the first 3 s of a leader.
-late       Without faults a lease ends within 1 s after its TTL, or after those 3 s.
+- A lease lasts at least its TTL from when the holder sent the last acknowledged grant or renewal,
+  as measured by the fastest node clock.
+- The holder's `Lease.remaining` never exceeds that guarantee. A lease never expires while
+  `remaining` is positive, unless a node's clock ran more than 5% fast.
+- No lease expires within the grace period of 3 s after an election.
+- Without faults, a lease expires at most 1 s after both its TTL and the grace period have elapsed.
 """
 
 from collections import Counter
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -21,10 +20,17 @@ from tests.simulation.random.seed_world import SeedWorld
 from tests.support.model.store import ModelStore
 
 _GRACE_US = 3 * SECOND
-_LATE_US = 1 * SECOND
-_ROUNDING_US = 2 * MS  # cluster time has whole milliseconds
-_DRIFT = 1.05
-_REUSED_MAX = 100  # drawn transactions use low ids again and again
+_MAX_EXPIRY_DELAY_US = 1 * SECOND
+_ROUNDING_US = 2 * MS  # Log timestamps have millisecond resolution.
+_MAX_CLOCK_RATE = 1.05
+_MAX_REUSED_LEASE_ID = (
+    100  # Generated transactions reuse small lease ids, so those are not tracked.
+)
+
+
+class _Renewal(NamedTuple):
+    deadline_ms: int
+    committed_us: int
 
 
 class LeaseCheck:
@@ -33,70 +39,92 @@ class LeaseCheck:
         self._model = model
         self._counts = counts
         self.clients: list[Any] = []
-        self.excused: set[int] = set()  # leases whose holders cannot know that they have lost
-        self._confirmed: dict[int, tuple[Asked, int]] = {}  # lease → last renewal, TTL in ms
-        self._expired: dict[int, float] = {}  # lease → time by the fastest clock
-        self._elected: dict[int, float] = {}  # term → the same
-        self._renewed: dict[int, tuple[int, int]] = {}  # lease → deadline, time of its commit
-        self._calm_us: int | None = None  # since when there was no fault and no election
+        # Leases whose holders have no way to know that they have lost the lease or lock.
+        self.excused: set[int] = set()
+        # The last acknowledged grant or renewal of each lease, with its TTL in milliseconds.
+        self._acknowledged: dict[int, tuple[Asked, int]] = {}
+        self._expired_at: dict[int, float] = {}  # By lease, on the fastest clock.
+        self._elected_at: dict[int, float] = {}  # By term, on the fastest clock.
+        self._renewals: dict[int, _Renewal] = {}
+        # Since when there has been neither a fault nor an election.
+        self._stable_since_us: int | None = None
 
     def elected(self, term: int) -> None:
-        self._elected[term] = self._world.fastest_us
-        if self._calm_us is not None:
-            self.calm()
+        self._elected_at[term] = self._world.fastest_us
+        if self._stable_since_us is not None:
+            self.mark_stable()
 
-    def calm(self) -> None:
-        self._calm_us = self._world.now_us
+    def mark_stable(self) -> None:
+        self._stable_since_us = self._world.now_us
 
-    def answered(self, asked: Asked, told: Any) -> None:
-        op = asked.op
-        if op[0] == "txn" and told[0] and told[1]:  # the library grants in the first operation
-            op = msgpack.unpackb(op[1])[1][0]
-            told = told[1][0]
-        if op[0] in ("grant", "renew") and told and op[1] > _REUSED_MAX:
-            self._confirmed[op[1]] = asked, told
-            self._counts["renewals"] += op[0] == "renew"
-            sure_us = max(asked.us + told * MS - self._world.now_us, 0)
-            left = self._left(op[1])
-            assert left * SECOND <= sure_us, f"a holder trusts {left} s, but {sure_us} us are sure"
+    def answered(self, call: Asked, result: Any) -> None:
+        name, *arguments = call.op
+        ttl_ms = result
+        if name == "txn":
+            succeeded, results, *_ = result
+            if not (succeeded and results):
+                return
+            # The library grants a lease in the first operation of a transaction.
+            _compares, then, _otherwise = msgpack.unpackb(arguments[0])
+            name, *arguments = then[0]
+            ttl_ms = results[0]
+        if name not in ("grant", "renew") or not ttl_ms:
+            return
+        lease = arguments[0]
+        if lease > _MAX_REUSED_LEASE_ID:
+            self._acknowledged[lease] = call, ttl_ms
+            self._counts["renewals"] += name == "renew"
+            safe_us = max(call.started_us + ttl_ms * MS - self._world.now_us, 0)
+            remaining = self._get_remaining(lease)
+            assert remaining * SECOND <= safe_us, f"{remaining} s remain, but {safe_us} us are safe"
 
-    def _left(self, lease: int) -> float:
+    def _get_remaining(self, lease: int) -> float:
         return max(
-            (x.remaining for kv in self.clients for x in kv._leases if x.id == lease), default=0
+            (
+                handle.remaining
+                for kv in self.clients
+                for handle in kv._leases
+                if handle.id == lease
+            ),
+            default=0,
         )
 
-    def committed(self, entry: Entry, expired: list[int]) -> None:
+    def on_commit(self, entry: Entry, expired: list[int]) -> None:
         world = self._world
         for lease, deadline in self._model.deadlines.items():
-            if self._renewed.get(lease, (0, 0))[0] != deadline:
-                self._renewed[lease] = deadline, world.now_us
+            if lease not in self._renewals or self._renewals[lease].deadline_ms != deadline:
+                self._renewals[lease] = _Renewal(deadline, world.now_us)
         for lease in expired:
             self._counts["expiries"] += 1
-            self._expired[lease] = world.fastest_us
-            led_us = world.fastest_us - self._elected[entry.term]
-            assert led_us >= _GRACE_US - _ROUNDING_US, f"expiry {led_us:.0f} us after an election"
+            self._expired_at[lease] = world.fastest_us
+            elapsed_us = world.fastest_us - self._elected_at[entry.term]
+            assert elapsed_us >= _GRACE_US - _ROUNDING_US, (
+                f"expiry {elapsed_us:.0f} us after an election"
+            )
             self._check_holder(lease)
 
     def _check_holder(self, lease: int) -> None:
         world = self._world
-        if lease in self._confirmed:
-            asked, ttl_ms = self._confirmed[lease]
-            gained_us = (world.fastest_us - asked.fastest_us) - (world.now_us - asked.us)
-            if gained_us > ttl_ms * MS * (1 - 1 / _DRIFT):
+        if lease in self._acknowledged:
+            call, ttl_ms = self._acknowledged[lease]
+            drift_us = (world.fastest_us - call.fastest_us) - (world.now_us - call.started_us)
+            if drift_us > ttl_ms * MS * (1 - 1 / _MAX_CLOCK_RATE):
                 self.excused.add(lease)
                 return
-        left = self._left(lease)
-        assert not left, f"lease {lease:x} expires while its holder trusts it for {left} s"
+        remaining = self._get_remaining(lease)
+        assert not remaining, (
+            f"lease {lease:handle} expires while its holder trusts it for {remaining} s"
+        )
 
     def check_late(self) -> None:
-        """Call this now and then after `calm`."""
-        assert self._calm_us is not None
+        """Check that no lease is overdue. Call this periodically after `mark_stable`."""
+        assert self._stable_since_us is not None
         for lease, ttl_ms in self._model.ttls.items():
-            due_us = max(self._renewed[lease][1], self._calm_us) + ttl_ms * MS
-            end_us = max(due_us, self._calm_us + _GRACE_US) + _LATE_US
-            assert self._world.now_us <= end_us, f"lease {lease:x} does not expire"
+            due_us = max(self._renewals[lease].committed_us, self._stable_since_us) + ttl_ms * MS
+            end_us = max(due_us, self._stable_since_us + _GRACE_US) + _MAX_EXPIRY_DELAY_US
+            assert self._world.now_us <= end_us, f"lease {lease:handle} does not expire"
 
     def finish(self) -> None:
-        for lease, (asked, ttl_ms) in self._confirmed.items():
-            lasted_us = self._expired.get(lease, float("inf")) - asked.fastest_us
-            assert lasted_us >= ttl_ms * MS - _ROUNDING_US, f"lease {lease:x} expired early"
+        for lease, (call, ttl_ms) in self._acknowledged.items():
+            lifetime_us = self._expired_at.get(lease, float("inf")) - call.fastest_us
+            assert lifetime_us >= ttl_ms * MS - _ROUNDING_US, f"lease {lease:handle} expired early"

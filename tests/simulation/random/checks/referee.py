@@ -1,4 +1,4 @@
-"""Gives each committed entry to the model, before any node applies it, and holds the checks."""
+"""The test oracle, which checks applications against a reference model of the store."""
 
 from collections import Counter
 from typing import Any
@@ -17,7 +17,10 @@ from tests.support.replica import Replica
 
 
 class Referee:
-    """`counts` says how often each thing was checked."""
+    """Feeds each committed entry to the model before any node applies it, and runs the checks.
+
+    `counts` records how often each kind of event was checked, for the coverage report.
+    """
 
     def __init__(self, world: SeedWorld) -> None:
         self.world = world
@@ -28,29 +31,29 @@ class Referee:
         self.transactions = TransactionCheck(self.model, self.counts)
         self.leases = LeaseCheck(world, self.model, self.counts)
         self.locks = LockCheck(self.model, self.leases.excused)
-        world.invariants.on_commit = self._committed
+        world.invariants.on_commit = self._on_commit
         world.invariants.on_election = self.leases.elected
 
-    def _committed(self, entry: Entry) -> None:
+    def _on_commit(self, entry: Entry) -> None:
         self._comparison.check_entry(
             entry, self._replica, Applier(self._replica.state).apply(entry)
         )
-        self.transactions.executed(self._comparison.executed, self.world.now_us)
-        self.leases.committed(entry, self._comparison.expired)
-        self.locks.committed()
+        self.transactions.record_executions(self._comparison.executed, self.world.now_us)
+        self.leases.on_commit(entry, self._comparison.expired)
+        self.locks.on_commit()
 
     def asks(self, op: RawOp) -> Asked:
         return Asked(op, self.world.now_us, self.world.fastest_us, self.model.revision)
 
-    def answered(self, asked: Asked, told: Any) -> None:
-        """Check the result of a call as it was on the wire, or its error."""
-        if asked.op[0] == "watch":
-            check_poll(self.model, asked, told, self.counts)
-        elif isinstance(told, RequestError):
-            self.transactions.failed(asked, told)
+    def answered(self, call: Asked, result: Any) -> None:
+        """Check a call's raw result, or its error."""
+        if call.op[0] == "watch":
+            check_poll(self.model, call, result, self.counts)
+        elif isinstance(result, RequestError):
+            self.transactions.check_error(call, result)
         else:
-            self.transactions.answered(asked, told)
-            self.leases.answered(asked, told)
+            self.transactions.answered(call, result)
+            self.leases.answered(call, result)
 
     def finish(self) -> None:
         assert self.world.all_versions == self._replica.disk.all_versions, (

@@ -1,8 +1,8 @@
-"""Compares what clients are told of transactions and other writes with the model.
+"""Checks the results of transactions and other writes against the reference model.
 
-A write must be in the log between its call and its answer, with that answer. A transaction without
-writes must be right as of the revision that it names, which was the newest at some moment of the
-call. So the order of the log is the order of real time.
+A write must be committed between its call and its response, with the model's result. A read-only
+transaction must be correct at the revision that it reports, and that revision must have been
+current at some time during the call. Together, these make the log order consistent with real time.
 
 Applications never send the same transaction twice, so its body identifies it.
 """
@@ -18,10 +18,17 @@ from tests.support.model.store import ModelStore
 
 
 class Asked(NamedTuple):
-    """A call, and when it began: in real time, by the fastest clock, and in the log."""
+    """A call and when it started.
+
+    Attributes:
+        op: The operation in wire format.
+        started_us: The virtual time.
+        fastest_us: The time on the fastest node clock.
+        revision: The latest committed revision.
+    """
 
     op: RawOp
-    us: int
+    started_us: int
     fastest_us: float
     revision: int
 
@@ -30,46 +37,50 @@ class TransactionCheck:
     def __init__(self, model: ModelStore, counts: Counter[str]) -> None:
         self._model = model
         self._counts = counts
-        self._executions: dict[RawOp, list[tuple[int, Any]]] = defaultdict(list)  # time and result
+        # The commit time and result of each execution of an operation.
+        self._executions: dict[RawOp, list[tuple[int, Any]]] = defaultdict(list)
         self._not_applied: list[Asked] = []
 
-    def executed(self, executed: list[tuple[RawOp, Any]], now_us: int) -> None:
-        for op, result in executed:
+    def record_executions(self, executions: list[tuple[RawOp, Any]], now_us: int) -> None:
+        for op, result in executions:
             assert op[0] != "txn" or not self._executions[op], f"executed twice: {op}"
             self._executions[op].append((now_us, result))
 
-    def _results(self, asked: Asked) -> list[Any]:
-        return [result for us, result in self._executions[asked.op] if us >= asked.us]
+    def _results(self, call: Asked) -> list[Any]:
+        return [result for at_us, result in self._executions[call.op] if at_us >= call.started_us]
 
-    def answered(self, asked: Asked, told: Any) -> None:
-        name = asked.op[0]
+    def answered(self, call: Asked, actual: Any) -> None:
+        name = call.op[0]
         if name == "read":
-            assert told[2] >= asked.revision, f"a stale read: {told} after {asked}"
-            results = [self._model.read(asked.op[1], told[2])]
+            _name, body = call.op
+            _succeeded, _results, revision, _change_count = actual
+            assert revision >= call.revision, f"stale read: {actual} after {call}"
+            results = [self._model.read(body, revision)]
         elif OPERATIONS[name].route == "write":
-            results = self._results(asked)
+            results = self._results(call)
         else:
             return
-        fits = any(results_match(result, told) for result in results)
-        assert fits, f"a client is told {told}, the model answers {results}: {asked}"
+        is_match = any(results_match(result, actual) for result in results)
+        assert is_match, f"the client got {actual}, the model returns {results}: {call}"
         self._counts["transactions"] += name in ("txn", "read")
 
-    def failed(self, asked: Asked, error: RequestError) -> None:
-        if asked.op[0] != "txn" or error.applied == "unknown":
+    def check_error(self, call: Asked, error: RequestError) -> None:
+        if call.op[0] != "txn" or error.applied == "unknown":
             return
-        results = self._results(asked)
+        results = self._results(call)
         if error.applied == "yes":
-            assert results, f"called applied, and not in the log: {asked}"
-            assert self._model.compacted, f"dropped without a compaction: {asked}"
+            assert results, f"reported as applied, but not in the log: {call}"
+            assert self._model.compacted, f"result discarded without a compaction: {call}"
         elif not results and (isinstance(error, Unavailable) or error.name == "session_lost"):
-            self._not_applied.append(asked)
+            self._not_applied.append(call)
         else:
-            fits = any(
-                isinstance(x, RejectedError) and x.matches(error.name, error.at) for x in results
+            is_match = any(
+                isinstance(result, RejectedError) and result.matches(error.name, error.at)
+                for result in results
             )
-            assert fits, f"a client is told {error!r}, the model answers {results}: {asked}"
+            assert is_match, f"the client got {error!r}, the model returns {results}: {call}"
             self._counts["transactions_refused"] += 1
 
     def finish(self) -> None:
-        for asked in self._not_applied:
-            assert not self._results(asked), f"refused, and done: {asked}"
+        for call in self._not_applied:
+            assert not self._results(call), f"rejected but executed: {call}"
