@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 from dkv.raft.handlers import HANDLERS
 from tests.simulation.mutants.focus import Focus
+from tests.simulation.mutants.generator import Profile
 from tests.simulation.mutants.matching import replace_fragment
-from tests.simulation.mutants.storm import Profile
 
-SEEDS_MAX = 2_000
+MAX_SEEDS = 2_000
 
 
 class StaleEditError(Exception):
@@ -49,13 +49,13 @@ class Mutant(NamedTuple):
     """
 
     name: str
-    sentence: str
+    description: str
     profile: Profile | Focus | Callable[[int], object]
     edits: tuple[Edit, ...]
 
 
 @contextmanager
-def with_bug(mutant: Mutant) -> Iterator[None]:
+def apply_mutant(mutant: Mutant) -> Iterator[None]:
     """Apply a mutant for the duration of the block."""
     with ExitStack() as stack:
         for edit in mutant.edits:

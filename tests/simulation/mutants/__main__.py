@@ -3,7 +3,7 @@
 python -m tests.simulation.mutants [NAME ...]
 
 NAME ...        only these mutants
---new-reason    accept and record another failure than the one in found.json; review the diff
+--new-reason    accept and record another failure than the one in detections.json; review the diff
 --control 100   run that many seeds of each profile without a bug: all must pass
 --wide 100      use the general randomized simulation instead of each mutant's profile
 --show NAME     print a minimal script that detects this mutant
@@ -23,12 +23,12 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from tests.simulation.mutants import SEEDS_MAX, with_bug
+from tests.simulation.mutants import MAX_SEEDS, apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME
-from tests.simulation.mutants.detections import Detection, read_found, write_found
+from tests.simulation.mutants.detections import Detection, read_detections, write_detections
 from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.hunt import hunt, hunt_wide, run_profile
-from tests.simulation.mutants.storm import Storm
+from tests.simulation.mutants.generator import ScheduleGenerator
+from tests.simulation.mutants.runner import run_mutant, run_mutant_wide, run_profile
 from tests.simulation.scripts.explain import explain
 
 
@@ -55,24 +55,24 @@ class SearchResult(NamedTuple):
 def search(name: str, new_reason: bool = False) -> SearchResult:
     """Find a seed with which the mutant fails for its recorded reason, if it has one."""
     started_at = time.monotonic()
-    bug = BY_NAME[name]
-    recorded = read_found().get(name)
+    mutant = BY_NAME[name]
+    recorded = read_detections().get(name)
     expected_reason = None if new_reason or recorded is None else recorded.reason
-    seeds = list(range(1, SEEDS_MAX + 1))
+    seeds = list(range(1, MAX_SEEDS + 1))
     if recorded is not None:
         seeds.insert(0, recorded.seed)
     message = ""
     for seed in seeds:
-        failure = hunt(bug, seed)
+        failure = run_mutant(mutant, seed)
         if failure is None:
             continue
         if failure.matches(expected_reason):
-            unmutated = run_profile(bug, seed)
+            unmutated = run_profile(mutant, seed)
             false_alarm = unmutated.message if unmutated else None
             seconds = time.monotonic() - started_at
             return SearchResult(name, seed, seconds, failure.message, false_alarm, failure.reason)
         message = f"UNEXPECTED {failure.reason}: {failure.message}"
-        if failure.is_accident:
+        if failure.is_stale_edit:
             break
     return SearchResult(name, 0, time.monotonic() - started_at, message, None)
 
@@ -80,8 +80,8 @@ def search(name: str, new_reason: bool = False) -> SearchResult:
 def search_wide(name: str, seeds: int) -> SearchResult:
     started_at = time.monotonic()
     for seed in range(1, seeds + 1):
-        failure = hunt_wide(BY_NAME[name], seed)
-        if failure is not None and not failure.is_accident:
+        failure = run_mutant_wide(BY_NAME[name], seed)
+        if failure is not None and not failure.is_stale_edit:
             return SearchResult(name, seed, time.monotonic() - started_at, failure.message, None)
     return SearchResult(name, 0, time.monotonic() - started_at, "", None)
 
@@ -89,9 +89,9 @@ def search_wide(name: str, seeds: int) -> SearchResult:
 def control(name: str, seeds: int) -> SearchResult:
     """Run seeds without the bug. Any failure is a false alarm, or a real bug of dkv."""
     started_at = time.monotonic()
-    bug = BY_NAME[name]
+    mutant = BY_NAME[name]
     for seed in range(1, seeds + 1):
-        failure = run_profile(bug, seed)
+        failure = run_profile(mutant, seed)
         if failure is not None:
             return SearchResult(
                 name, seed, time.monotonic() - started_at, failure.message, failure.message
@@ -100,15 +100,15 @@ def control(name: str, seeds: int) -> SearchResult:
 
 
 def show(name: str) -> str:
-    bug = BY_NAME[name]
-    if callable(bug.profile):
-        return str(hunt(bug, read_found()[name].seed))
+    mutant = BY_NAME[name]
+    if callable(mutant.profile):
+        return str(run_mutant(mutant, read_detections()[name].seed))
     # Scripts cannot express applications, so print the plan instead.
-    if isinstance(bug.profile, Focus):
-        seed = read_found()[name].seed
-        return f"{bug.profile.plan(seed)}\n\n{hunt(bug, seed)}"
-    with with_bug(bug):
-        return explain(Storm(bug.profile, read_found()[name].seed).story())
+    if isinstance(mutant.profile, Focus):
+        seed = read_detections()[name].seed
+        return f"{mutant.profile.plan(seed)}\n\n{run_mutant(mutant, seed)}"
+    with apply_mutant(mutant):
+        return explain(ScheduleGenerator(mutant.profile, read_detections()[name].seed).schedule())
 
 
 def main() -> int:
@@ -139,12 +139,12 @@ def main() -> int:
             for result in results
             if result.seed and not result.false_alarm
         }
-        write_found(read_found() | detected)
+        write_detections(read_detections() | detected)
     return int(any(not result.seed or result.false_alarm for result in results))
 
 
 def _pick_one_mutant_per_profile() -> list[str]:
-    return list({bug.profile: bug.name for bug in BY_NAME.values()}.values())
+    return list({mutant.profile: mutant.name for mutant in BY_NAME.values()}.values())
 
 
 def _run(work: Callable[[str], SearchResult], names: list[str], jobs: int) -> list[SearchResult]:

@@ -32,14 +32,13 @@ from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_m
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
-from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.mutants import profiles as to
+from tests.simulation.mutants import Edit, Mutant, profiles
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.health import HEALTH
 from tests.simulation.mutants.joining import JOINING
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
-from tests.simulation.mutants.made_anew import MADE_ANEW
-from tests.simulation.mutants.rights import RIGHTS
+from tests.simulation.mutants.permissions import PERMISSIONS
+from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.scenarios import test_reads
 
@@ -56,7 +55,7 @@ CATALOGUE = (
     Mutant(
         "ack_before_fsync",
         "The log releases acknowledgements and votes before they are durable (§5, thesis 10.2.1).",
-        to.CRASHES,
+        profiles.CRASHES,
         (
             Edit(
                 log.Log,
@@ -70,19 +69,19 @@ CATALOGUE = (
     Mutant(
         "vote_not_persisted",
         "A vote is not written with its term, so the node can vote again after a restart (§5.2).",
-        to.DUELS,
+        profiles.SPLIT_VOTES,
         (Edit(log.Log, "_write", "voted_for=msg.voted_for", "voted_for=0"),),
     ),
     Mutant(
         "vote_before_its_watermark",
         "A vote is sent before the watermark records it, so a rolled-back node can vote again.",
-        to.DUELS,
+        profiles.SPLIT_VOTES,
         (Edit(log.Log, "_handle_batch", "self._has_new_term_or_vote() or ", ""),),
     ),
     Mutant(
-        "vote_request_unsealed",
+        "vote_request_before_sync",
         "A candidate requests votes before its own term and vote are durable.",
-        to.DUELS,
+        profiles.SPLIT_VOTES,
         (
             Edit(
                 election,
@@ -94,9 +93,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "empty_append_unsealed",
+        "empty_append_acked_before_sync",
         "An empty AppendEntries is acknowledged while earlier entries are still being synced.",
-        to.SYNCS,
+        profiles.SLOW_SYNCS,
         (
             Edit(
                 follower,
@@ -110,23 +109,23 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "saved_of_a_replaced_write",
+        "replaced_write_counts_as_persisted",
         "A completed write counts for the entries that have since replaced its entries (the ABA "
         "race of asynchronous storage).",
-        to.SYNCS,
+        profiles.SLOW_SYNCS,
         (Edit(core.Raft, "truncate", "self.log_writer.invalidate_after(index - 1)", "pass"),),
     ),
     Mutant(
-        "applied_before_saved",
+        "applied_before_persisted",
         "The state machine applies committed entries that the local log has not persisted.",
-        to.SYNCS,
+        profiles.SLOW_SYNCS,
         (Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),),
     ),
     Mutant(
         "watermark_ignored",
         "A log that ends before its watermark is accepted, which loses acknowledged entries. "
         "Rollback detection by peers is disabled too, because it would mask the bug.",
-        to.HARM,
+        profiles.LOG_CORRUPTION,
         (
             Edit(
                 start_checks,
@@ -138,15 +137,15 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "damaged_row_accepted",
+        "corrupt_entry_accepted",
         "The checksum chain is not verified: a flipped bit in the log is applied and sent on.",
-        to.HARM,
+        profiles.LOG_CORRUPTION,
         (Edit(start_checks._LogReader, "read", "or not is_intact(entry, self.last.checksum)", ""),),
     ),
     Mutant(
-        "damaged_last_row_cut",
+        "corrupt_last_entry_truncated",
         "A corrupt last entry is truncated as a torn write, although it was acknowledged.",
-        to.HARM,
+        profiles.LOG_CORRUPTION,
         (
             Edit(
                 start_checks,
@@ -164,10 +163,10 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "applied_index_apart",
+        "applied_index_not_atomic",
         "The applied index is committed one transaction later than the state: entries are applied "
         "again after a crash.",
-        to.CRASHES,
+        profiles.CRASHES,
         (
             Edit(
                 state.State,
@@ -179,16 +178,16 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "durable_before_it_is",
+        "commit_reported_durable_early",
         "A state.db commit is reported as durable while still in progress, so the log trims "
         "entries that are needed after a crash.",
-        to.KEPT_SHORT,
+        profiles.SHORT_LOG,
         (Edit(CommitScheduler, "poll", "not state.store.poll_commit(wait=wait)", "False"),),
     ),
     Mutant(
-        "applying_over_a_rollback",
+        "apply_continues_after_rollback",
         "A failed statement rolls back the open transaction, and the state machine continues.",
-        to.FULL,
+        profiles.FULL_DISK,
         (
             Edit(
                 state_machine.StateMachine,
@@ -204,13 +203,13 @@ CATALOGUE = (
     Mutant(
         "half_is_a_majority",
         "The quorum is one too small: two of four, or one of three (§5.2, §5.3).",
-        to.WIDE,
+        profiles.GENERAL,
         (Edit(quorum, "majority", "size // 2 + 1", "max(size // 2, 1)"),),
     ),
     Mutant(
-        "two_votes_a_term",
+        "two_votes_per_term",
         "A follower votes for every candidate, even if it has voted in this term (§5.2).",
-        to.DUELS,
+        profiles.SPLIT_VOTES,
         (
             Edit(
                 election,
@@ -224,7 +223,7 @@ CATALOGUE = (
         "vote_for_a_shorter_log",
         "A vote goes to a candidate whose log lacks entries that this node may have acknowledged "
         "(§5.4.1).",
-        to.WIDE,
+        profiles.GENERAL,
         (
             Edit(
                 election,
@@ -237,7 +236,7 @@ CATALOGUE = (
     Mutant(
         "disk_id_ignored",
         "Members are identified by name only, so a wiped node votes and acknowledges as before.",
-        to.WIPES,
+        profiles.WIPES,
         (
             Edit(
                 configuration.Configuration,
@@ -266,7 +265,7 @@ CATALOGUE = (
     Mutant(
         "first_election_by_majority",
         "Bootstrap needs only a majority, so a wiped node can help to bootstrap a second cluster.",
-        to.FOUNDING,
+        profiles.BOOTSTRAP,
         (
             Edit(
                 configuration.Configuration,
@@ -280,7 +279,7 @@ CATALOGUE = (
     Mutant(
         "stale_append_truncates",
         "A stale, duplicated or short AppendEntries truncates later entries (§5.3).",
-        to.LATE,
+        profiles.DELAYED_MESSAGES,
         (
             Edit(
                 follower,
@@ -295,14 +294,14 @@ CATALOGUE = (
     Mutant(
         "commit_of_old_terms",
         "A leader commits entries of older terms by counting replicas (Figure 8, §5.4.2).",
-        to.FIGURE_8,
+        profiles.FIGURE_8,
         (Edit(commit, "_maybe_commit", "index < leader.first_index or ", ""),),
     ),
     Mutant(
         "commit_beyond_the_append",
         "A follower commits beyond the entries that it has verified in this term (§5.3). To "
         "expose this, the leader probes further back than usual, which Raft allows.",
-        to.SMALL,
+        profiles.SMALL_APPENDS,
         (
             Edit(
                 replication,
@@ -319,9 +318,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "commit_tick_unbounded",
+        "heartbeat_commit_unbounded",
         "A follower commits up to the index in a Commit or heartbeat, whatever entry it has there.",
-        to.JUNK,
+        profiles.DIVERGENT_LOGS,
         (
             Edit(
                 follower,
@@ -338,9 +337,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "commit_told_before_it_is_one",
+        "uncommitted_index_announced",
         "The leader announces its last index as the commit index to members with waiting clients.",
-        to.SYNCS,
+        profiles.SLOW_SYNCS,
         (
             Edit(
                 replication,
@@ -353,7 +352,7 @@ CATALOGUE = (
     Mutant(
         "old_acknowledgements_count",
         "An acknowledgement of an older term counts in this one, though its entries may be gone.",
-        to.RETURNS,
+        profiles.STALE_ACKS,
         (
             Edit(
                 handlers,
@@ -371,15 +370,15 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "match_falls",
+        "match_index_decreases",
         "A late acknowledgement lowers a member's match index.",
-        to.LATE,
+        profiles.DELAYED_MESSAGES,
         (Edit(progress.Progress, "record_ack", "max(self.match_index, index)", "index"),),
     ),
     Mutant(
         "leader_counts_itself_early",
         "A leader counts its own entries before its own disk has them (thesis 10.2.1).",
-        to.CRASHES,
+        profiles.CRASHES,
         (
             Edit(
                 replication,
@@ -406,9 +405,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "read_without_a_round",
+        "read_without_heartbeat_round",
         "A leader serves reads without confirming its leadership.",
-        to.READS,
+        profiles.READS,
         (
             Edit(
                 read_index,
@@ -419,9 +418,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "read_joins_the_round_under_way",
+        "read_joins_round_in_progress",
         "A read is confirmed by a round of heartbeats that began before the read.",
-        to.SLUMBER,
+        profiles.STALE_HEARTBEATS,
         (Edit(read_index, "handle_read_index", "leader.round + 1", "leader.round"),),
     ),
     Mutant(
@@ -458,7 +457,7 @@ CATALOGUE = (
     Mutant(
         "old_round_counts",
         "A response to an earlier heartbeat round confirms the latest round (etcd #20418).",
-        to.READS,
+        profiles.READS,
         (
             Edit(
                 replication,
@@ -471,19 +470,19 @@ CATALOGUE = (
     Mutant(
         "read_before_applied",
         "A read is served before the state machine has applied the read index.",
-        to.LATE,
+        profiles.DELAYED_MESSAGES,
         (Edit(ClientReads, "handle_read_index", "requests, msg.index)", "requests, 0)"),),
     ),
     Mutant(
-        "early_answer_unconfirmed",
+        "speculative_read_unconfirmed",
         "A leader returns a speculatively executed read before confirming its leadership.",
-        to.READS,
+        profiles.READS,
         (Edit(ClientReads, "_execute_speculatively", "read_index=None", "read_index=0"),),
     ),
     Mutant(
-        "early_answer_too_old",
+        "speculative_read_stale",
         "A speculative read is returned although it ran before the read index was applied.",
-        to.SLOW_READS,
+        profiles.SLOW_READS,
         (
             Edit(
                 ClientReads,
@@ -494,9 +493,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "early_answer_outlives_refusal",
+        "speculative_read_after_step_down",
         "A deposed leader returns the result of a speculative read.",
-        to.READS,
+        profiles.READS,
         (
             Edit(
                 ClientReads,
@@ -514,7 +513,7 @@ CATALOGUE = (
     Mutant(
         "read_joins_an_earlier_batch",
         "A read takes the index of a batch that began before the read arrived.",
-        to.SLOW_READS,
+        profiles.SLOW_READS,
         (
             Edit(
                 ClientReads,
@@ -531,9 +530,9 @@ CATALOGUE = (
     ),
     # -- clients ---------------------------------------------------------------------------------
     Mutant(
-        "answers_not_durable",
+        "session_responses_not_durable",
         "Cached session responses are not persisted, so a retry after a restart executes again.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 sessions.Session,
@@ -546,7 +545,7 @@ CATALOGUE = (
     Mutant(
         "key_index_forgotten",
         "The key index is not rebuilt after a restart, so existing keys appear to be absent.",
-        to.CRASHES,
+        profiles.CRASHES,
         (
             Edit(
                 state_machine.StateMachine,
@@ -557,9 +556,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "last_answer_only",
+        "only_last_response_cached",
         "A session caches only its last response, so a retry of an earlier request executes again.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 sessions.Session,
@@ -570,9 +569,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "single_writes_remembered",
+        "only_single_writes_cached",
         "A session caches only single-write requests, so a retried batch executes again.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 Applier,
@@ -583,9 +582,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "refusal_ends_the_message",
+        "rejection_aborts_request",
         "A rejected write prevents the later writes of the same request from executing.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 Applier,
@@ -598,7 +597,7 @@ CATALOGUE = (
     Mutant(
         "overlap_accepted",
         "A request is executed although its sequence numbers overlap an earlier request's.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 sessions.Session,
@@ -609,9 +608,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "other_writes_taken_for_a_retry",
+        "different_request_treated_as_retry",
         "A different request with the same sequence numbers gets the cached response.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 sessions.Session, "deduplicate", " and is_same_digest(response.digest, digest)", ""
@@ -619,9 +618,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "answer_given_to_other_writes",
+        "response_sent_to_wrong_request",
         "The gateway sends a response to every pending request with the same sequence numbers.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 pending.PendingRequest,
@@ -632,9 +631,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "rights_only_for_known_operations",
+        "unknown_operations_skip_authorization",
         "A session request with only unknown operations enters the log without authorization.",
-        to.INTRUDERS,
+        profiles.INTRUDERS,
         (
             Edit(
                 admission.Admission,
@@ -652,15 +651,15 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "answers_in_another_order",
+        "results_reordered",
         "The results of a request are not in the order of its operations.",
-        to.RETRIES,
+        profiles.RETRIES,
         (Edit(Applier, "_execute", "state.revision, results,", "state.revision, results[::-1],"),),
     ),
     Mutant(
         "expired_session_executes",
         "A command of an expired session is executed as if it were a first attempt.",
-        to.EXPIRY,
+        profiles.EXPIRY,
         (
             Edit(
                 sessions.Sessions,
@@ -672,16 +671,16 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "time_written_once",
+        "expiry_proposed_once",
         "A leader proposes an EXPIRE entry only once. If that entry is lost, sessions never "
         "expire.",
-        to.IDLE_SESSIONS,
+        profiles.IDLE_SESSIONS,
         (EXPIRY_FORGOTTEN,),
     ),
     Mutant(
-        "origin_without_boot",
+        "results_ignore_boot_id",
         "Results for requests from before a restart are matched to the node's new requests.",
-        to.RESTARTS,
+        profiles.RESTARTS,
         (
             Edit(
                 EntryQueue,
@@ -692,9 +691,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "refused_after_a_relay",
+        "unknown_outcome_reported_as_rejected",
         "A forwarded write with an unknown outcome is reported as definitely not applied.",
-        to.RETRIES,
+        profiles.RETRIES,
         (
             Edit(
                 pending.PendingRequest,
@@ -709,7 +708,7 @@ CATALOGUE = (
         "change_before_own_term",
         "A leader changes the members before it has committed an entry of its own term (raft-dev, "
         "10 July 2015).",
-        to.TWO_ADDS,
+        profiles.TWO_ADDS,
         (
             Edit(
                 membership,
@@ -722,7 +721,7 @@ CATALOGUE = (
     Mutant(
         "two_changes_at_once",
         "A second membership change begins before the first is committed (thesis §4.1).",
-        to.AT_ONCE,
+        profiles.CONCURRENT_PROMOTIONS,
         (
             Edit(
                 membership,
@@ -735,7 +734,7 @@ CATALOGUE = (
     Mutant(
         "learner_counted",
         "The acknowledgements of a learner count towards a majority (§4.2.1).",
-        to.CHURN,
+        profiles.CHURN,
         (
             Edit(
                 roles.Leader,
@@ -748,7 +747,7 @@ CATALOGUE = (
     Mutant(
         "removed_leader_counts_itself",
         "A leader that the newest configuration removes counts its own disk (§4.2.2).",
-        to.OUSTED,
+        profiles.LEADER_REMOVAL,
         (
             Edit(
                 roles.Leader,
@@ -770,7 +769,7 @@ CATALOGUE = (
     Mutant(
         "change_kept_after_truncation",
         "A configuration stays in force although its entry was replaced (§4.1).",
-        to.KEPT,
+        profiles.TRUNCATED_CONFIG,
         (
             Edit(
                 core.Raft,
@@ -785,7 +784,7 @@ CATALOGUE = (
         "any_disk_of_a_known_key",
         "A member is only its name and key: after its disk was replaced, a copy of the old key is "
         "accepted.",
-        to.THIEVES,
+        profiles.STOLEN_KEYS,
         (
             Edit(
                 peer_filter.SenderClassifier,
@@ -796,9 +795,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "strangers_may_be_newer",
+        "unknown_sender_accepted",
         "Any sender that knows the bootstrap checksum is accepted as a possible new member.",
-        to.THIEVES,
+        profiles.STOLEN_KEYS,
         (
             Edit(
                 peer_filter.SenderClassifier,
@@ -816,9 +815,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "removed_leader_is_new",
+        "removed_leader_skips_disk_check",
         "A removed node acts as if it were bootstrapping, and so stops checking disk ids.",
-        to.COPIED_KEY,
+        profiles.COPIED_KEY,
         (
             Edit(
                 address_book.AddressBook,
@@ -829,10 +828,10 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "nobody_is_introduced",
+        "newer_config_not_shared",
         "Members do not share newer configurations, so a node that was down never accepts a "
         "leader that joined in the meantime.",
-        to.SUCCESSION,
+        profiles.UNKNOWN_LEADER,
         (
             Edit(
                 peer_filter.PeerFilter,
@@ -846,13 +845,13 @@ CATALOGUE = (
     Mutant(
         "acknowledged_indexes_ignored",
         "A rollback is detected only by the leader to which the lost entries were acknowledged.",
-        to.ROLLED_BACK,
+        profiles.ROLLED_BACK,
         _DISABLE_ROLLBACK_DETECTION,
     ),
     Mutant(
         "acknowledged_indexes_forgotten",
         "A node loses its record of the other members' acknowledged indexes when it restarts.",
-        to.ROLLED_BACK,
+        profiles.ROLLED_BACK,
         (
             Edit(
                 start_checks._LogReader,
@@ -863,9 +862,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "disk_told_by_its_leader_alone",
+        "acks_shared_only_in_heartbeats",
         "Acknowledged indexes are exchanged only in heartbeats, and not during elections.",
-        to.FORGETFUL,
+        profiles.ROLLED_BACK_MAJORITY,
         (Edit(handlers, "receive", "_has_acks(msg)", "isinstance(msg, Heartbeat)"),),
     ),
     # -- snapshots -------------------------------------------------------------------------------
@@ -873,7 +872,7 @@ CATALOGUE = (
         "snapshot_without_sessions",
         "Snapshots silently omit sessions, so a retry executes again or gets a different "
         "response than on other nodes.",
-        to.BEHIND,
+        profiles.SNAPSHOTS,
         (
             Edit(
                 snapshot_sender.SnapshotSender,
@@ -890,9 +889,9 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "state_installed_log_as_it_was",
+        "log_kept_after_snapshot",
         "Consensus keeps its old log although state.db was replaced by a snapshot.",
-        to.BEHIND,
+        profiles.SNAPSHOTS,
         (
             Edit(
                 snapshots,
@@ -907,15 +906,15 @@ CATALOGUE = (
     ),
     # -- compaction ------------------------------------------------------------------------------
     Mutant(
-        "deletion_goes_first",
+        "tombstone_purged_first",
         "A tombstone is purged before the versions that it hides, so a crash resurrects them.",
-        to.HISTORY,
+        profiles.COMPACTION,
         (Edit(compaction, "_purge_round", ", reverse=True", ""),),
     ),
     Mutant(
-        "list_ends_short",
+        "list_truncated_by_compaction",
         "A list that is overtaken by a compaction ends as if there were no more keys.",
-        to.HISTORY,
+        profiles.COMPACTION,
         (
             Edit(
                 listing,
@@ -927,17 +926,17 @@ CATALOGUE = (
         ),
     ),
     Mutant(
-        "progress_of_deletion_is_written",
+        "version_depends_on_purge_progress",
         "A new version links to a compacted tombstone only if that has not been purged yet, so "
         "replicas diverge.",
-        to.HISTORY,
+        profiles.COMPACTION,
         (Edit(state.State, "add_version", "previous_id <= self.compacted_id", "False"),),
     ),
     Mutant(
-        "compacted_before_it_is_done",
+        "purge_progress_saved_early",
         "Compaction saves its progress before it has deleted the versions: after a crash the rest "
         "stays for ever.",
-        to.HISTORY,
+        profiles.COMPACTION,
         (
             Edit(
                 compaction,
@@ -949,9 +948,9 @@ CATALOGUE = (
     ),
     *DATA_MODEL,
     *HEALTH,
-    *MADE_ANEW,
+    *RECREATED_CLUSTER,
     *LOST_REVISIONS,
-    *RIGHTS,
+    *PERMISSIONS,
     *JOINING,
     *SPACE,
 )

@@ -12,8 +12,7 @@ from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
 from dkv.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
-from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.mutants import profiles as to
+from tests.simulation.mutants import Edit, Mutant, profiles
 from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
@@ -29,7 +28,7 @@ DATA_MODEL = (
     Mutant(
         "compare_sees_an_operation",
         "A nested compare sees that an earlier operation of its transaction has deleted a key.",
-        to.TRANSACTIONS,
+        profiles.TRANSACTIONS,
         (
             Edit(
                 TxnEvaluator,
@@ -41,9 +40,9 @@ DATA_MODEL = (
         ),
     ),
     Mutant(
-        "refused_transaction_writes",
+        "rejected_transaction_writes",
         "A rejected transaction keeps the writes that preceded the failing operation.",
-        to.TRANSACTIONS,
+        profiles.TRANSACTIONS,
         (
             Edit(
                 Applier,
@@ -58,7 +57,7 @@ DATA_MODEL = (
     Mutant(
         "level_not_checked_at_apply",
         "A replica executes an operation that the cluster's feature level does not allow yet.",
-        to.UPGRADE,
+        profiles.UPGRADE,
         (
             Edit(
                 Applier,
@@ -70,28 +69,28 @@ DATA_MODEL = (
     ),
     # -- leases ----------------------------------------------------------------------------------
     Mutant(
-        "lease_share_forgotten",
+        "lease_quota_not_restored",
         "After a restart, existing leases do not count towards their owner's quota.",
         check_lease_fair_share,
         (Edit(Leases, "__init__", "record.owner for record in self._by_id.values()", ""),),
     ),
     Mutant(
-        "due_cleared_at_append",
+        "expiry_deadline_cleared_at_append",
         "A leader clears its expiry deadline when it appends an EXPIRE entry. If that entry is "
         "lost and the node is reelected, leases never expire.",
-        to.NEW_LEADERS,
+        profiles.NEW_LEADERS,
         (EXPIRY_FORGOTTEN,),
     ),
     Mutant(
-        "tick_after_an_election",
+        "no_grace_period_after_election",
         "A new leader lets leases expire before their holders have had time to find it.",
-        to.NEW_LEADERS,
+        profiles.NEW_LEADERS,
         (Edit(lease_timer.LeaseTimer, "__init__", "now_us + EXPIRY_GRACE_US", "0"),),
     ),
     Mutant(
         "lease_keys_in_set_order",
         "A lease's keys are deleted in hash order (etcd #6558). CRC32 keeps the run deterministic.",
-        to.LEASES,
+        profiles.LEASES,
         (
             Edit(
                 LeasedKeys, "keys", "tuple(", "(lambda k: sorted(k, key=__import__('zlib').crc32))("
@@ -101,17 +100,17 @@ DATA_MODEL = (
     Mutant(
         "plain_put_keeps_the_lease",
         "A put without a lease leaves its key attached, so the key is deleted with the old lease.",
-        to.LEASES,
+        profiles.LEASES,
         (Edit(State, "add_version", "self.leased_keys.lease_by_key", "not put_count"),),
     ),
     Mutant(
-        "left_counted_from_the_answer",
+        "ttl_counted_from_response",
         "A holder counts the TTL from the renewal's response instead of from its request.",
-        to.LEASES,
+        profiles.LEASES,
         (Edit(AsyncLease, "_renew", "self._renewed_at = sent_at", "self._renewed_at = clock()"),),
     ),
     Mutant(
-        "lease_page_cuts_the_keys",
+        "lease_page_detaches_keys",
         "Reading a page of a lease's keys detaches the keys of the earlier pages.",
         read_at_one_replica,
         (
@@ -128,7 +127,7 @@ DATA_MODEL = (
     Mutant(
         "recent_changes_survive_a_snapshot",
         "Watches trust the changes in memory after a snapshot was installed, and miss its changes.",
-        to.WATCHES_BEHIND,
+        profiles.WATCHES_WITH_SNAPSHOTS,
         (
             Edit(
                 Watches, "replace_state", "self._begin_recording(state)", "state.start_recording()"
@@ -138,7 +137,7 @@ DATA_MODEL = (
     Mutant(
         "deletion_at_compacted_dropped",
         "Compaction deletes the tombstones of the revision where a watch may begin (etcd #18089).",
-        to.WATCHES,
+        profiles.WATCHES,
         (
             Edit(
                 compaction,
@@ -149,9 +148,9 @@ DATA_MODEL = (
         ),
     ),
     Mutant(
-        "through_told_before_apply",
+        "watch_progress_before_apply",
         "A watch reports progress to a revision that the node has not applied (etcd #15220).",
-        to.WATCHES,
+        profiles.WATCHES,
         (
             Edit(
                 WatchPoll,
@@ -165,7 +164,7 @@ DATA_MODEL = (
     Mutant(
         "cursor_skips_the_rest",
         "A response that ends in the middle of a revision has a cursor that skips the rest of it.",
-        to.WATCHES,
+        profiles.WATCHES,
         (
             Edit(
                 WatchPoll,
@@ -179,7 +178,7 @@ DATA_MODEL = (
     Mutant(
         "no_list_after_waiting",
         "A waiter takes the lock when its predecessor leaves, without listing the queue again.",
-        to.LOCKS,
+        profiles.LOCKS,
         (
             Edit(
                 _Contender,
@@ -193,7 +192,7 @@ DATA_MODEL = (
     Mutant(
         "fence_ignores_the_lease",
         "The fencing condition stays true after a put detaches the holder's key from its lease.",
-        to.MEDDLING,
+        profiles.LOCK_TAMPERING,
         (
             Edit(
                 QueuePosition, "_parts", 'ProtocolCompare("lease", "=", self.lease, self.key),', ""
@@ -201,9 +200,9 @@ DATA_MODEL = (
         ),
     ),
     Mutant(
-        "fence_comes_back",
+        "fence_valid_after_reattach",
         "A former holder's fencing condition becomes true again when its key is reattached.",
-        to.MEDDLING,
+        profiles.LOCK_TAMPERING,
         (
             Edit(
                 QueuePosition,
@@ -214,9 +213,9 @@ DATA_MODEL = (
         ),
     ),
     Mutant(
-        "holder_hears_only_deletes",
+        "holder_watches_only_deletes",
         "A holder is not notified when a put detaches its key from its lease.",
-        to.MEDDLING,
+        profiles.LOCK_TAMPERING,
         (
             Edit(
                 QueuePosition, "survives", " and bool(parse_lock_name(event.key, event.lease))", ""
@@ -224,15 +223,15 @@ DATA_MODEL = (
         ),
     ),
     Mutant(
-        "holder_is_not_told",
+        "holder_not_notified",
         "A holder whose key has left the queue goes on renewing its lease.",
-        to.MEDDLING,
+        profiles.LOCK_TAMPERING,
         (Edit(_Contender, "_guard", "lease._mark_lost(reason)", "await lease.lost.wait()"),),
     ),
     Mutant(
-        "waiter_hears_only_deletes",
+        "waiter_watches_only_deletes",
         "A waiter keeps waiting after a put detaches its predecessor's key from its lease.",
-        to.MEDDLING,
+        profiles.LOCK_TAMPERING,
         (
             Edit(
                 _Contender,

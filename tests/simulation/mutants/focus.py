@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from dkv.limits import RETENTION, LogRetention
 from dkv.messages.messages import CHUNK_BYTES
-from tests.simulation.random.plan import Plan, draw, draw_faults
+from tests.simulation.random.plan import Plan, generate_faults, generate_plan
 
 
 class Focus(NamedTuple):
@@ -24,8 +24,8 @@ class Focus(NamedTuple):
         fields = self._asdict()
         times_ms = sorted(rng.randrange(self.seconds * 1_000) for _ in range(self.seconds // 4))
         names = rng.choices(fields.pop("faults"), k=len(times_ms))
-        steps = tuple(draw_faults(rng, self.size, times_ms, names))
+        steps = tuple(generate_faults(rng, self.size, times_ms, names))
         clients = 2 if self.compacts else 0  # Only protocol-level clients request compactions.
-        return draw(seed)._replace(
+        return generate_plan(seed)._replace(
             steps=steps, clients=clients, churns=False, chunk_bytes=CHUNK_BYTES, **fields
         )

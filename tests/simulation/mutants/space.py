@@ -37,7 +37,7 @@ SPACE = (
         ),
     ),
     Mutant(
-        "machine_gets_every_entry",
+        "unbounded_apply_dispatch",
         "Consensus hands entries to a slow state machine without a limit.",
         test_overload.slow_follower_has_bounded_memory,
         (
@@ -50,7 +50,7 @@ SPACE = (
         ),
     ),
     Mutant(
-        "only_the_window_counts_as_unapplied",
+        "apply_backlog_undercounted",
         "The leader's apply backlog counts only dispatched entries, so backpressure never starts.",
         test_overload.slow_leader_refuses_puts,
         (
@@ -69,19 +69,19 @@ SPACE = (
         (Edit(Intake, "receive", 'first_op_name == "renew"', "False"),),
     ),
     Mutant(
-        "renewals_exempt_from_shares",
+        "renewals_exempt_from_limits",
         "Lease renewals are admitted without a limit, so one user can fill a node with them.",
         test_overload.renewals_respect_principal_limit,
         (Edit(ClientLimiter, "fits_reserve", "2 * cost <= available", "True"),),
     ),
     Mutant(
-        "overload_refuses_renewals",
+        "overload_rejects_renewals",
         "An overloaded leader rejects lease renewals at the same threshold as puts.",
         test_overload.slow_leader_refuses_puts,
         (Edit(proposals, "rejection_reason", "(1 if needs_space else 2)", "1"),),
     ),
     Mutant(
-        "thinned_chunks_keep_their_pages",
+        "sparse_rows_not_merged",
         "Partly compacted rows are rewritten in place, so SQLite never frees their pages.",
         test_space.space_follows_live_data,
         (

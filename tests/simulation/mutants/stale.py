@@ -9,14 +9,14 @@ from functools import cache
 from pathlib import Path
 from types import CodeType
 
-from tests.simulation.mutants import Mutant, StaleEditError, unwrap, with_bug
+from tests.simulation.mutants import Mutant, StaleEditError, apply_mutant, unwrap
 
 
 def stale_edits(mutant: Mutant) -> list[str]:
     """Describe each edit that does not apply, or that uses an undefined name."""
     problems = []
     try:
-        with with_bug(mutant):
+        with apply_mutant(mutant):
             for edit in mutant.edits:
                 function = unwrap(vars(edit.owner)[edit.name])
                 defined = {*function.__globals__, *vars(builtins)}

@@ -10,33 +10,33 @@ from typing import Any
 import pytest
 
 from dkv.raft import quorum, roles
-from tests.simulation.mutants import Edit, Mutant, with_bug
+from tests.simulation.mutants import Edit, Mutant, apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME, CATALOGUE
-from tests.simulation.mutants.found import PATH, as_text, read_found
-from tests.simulation.mutants.hunt import hunt, run_profile
+from tests.simulation.mutants.detections import PATH, as_text, read_detections
 from tests.simulation.mutants.matching import replace_fragment
-from tests.simulation.mutants.profiles import WIDE
+from tests.simulation.mutants.profiles import GENERAL
+from tests.simulation.mutants.runner import run_mutant, run_profile
 from tests.simulation.mutants.stale import project_identifiers, stale_edits
 
 # `make test` runs these mutants of the core guarantees, and `make test-system` runs the rest.
-DETECTIONS = read_found()
+DETECTIONS = read_detections()
 # `make test` plays these bugs against the main promises, `make test-system` all others.
 CORE_MUTANTS = {
     "ack_before_fsync",
-    "two_votes_a_term",
+    "two_votes_per_term",
     "vote_for_a_shorter_log",
     "commit_of_old_terms",
     "half_is_a_majority",
     "stale_append_truncates",
     "two_changes_at_once",
     "disk_id_ignored",
-    "read_without_a_round",
+    "read_without_heartbeat_round",
     "read_before_applied",
-    "answers_not_durable",
-    "damaged_row_accepted",
+    "session_responses_not_durable",
+    "corrupt_entry_accepted",
     "compare_sees_an_operation",
     "cursor_skips_the_rest",
-    "left_counted_from_the_answer",
+    "ttl_counted_from_response",
 }
 
 
@@ -58,24 +58,26 @@ def test_detections_file_is_sorted_and_has_no_duplicates() -> None:
 @pytest.mark.parametrize("name", cases(BY_NAME))
 def test_mutant_is_detected(name: str) -> None:
     expected = DETECTIONS[name]
-    failure = hunt(BY_NAME[name], expected.seed)
+    failure = run_mutant(BY_NAME[name], expected.seed)
     assert failure, f"seed {expected.seed} no longer fails: run `make mutants NAMES={name}`"
     assert failure.matches(expected.reason), f"expected {expected.reason}, got {failure}"
 
 
 def test_every_mutant_applies() -> None:
-    problems = [f"{bug.name}: {problem}" for bug in CATALOGUE for problem in stale_edits(bug)]
+    problems = [
+        f"{mutant.name}: {problem}" for mutant in CATALOGUE for problem in stale_edits(mutant)
+    ]
     for name, expected in DETECTIONS.items():
         exception, _, function = expected.reason.partition(" in ")
         if not {exception, *function.split(".")} <= project_identifiers() | set(dir(builtins)):
-            problems.append(f"{name}: found.json has an outdated name in {expected.reason!r}")
+            problems.append(f"{name}: detections.json has an outdated name in {expected.reason!r}")
     if problems:
         pytest.fail("\n".join(problems), pytrace=False)
 
 
 SEEDS = {
-    (bug.profile, DETECTIONS[name].seed): name
-    for name, bug in BY_NAME.items()
+    (mutant.profile, DETECTIONS[name].seed): name
+    for name, mutant in BY_NAME.items()
     if name in DETECTIONS
 }
 
@@ -96,13 +98,13 @@ def test_seed_passes_without_the_mutant(name: str) -> None:
     ],
 )
 def test_a_stale_edit_is_reported(edit: Edit, expected: str) -> None:
-    [problem] = stale_edits(Mutant("stale", "", WIDE, (edit,)))
+    [problem] = stale_edits(Mutant("stale", "", GENERAL, (edit,)))
     assert expected in problem
 
 
 def test_a_type_error_does_not_count_as_detection() -> None:
     edit = Edit(quorum, "majority", "size // 2", "len(size)")
-    failure = hunt(Mutant("stale", "", WIDE, (edit,)), seed=1)
+    failure = run_mutant(Mutant("stale", "", GENERAL, (edit,)), seed=1)
     assert failure is not None
     assert failure.reason == "TypeError in majority"
     assert not failure.matches(failure.reason)
@@ -127,7 +129,7 @@ def test_an_edit_matches_neither_comments_nor_parts_of_names() -> None:
 
 
 def test_mutant_is_reverted_after_its_block() -> None:
-    bug = Mutant("all", "", WIDE, (Edit(quorum, "majority", "size // 2 + 1", "size"),))
-    with with_bug(bug):
+    mutant = Mutant("all", "", GENERAL, (Edit(quorum, "majority", "size // 2 + 1", "size"),))
+    with apply_mutant(mutant):
         assert (quorum.majority(3), roles.majority(3)) == (3, 3)
     assert (quorum.majority(3), roles.majority(3)) == (2, 2)

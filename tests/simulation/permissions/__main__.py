@@ -11,7 +11,7 @@ from collections import Counter
 from multiprocessing import Pool
 
 from tests.simulation.permissions.workload import find_coverage_gaps, run_workload
-from tests.simulation.random.pool import cores
+from tests.simulation.random.pool import count_cores
 
 _COMMAND = "python -m tests.simulation.permissions"
 
@@ -27,7 +27,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="how many")
     parser.add_argument("--from", type=int, default=1, dest="first", help="the first one")
-    parser.add_argument("--processes", type=int, default=cores())
+    parser.add_argument("--processes", type=int, default=count_cores())
     wanted = parser.parse_args()
     counts = Counter[str]()
     failed = 0

@@ -19,7 +19,7 @@ from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.read_model import ModelState, ReadModel
-from tests.simulation.random.checks.transactions import Asked
+from tests.simulation.random.checks.transactions import CallRecord
 from tests.simulation.random.checks.watches import check_poll
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
 from tests.support.model.permissions import AccessControlledStore, Identity
@@ -144,7 +144,7 @@ class PermissionChecker:
             op[0] == "watch" and fields["revision"]
         )
         if op[0] == "watch" and told.ok:
-            check_poll(self.model, Asked(op, 0, 0, sent.revision), told.result, Counter())
+            check_poll(self.model, CallRecord(op, 0, 0, sent.revision), told.result, Counter())
         moments = self._since(applied if may_be_old else sent.entry)
         return any(ReadModel(self.model, moment, who).matches(op, told) for moment in moments)
 

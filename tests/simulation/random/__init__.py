@@ -11,7 +11,7 @@
 
 from collections.abc import Iterable
 
-from tests.simulation.random.plan import Step, draw
+from tests.simulation.random.plan import Step, generate_plan
 from tests.simulation.random.report import Report
 from tests.simulation.random.runner import SeedRun
 
@@ -20,7 +20,7 @@ _TRACE_INTERVAL = 10  # Tracing is slow, so only every tenth seed hashes its mes
 
 def run_seed(seed: int, steps: Iterable[Step] | None = None, *, traced: bool = False) -> Report:
     """Run a seed, optionally with other faults. Raise AssertionError if a check fails."""
-    plan = draw(seed)
+    plan = generate_plan(seed)
     if steps is not None:
         plan = plan._replace(steps=tuple(steps))
     return SeedRun(plan, traced=traced or seed % _TRACE_INTERVAL == 0).run()

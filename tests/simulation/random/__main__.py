@@ -12,7 +12,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tests.simulation.random.pool import Failure, cores, run_all
+from tests.simulation.random.pool import Failure, count_cores, run_all
 from tests.simulation.random.report import Totals
 from tests.simulation.scripts.seeds import explain_seed
 
@@ -23,7 +23,7 @@ def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.random", description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="the number of seeds")
     parser.add_argument("--from", type=int, default=1, dest="first", help="the first seed")
-    parser.add_argument("--processes", type=int, default=cores())
+    parser.add_argument("--processes", type=int, default=count_cores())
     parser.add_argument("--failures", type=Path, help="a file for the seeds that failed")
     return parser.parse_args()
 

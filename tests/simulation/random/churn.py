@@ -35,17 +35,17 @@ _PERMANENT_ERRORS = frozenset(
 
 
 class Churn:
-    def __init__(self, world: World, rng: Random, lost: set[str]) -> None:
+    def __init__(self, world: World, rng: Random, lost_disks: set[str]) -> None:
         self.world = world
         self.rng = rng
-        self.lost = lost  # Nodes whose disks are lost. Shared with the caller.
+        self.lost_disks = lost_disks  # Nodes whose disks are lost. Shared with the caller.
         self.size = len(world.names)
-        self.made: Counter[str] = Counter()
+        self.completed_changes: Counter[str] = Counter()
         self.ever_removed: set[str] = set()
         self.removing = False
         self.uncertain_removals: set[str] = set()  # Members whose removal has an unknown outcome.
         self.busy = False
-        self.over = False
+        self.is_stopped = False
         self._last_node_number = self.size
         self._latest_config = initial_configuration(world.names)
         self._configs: dict[int, Configuration] = {}  # By log index.
@@ -61,7 +61,7 @@ class Churn:
         self._configs[self._latest_config.index] = self._latest_config
         return self._latest_config
 
-    def present(self) -> list[str]:
+    def current_members(self) -> list[str]:
         """Return the members whose current disk id matches the configuration."""
         names = []
         for member in self.config().records:
@@ -79,44 +79,48 @@ class Churn:
 
         If that peer left, the member could never catch up (docs/operations/members.md).
         """
-        disks = [self.world.nodes[name].disk for name in self.present() if name not in self.lost]
-        present = {disk.hard_state.disk_id for disk in disks if disk.hard_state}
+        disks = [
+            self.world.nodes[name].disk
+            for name in self.current_members()
+            if name not in self.lost_disks
+        ]
+        current_members = {disk.hard_state.disk_id for disk in disks if disk.hard_state}
         for disk in disks:
             index = max((index for index in self._configs if index <= disk.last_index), default=0)
             if 0 < index < self._latest_config.index:
                 known_disk_ids = {member.disk_id for member in self._configs[index].records}
                 # The count includes the member itself.
-                if len(known_disk_ids & present) <= 2:
+                if len(known_disk_ids & current_members) <= 2:
                     return True
         return False
 
-    def may_lose(self) -> int:
+    def tolerable_disk_losses(self) -> int:
         """Return how many more voters may lose their disks."""
         if self.removing or self.uncertain_removals or self._could_strand():
             return 0
         voter_count = min(len(self.config().voters), self.size)
-        return max((voter_count - 1) // 2 - len(self.lost), 0)
+        return max((voter_count - 1) // 2 - len(self.lost_disks), 0)
 
     # -- changes ---------------------------------------------------------------------------------
-    def start_change(self, change: str, who: int) -> None:
+    def start_change(self, change: str, target: int) -> None:
         """Start a change ("grow", "shrink", "replace" or "transfer") unless one is in progress.
 
         `target` selects a voter by index, or the leader if it is negative.
         """
-        if not self.busy and not self.over and self.world.running():
-            getattr(self, f"_{change}")(who)
+        if not self.busy and not self.is_stopped and self.world.running():
+            getattr(self, f"_{change}")(target)
 
-    def _pick_voter(self, who: int) -> str | None:
+    def _pick_voter(self, target: int) -> str | None:
         leader = self.world.leader()
-        if who < 0:
+        if target < 0:
             return leader
         voters = sorted(self.config().voters)
-        return voters[who % len(voters)] if voters else None
+        return voters[target % len(voters)] if voters else None
 
-    def _grow(self, who: int) -> None:
+    def _grow(self, target: int) -> None:
         if len(self.config().names) < _MAX_MEMBERS:
             self._last_node_number += 1
-            self._add_member(f"n{self._last_node_number}", "grown", learner=who % 4 == 0)
+            self._add_member(f"n{self._last_node_number}", "grown", learner=target % 4 == 0)
 
     def _add_member(self, name: str, change: str, *, learner: bool) -> None:
         self.busy = True
@@ -140,15 +144,15 @@ class Churn:
             "client_address": f"{name}:3000",
         }
 
-    def _shrink(self, who: int) -> None:
-        name = self._pick_voter(who)
-        if name is None or len(self.config().voters) <= self.size or self.lost - {name}:
+    def _shrink(self, target: int) -> None:
+        name = self._pick_voter(target)
+        if name is None or len(self.config().voters) <= self.size or self.lost_disks - {name}:
             return
         change = "removed_leader" if name == self.world.leader() else "removed"
         self._remove(name, lambda: self._finish(change))
 
     def _remove(self, name: str, on_success: Callable[[], None]) -> None:
-        if name not in self.lost and self._could_strand():
+        if name not in self.lost_disks and self._could_strand():
             return
         self.busy = True
         self.removing = True
@@ -161,11 +165,11 @@ class Churn:
 
         self._request("member_remove", {"name": name}, on_removed)
 
-    def _replace(self, who: int) -> None:
+    def _replace(self, target: int) -> None:
         """Replace a member's disk under the same name, preferring a member whose disk is lost."""
-        name = sorted(self.lost)[0] if self.lost else self._pick_voter(who)
+        name = sorted(self.lost_disks)[0] if self.lost_disks else self._pick_voter(target)
         config = self.config()
-        if name is None or name not in config.names or self.lost - {name}:
+        if name is None or name not in config.names or self.lost_disks - {name}:
             return
         if len(config.voters) < 3 and name in config.voters:
             return
@@ -179,7 +183,7 @@ class Churn:
         def mark_healthy() -> None:
             # Call this only after the old disk has left the configuration. Until then its
             # acknowledgements still count towards a quorum.
-            self.lost.discard(name)
+            self.lost_disks.discard(name)
             self.world.invariants.tampered_nodes.discard(name)
 
         def on_removed() -> None:
@@ -199,7 +203,7 @@ class Churn:
             mark_healthy()
             self._finish("rejoined")
 
-        if name in self.lost:
+        if name in self.lost_disks:
             self.busy = True
             self.removing = True
             self.ever_removed.add(name)
@@ -207,8 +211,8 @@ class Churn:
         else:
             self._remove(name, on_removed)
 
-    def _transfer(self, who: int) -> None:
-        name = self._pick_voter(abs(who))
+    def _transfer(self, target: int) -> None:
+        name = self._pick_voter(abs(target))
         if name is not None and name != self.world.leader():
             self.busy = True
             self._request("leader_transfer", {"name": name}, lambda: self._finish("transferred"))
@@ -217,7 +221,7 @@ class Churn:
         self.busy = False
         self.removing = False
         if change:
-            self.made[change] += 1
+            self.completed_changes[change] += 1
 
     # -- admin requests ----------------------------------------------------------------------------
     def _request(
@@ -227,15 +231,15 @@ class Churn:
         on_success: Callable[[], None],
         attempts_left: int = _MAX_ATTEMPTS,
     ) -> None:
-        present = (
-            [n for n in self.present() if n in self.world.running()]
+        current_members = (
+            [n for n in self.current_members() if n in self.world.running()]
             if self._is_any_node_ready()
             else []
         )
-        if self.over or not attempts_left or not present:
+        if self.is_stopped or not attempts_left or not current_members:
             self._finish()
             return
-        request_id = self.world.submit_admin(self.rng.choice(present), op, **fields)
+        request_id = self.world.submit_admin(self.rng.choice(current_members), op, **fields)
 
         def retry() -> None:
             self._request(op, fields, on_success, attempts_left - 1)

@@ -79,7 +79,7 @@ class Call:
         self.ops = ops
         self.op = ops[0][0]
         self.deadline_us = deadline_us
-        self.began_us = 0  # The time of a write's first attempt, or of a read's latest attempt.
+        self.started_us = 0  # The time of a write's first attempt, or of a read's latest attempt.
         self.session: Session | None = None
         self.first = 0
         self.may_have_applied = False
@@ -135,7 +135,7 @@ class Worker:
             call.first = client.session.allocate(len(ops))
         elif call.op == "close_session":
             client.session = None
-        call.began_us = self.world.now_us
+        call.started_us = self.world.now_us
         self._attempt(call)
 
     # -- workload ----------------------------------------------------------------------------------
@@ -180,7 +180,7 @@ class Worker:
         call.attempt += 1
         attempt = call.attempt
         if call.is_read:
-            call.began_us = self.world.now_us
+            call.started_us = self.world.now_us
         node = self.rng.choice(self.client.nodes)
         is_request_lost, is_response_lost = (
             self.rng.random() < self.client.loss_rate for _ in range(2)
@@ -224,7 +224,7 @@ class Worker:
         if call.op in _WRITES:
             puts = [Put.from_wire(op) for op in call.ops if op[0] == "put"]
             values = [put.value for put in puts if put.expected is None]
-            self.client.history.together.append(values)
+            self.client.history.atomic_batches.append(values)
         self.schedule_next()
 
     def _give_up(self, call: Call, session_lost: bool) -> None:
@@ -236,7 +236,7 @@ class Worker:
             if call.may_have_applied:
                 self.client.history.record(self._build_record(call, op))
             elif op[0] == "put":
-                self.client.history.refused.add(Put.from_wire(op).value)
+                self.client.history.rejected_values.add(Put.from_wire(op).value)
 
     # -- results ---------------------------------------------------------------------------------
     def _record_results(self, call: Call, outcomes: list[Outcome]) -> None:
@@ -272,7 +272,7 @@ class Worker:
                 key_revision = outcome.error["key_revision"]
                 record = record._replace(ok=False, revision=key_revision)
                 if op[0] == "put":
-                    self.client.history.refused.add(Put.from_wire(op).value)
+                    self.client.history.rejected_values.add(Put.from_wire(op).value)
             elif outcome.result:
                 record = record._replace(revision=outcome.result)
                 store_revision = outcome.result - 1
@@ -296,7 +296,7 @@ class Worker:
         return Operation(
             "cap" if op[0] == "put" and expected is not None else op[0],
             fields["key"],
-            call.began_us,
+            call.started_us,
             None if store_revision is None else self.world.now_us,
             value=fields.get("value"),
             expected=expected,
@@ -318,7 +318,7 @@ class Worker:
             Operation(
                 "get",
                 key,
-                call.began_us,
+                call.started_us,
                 self.world.now_us,
                 out=value,
                 revision=revision,
@@ -351,7 +351,7 @@ class Worker:
         def on_page(outcomes: list[Outcome]) -> None:
             (page,) = outcomes
             if page.code == "compacted":
-                client.history.lists_ended += 1
+                client.history.aborted_listings += 1
             if not page.ok:
                 return
             items, _count, next_token = page.result
@@ -376,6 +376,6 @@ class Worker:
             request_page()
 
 
-def patience_us() -> int:
+def max_call_duration_us() -> int:
     """Return an upper bound on the duration of a call, including its retries."""
     return 8 * SECOND + (ATTEMPT_TIMEOUT_MS + 300) * MS

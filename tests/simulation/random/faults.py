@@ -31,39 +31,39 @@ class Faults:
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
         self.rng = rng
-        self.counted: Counter[str] = Counter()
-        self.lost: set[str] = set()  # Nodes whose disks have lost durable data.
+        self.counts: Counter[str] = Counter()
+        self.lost_disks: set[str] = set()  # Nodes whose disks have lost durable data.
         self.rolled_back: dict[str, SimDisk] = {}  # Disks that were rolled back as a whole.
-        self.failed: set[str] = set()  # Nodes whose disks failed a write but are intact.
-        self.churn = Churn(world, Random(f"churn {world.seed}"), self.lost)
+        self.write_failures: set[str] = set()  # Nodes whose disks failed a write but are intact.
+        self.churn = Churn(world, Random(f"churn {world.seed}"), self.lost_disks)
         self._partitions: dict[int, set[Link]] = {}
         self._last_partition_id = 0
         # Cancels scheduled recoveries, because the runner now heals the cluster itself.
-        self.over = False
+        self.is_stopped = False
 
     @property
-    def may_lose(self) -> int:
-        return self.churn.may_lose()
+    def tolerable_disk_losses(self) -> int:
+        return self.churn.tolerable_disk_losses()
 
     def inject(self, name: str, arguments: Iterable[object]) -> None:
         if getattr(self, name)(*arguments):
-            self.counted[name] += 1
+            self.counts[name] += 1
 
-    def _resolve(self, who: int) -> str:
-        if who == LEADER:
+    def _resolve(self, target: int) -> str:
+        if target == LEADER:
             return self.world.leader() or self.world.names[0]
-        return self.world.names[who]
+        return self.world.names[target]
 
     def _schedule(self, ms: int, callback: Callable[[], object]) -> None:
-        self.world.after(ms * MS, lambda: None if self.over else callback())
+        self.world.after(ms * MS, lambda: None if self.is_stopped else callback())
 
     def start(self, name: str) -> None:
         if self.world.nodes[name].actors is None:
             self.world.start(name)
 
     # -- processes -------------------------------------------------------------------------------
-    def crash(self, who: int, down_ms: int) -> bool:
-        name = self._resolve(who)
+    def crash(self, target: int, down_ms: int) -> bool:
+        name = self._resolve(target)
         running = self.world.nodes[name].actors is not None
         self.world.crash(name)
         self._schedule(down_ms, lambda: self.start(name))
@@ -75,31 +75,31 @@ class Faults:
             self._schedule(down_ms * (index + 1), lambda name=name: self.start(name))  # type: ignore[misc]
         return True
 
-    def crash_inside(self, who: int, steps: int, after: bool, down_ms: int) -> bool:
+    def crash_during_write(self, target: int, steps: int, after: bool, down_ms: int) -> bool:
         """Cut the power before or after the disk write that is `steps` writes from now."""
-        name = self._resolve(who)
+        name = self._resolve(target)
         injector = self.world.nodes[name].disk.injector
         injector.crash_at = len(injector.steps) + steps
         injector.crash_after = after
         self._schedule(down_ms, lambda: self.start(name))
         return True
 
-    def pause(self, who: int, ms: int) -> bool:
-        name = self._resolve(who)
+    def pause(self, target: int, ms: int) -> bool:
+        name = self._resolve(target)
         node = self.world.nodes[name]
         incarnation = node.incarnation
         self.world.pause(name)
         self._schedule(ms, lambda: node.incarnation == incarnation and self.world.resume(name))
         return node.paused
 
-    def clock_rate(self, who: int, rate: float, ms: int) -> bool:
-        name = self._resolve(who)
+    def clock_rate(self, target: int, rate: float, ms: int) -> bool:
+        name = self._resolve(target)
         self.world.set_clock_rate(name, rate)
         self._schedule(ms, lambda: self.world.set_clock_rate(name, 1.0))
         return True
 
-    def wall_jump(self, who: int, ms: int) -> bool:
-        self.world.nodes[self._resolve(who)].wall_offset_ms += ms
+    def wall_jump(self, target: int, ms: int) -> bool:
+        self.world.nodes[self._resolve(target)].wall_offset_ms += ms
         return True
 
     # -- the network -----------------------------------------------------------------------------
@@ -129,7 +129,7 @@ class Faults:
 
     def partition(self, targets: tuple[int, ...], direction: int, ms: int) -> bool:
         """Isolate nodes. `direction` is 0 for both ways, 1 for outgoing or 2 for incoming."""
-        side = {self._resolve(who) for who in targets}
+        side = {self._resolve(target) for target in targets}
         links = self._crossing_links(side)
         if direction:
             links = {
@@ -140,7 +140,7 @@ class Faults:
         self._block_links(links, ms)
         return bool(links)
 
-    def comeback(self, ms: int) -> bool:
+    def reelect_leader(self, ms: int) -> bool:
         """Isolate the leader so that it loses its last entries, then make it leader again."""
         name = self._resolve(LEADER)
         self._schedule(
@@ -148,9 +148,9 @@ class Faults:
         )
         return self.partition((LEADER,), 0, ms)
 
-    def swizzle(self, targets: tuple[int, ...], spread_ms: int) -> bool:
+    def rolling_partition(self, targets: tuple[int, ...], spread_ms: int) -> bool:
         """Isolate nodes one by one, and reconnect them in a different order."""
-        for name in sorted({self._resolve(who) for who in targets}):
+        for name in sorted({self._resolve(target) for target in targets}):
             start_ms = self.rng.randint(0, spread_ms)
             end_ms = self.rng.randint(spread_ms, 2 * spread_ms)
             links = self._crossing_links({name})
@@ -159,7 +159,9 @@ class Faults:
             )  # type: ignore[misc]
         return len(self.world.names) > 1
 
-    def weather(self, loss: float, duplication: float, delay_us: tuple[int, int], ms: int) -> bool:
+    def degrade_network(
+        self, loss: float, duplication: float, delay_us: tuple[int, int], ms: int
+    ) -> bool:
         """Lose, duplicate, delay and reorder frames everywhere."""
         world = self.world
         world.loss = loss
@@ -173,37 +175,37 @@ class Faults:
             setattr(self.world, name, value)
 
     # -- recoverable disk faults -------------------------------------------------------------------
-    def slow_disk(self, who: int, sync_us: tuple[int, int], ms: int) -> bool:
-        node = self.world.nodes[self._resolve(who)]
+    def slow_disk(self, target: int, sync_us: tuple[int, int], ms: int) -> bool:
+        node = self.world.nodes[self._resolve(target)]
         node.sync_us = sync_us
         self._schedule(ms, lambda: setattr(node, "sync_us", HEALTHY_SYNC_US))
         return True
 
-    def stalled_sync(self, who: int, ms: int, inline: bool) -> bool:
+    def stalled_sync(self, target: int, ms: int, inline: bool) -> bool:
         """Stall the next log sync.
 
         With `inline`, a sync that the log expects to be fast blocks the whole node.
         """
-        node = self.world.nodes[self._resolve(who)]
+        node = self.world.nodes[self._resolve(target)]
         node.stall_us = ms * MS
         node.syncs_inline = inline
         return True
 
-    def failing_sync(self, who: int, part: str, done: bool, down_ms: int) -> bool:
+    def failing_sync(self, target: int, part: str, done: bool, down_ms: int) -> bool:
         """Fail a sync. The node exits, because it cannot know what has reached the disk."""
-        name = self._resolve(who)
+        name = self._resolve(target)
         if self.world.nodes[name].actors is None:
             return False
-        self.failed.add(name)
+        self.write_failures.add(name)
         self.world.nodes[name].disk.fail_sync(part, done=done)
         self._schedule(down_ms, lambda: self.start(name))
         return True
 
-    def full_disk(self, who: int, ms: int) -> bool:
+    def full_disk(self, target: int, ms: int) -> bool:
         """Fail every write for a while, then restart the node."""
-        name = self._resolve(who)
+        name = self._resolve(target)
         disk = self.world.nodes[name].disk
-        self.failed.add(name)
+        self.write_failures.add(name)
         disk.full = True
 
         def free_space() -> None:
@@ -215,21 +217,21 @@ class Faults:
 
     def low_space(self, targets: tuple[int, ...], level: int, ms: int) -> bool:
         """Report disk pressure, which makes the nodes reject writes that need space."""
-        for name in sorted({self._resolve(who) for who in targets}):
+        for name in sorted({self._resolve(target) for target in targets}):
             disk = self.world.nodes[name].disk
             disk.pressure = level
             self._schedule(ms, lambda disk=disk: setattr(disk, "pressure", 0))  # type: ignore[misc]
         return True
 
-    def older_files(self, who: int, part: str, after_ms: int) -> bool:
+    def roll_back_file(self, target: int, part: str, after_ms: int) -> bool:
         """Copy one file of the data directory now, and restore that copy later.
 
         A node catches up from an older state.db, and an older watermark only weakens rollback
         detection. An older log is data loss, which the watermark must reveal.
         """
-        name = self._resolve(who)
+        name = self._resolve(target)
         disk = self.world.nodes[name].disk
-        if name in self.lost or (part == "log" and not self.may_lose):
+        if name in self.lost_disks or (part == "log" and not self.tolerable_disk_losses):
             return False
         if part == "watermark" and self.rolled_back:
             return False  # This watermark may be needed to detect the rollback of another disk.
@@ -238,7 +240,7 @@ class Faults:
         return True
 
     def _restore_file(self, name: str, disk: SimDisk, image: SimDisk, part: str) -> None:
-        if name in self.lost or self.world.nodes[name].disk is not disk:
+        if name in self.lost_disks or self.world.nodes[name].disk is not disk:
             return
         if not (
             image.hard_state
@@ -249,7 +251,7 @@ class Faults:
         self.world.crash(name)
         if part == "log":
             watermark_index = max((watermark.index for watermark in disk.watermarks()), default=0)
-            if not self.may_lose or watermark_index <= max(image.entries, default=0):
+            if not self.tolerable_disk_losses or watermark_index <= max(image.entries, default=0):
                 # Skip the fault. The watermark is written lazily, so it may not reveal the loss.
                 self.start(name)
                 return
@@ -257,7 +259,7 @@ class Faults:
         elif part == "state" and _get_applied_index(image) < (
             disk.hard_state.base.index if disk.hard_state else 0
         ):
-            if not self.may_lose:
+            if not self.tolerable_disk_losses:
                 self.start(name)
                 return
             self.mark_lost(
@@ -267,25 +269,25 @@ class Faults:
         self.world.invariants.forget(name)
         self.start(name)
 
-    def roll_back(self, who: int, after_ms: int) -> bool:
+    def roll_back(self, target: int, after_ms: int) -> bool:
         """Roll back the whole data directory, so that its files stay consistent.
 
         Only other members can detect this, so the fault is skipped unless they are sure to.
         """
-        name = self._resolve(who)
+        name = self._resolve(target)
         disk = self.world.nodes[name].disk
         image = disk.copy()
 
         def restore() -> None:
             world = self.world
-            must_skip = name in self.lost or not self.may_lose
+            must_skip = name in self.lost_disks or not self.tolerable_disk_losses
             if must_skip or world.nodes[name].disk is not disk:
                 return
             if is_rollback_detectable(world, name, image):
                 world.crash(name)
                 self.mark_lost(name)
                 self.rolled_back[name] = disk
-                self.counted["roll_back"] += 1
+                self.counts["roll_back"] += 1
                 disk.roll_back(image)
                 self.start(name)
 
@@ -303,13 +305,13 @@ class Faults:
 
     # -- unrecoverable disk faults -----------------------------------------------------------------
     def mark_lost(self, name: str) -> None:
-        self.lost.add(name)
+        self.lost_disks.add(name)
         self.world.invariants.tampered_nodes.add(name)
 
-    def corrupt(self, who: int, kind: str, while_down: bool) -> bool:
+    def corrupt(self, target: int, kind: str, while_down: bool) -> bool:
         """Flip bits, while the node runs or is down."""
-        name = self._resolve(who)
-        if name in self.lost or not self.may_lose:
+        name = self._resolve(target)
+        if name in self.lost_disks or not self.tolerable_disk_losses:
             return False
         if while_down:
             self.world.crash(name)
@@ -320,9 +322,9 @@ class Faults:
         self.start(name)
         return True
 
-    def wipe(self, who: int) -> bool:
-        name = self._resolve(who)
-        if name in self.lost or not self.may_lose:
+    def wipe(self, target: int) -> bool:
+        name = self._resolve(target)
+        if name in self.lost_disks or not self.tolerable_disk_losses:
             return False
         self.world.crash(name)
         self.mark_lost(name)
@@ -331,16 +333,16 @@ class Faults:
         return True
 
     # -- the membership --------------------------------------------------------------------------
-    def change_members(self, kind: str, who: int) -> bool:
+    def change_members(self, kind: str, target: int) -> bool:
         """Start a membership change, which is counted by `Churn` rather than as a fault."""
-        self.churn.start_change(kind, who)
+        self.churn.start_change(kind, target)
         return False
 
     # -- recovery ----------------------------------------------------------------------------------
     def stop(self) -> None:
         """End all faults. Nodes that are down stay down."""
-        self.over = True
-        self.churn.over = True
+        self.is_stopped = True
+        self.churn.is_stopped = True
         self._partitions.clear()
         self.restore_network()
         for name, node in self.world.nodes.items():
@@ -357,4 +359,4 @@ def _get_applied_index(disk: SimDisk) -> int:
     return disk.meta.applied_index if disk.meta else 0
 
 
-ROTS = tuple(CORRUPTIONS)
+CORRUPTION_KINDS = tuple(CORRUPTIONS)

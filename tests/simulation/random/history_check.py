@@ -27,13 +27,13 @@ class ClientHistory:
         self._seed = seed
         self.operations: list[Operation] = []
         self.serializable_reads: list[SerializableRead] = []
-        self.refused: set[bytes] = set()  # The values of definitely rejected puts.
+        self.rejected_values: set[bytes] = set()  # The values of definitely rejected puts.
         # The values of the unconditional puts of each request. All or none of them must be stored.
-        self.together: list[list[bytes]] = []
+        self.atomic_batches: list[list[bytes]] = []
         self.completed = 0  # Operations with a definite outcome.
         self.unknown = 0
         self.compactions = 0
-        self.lists_ended = 0  # Listings that a compaction has aborted.
+        self.aborted_listings = 0  # Listings that a compaction has aborted.
 
     def record(self, operation: Operation) -> None:
         self.operations.append(operation)
@@ -42,7 +42,7 @@ class ClientHistory:
         else:
             self.unknown += 1
 
-    def _hold(self, condition: bool, *message_parts: object) -> None:
+    def _require(self, condition: bool, *message_parts: object) -> None:
         if not condition:
             __tracebackhide__ = True
             raise AssertionError(f"seed {self._seed}: {' '.join(map(str, message_parts))}")
@@ -52,7 +52,9 @@ class ClientHistory:
         self._compare(disk)
         report = check_history(self.operations)
         details = "\n".join(report.lines())
-        self._hold(report.verdict is KeyVerdict.LINEARIZABLE, f"{report.verdict.name}\n{details}")
+        self._require(
+            report.verdict is KeyVerdict.LINEARIZABLE, f"{report.verdict.name}\n{details}"
+        )
 
     # -- comparison with the stored versions -------------------------------------------------------
     def _compare(self, disk: SimDisk) -> None:
@@ -62,18 +64,22 @@ class ClientHistory:
             versions_by_key.setdefault(version.key, []).append((version.revision, version.value))
             # Values are unique, except that applications reuse and copy values under "app/".
             if version.value and not version.key.startswith(b"app/"):
-                self._hold(version.value not in values, version.value, "was written twice")
+                self._require(version.value not in values, version.value, "was written twice")
                 values.add(version.value)
         newest = {
             version.key: version_id for version_id, version in sorted(disk.all_versions.items())
         }
         for key, version_id in newest.items():
             is_stored = disk.all_versions[version_id].value is None or version_id in disk.versions
-            self._hold(is_stored, key, "is missing from the disk")
-        self._hold(not values & self.refused, "rejected but executed:", values & self.refused)
-        for batch in self.together:
+            self._require(is_stored, key, "is missing from the disk")
+        self._require(
+            not values & self.rejected_values,
+            "rejected but executed:",
+            values & self.rejected_values,
+        )
+        for batch in self.atomic_batches:
             stored_values = [value for value in batch if value in values]
-            self._hold(stored_values in ([], batch), "partially executed:", batch, stored_values)
+            self._require(stored_values in ([], batch), "partially executed:", batch, stored_values)
         for read in self.serializable_reads:
             self._check_read(versions_by_key.get(read.key, []), read)
         for operation in self.operations:
@@ -84,7 +90,7 @@ class ClientHistory:
                 self._check_read(versions_by_key.get(operation.key, []), read)
             elif operation.is_known and operation.value is not None and operation.ok:
                 write = (operation.revision or 0, operation.value)
-                self._hold(
+                self._require(
                     write in versions_by_key.get(operation.key, []),
                     "acknowledged but lost:",
                     operation,
@@ -94,4 +100,4 @@ class ClientHistory:
         index = bisect_right([revision for revision, _value in versions], read.store_revision)
         revision, value = versions[index - 1] if index else (0, None)
         expected = (revision, value) if value is not None else (0, None)
-        self._hold((read.revision, read.value) == expected, read, "but the store had", expected)
+        self._require((read.revision, read.value) == expected, read, "but the store had", expected)

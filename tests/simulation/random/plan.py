@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from dkv.limits import RETENTION, ClusterLimits, LogRetention
 from dkv.messages.messages import CHUNK_BYTES
-from tests.simulation.random.faults import LEADER, ROTS
+from tests.simulation.random.faults import CORRUPTION_KINDS, LEADER
 
 SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)
 SECONDS = 30
@@ -50,7 +50,7 @@ class Plan(NamedTuple):
     applications: tuple[str, ...] = APPLICATIONS
 
 
-def draw(seed: int, seconds: int = SECONDS) -> Plan:
+def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
     rng = Random(f"plan {seed}")
     churn_rng = Random(f"churning {seed}")
     size = rng.choice(SIZES)
@@ -105,12 +105,12 @@ def _generate_rollbacks_and_attacks(rng: Random, size: int, duration_ms: int) ->
         Step(
             rng.randint(0, duration_ms - 3_000),
             "roll_back",
-            (generator.who(), generator.duration_ms(500, 8_000)),
+            (generator.target(), generator.duration_ms(500, 8_000)),
         )
         for _ in range(rng.choice((0, 0, 1, 3)))
     ]
     return rollbacks + [
-        Step(rng.randint(0, duration_ms), "thief", ()) for _ in range(rng.choice((0, 1, 4)))
+        Step(rng.randint(0, duration_ms), "attack", ()) for _ in range(rng.choice((0, 1, 4)))
     ]
 
 
@@ -121,7 +121,7 @@ def _generate_stalls(rng: Random, size: int, duration_ms: int) -> list[Step]:
         Step(
             rng.randint(0, duration_ms - 5_000),
             "stalled_sync",
-            (generator.who(), generator.duration_ms(200, 5_000), rng.random() < 0.7),
+            (generator.target(), generator.duration_ms(200, 5_000), rng.random() < 0.7),
         )
         for _ in range(rng.choice((0, 1, 3)))
     ]
@@ -133,9 +133,11 @@ def _generate_outages(rng: Random, size: int, duration_ms: int) -> list[Step]:
     absences = []
     for _ in range(rng.randint(2, 4)):
         at_ms = rng.randint(0, duration_ms - 6_000)
-        who = rng.randrange(size)
+        target = rng.randrange(size)
         outage_ms = generator.duration_ms(2_500, 6_000)
-        fault = rng.choice((("crash", (who, outage_ms)), ("partition", ((who,), 0, outage_ms))))
+        fault = rng.choice(
+            (("crash", (target, outage_ms)), ("partition", ((target,), 0, outage_ms)))
+        )
         absences.append(Step(at_ms, *fault))
     return absences
 
@@ -146,14 +148,14 @@ def _generate_fault_mix(rng: Random, size: int, duration_ms: int) -> list[Step]:
     weights = [rng.uniform(0.2, 1.0) for _ in kinds]
     count = rng.randint(MIN_STEPS, 24)
     times_ms = sorted(rng.randint(0, duration_ms) for _ in range(count))
-    return draw_faults(rng, size, times_ms, rng.choices(kinds, weights, k=count))
+    return generate_faults(rng, size, times_ms, rng.choices(kinds, weights, k=count))
 
 
-def draw_faults(rng: Random, size: int, times_ms: list[int], names: list[str]) -> list[Step]:
+def generate_faults(rng: Random, size: int, times_ms: list[int], names: list[str]) -> list[Step]:
     """Generate random arguments for the named faults."""
     generator = _ArgumentGenerator(rng, size)
     # Attacks are not part of the random mix, because plans schedule them separately.
-    factories = _ARGUMENT_FACTORIES | {"thief": lambda _gen: ()}
+    factories = _ARGUMENT_FACTORIES | {"attack": lambda _gen: ()}
     return [
         Step(at_ms, name, factories[name](generator))
         for at_ms, name in zip(times_ms, names, strict=True)
@@ -170,8 +172,8 @@ def _generate_changes(rng: Random, duration_ms: int) -> list[Step]:
     steps = []
     for index, at_ms in enumerate(times_ms):
         change = rng.choice(CHANGES) if index else "grow"
-        who = LEADER if rng.random() < 0.4 else rng.randrange(100)
-        steps.append(Step(at_ms, "change_members", (change, who)))
+        target = LEADER if rng.random() < 0.4 else rng.randrange(100)
+        steps.append(Step(at_ms, "change_members", (change, target)))
     return steps
 
 
@@ -182,12 +184,12 @@ class _ArgumentGenerator:
         self.rng = rng
         self.size = size
 
-    def who(self) -> int:
+    def target(self) -> int:
         return LEADER if self.rng.random() < 0.35 else self.rng.randrange(self.size)
 
     def targets(self) -> tuple[int, ...]:
         if self.rng.random() < 0.4:
-            return (self.who(),)
+            return (self.target(),)
         return tuple(self.rng.sample(range(self.size), self.rng.randint(1, max(self.size // 2, 1))))
 
     def duration_ms(self, low: int, high: int) -> int:
@@ -200,52 +202,55 @@ class _ArgumentGenerator:
 
 
 _ARGUMENT_FACTORIES: dict[str, Callable[[_ArgumentGenerator], tuple[Any, ...]]] = {
-    "crash": lambda gen: (gen.who(), gen.duration_ms(1, 4_000)),
+    "crash": lambda gen: (gen.target(), gen.duration_ms(1, 4_000)),
     "power_cut": lambda gen: (gen.duration_ms(1, 1_000),),
-    "crash_inside": lambda gen: (
-        gen.who(),
+    "crash_during_write": lambda gen: (
+        gen.target(),
         gen.rng.randint(0, 20),
         gen.rng.random() < 0.5,
         gen.duration_ms(500, 3_000),
     ),
-    "pause": lambda gen: (gen.who(), gen.duration_ms(10, 4_000)),
+    "pause": lambda gen: (gen.target(), gen.duration_ms(10, 4_000)),
     "clock_rate": lambda gen: (
-        gen.who(),
+        gen.target(),
         gen.rng.uniform(0.5, 2.0),
         gen.duration_ms(1_000, 15_000),
     ),
-    "wall_jump": lambda gen: (gen.who(), gen.rng.choice((-1, 1)) * gen.duration_ms(1_000, 10**11)),
+    "wall_jump": lambda gen: (
+        gen.target(),
+        gen.rng.choice((-1, 1)) * gen.duration_ms(1_000, 10**11),
+    ),
     "partition": lambda gen: (
         gen.targets(),
         gen.rng.choice((0, 0, 1, 2)),
         gen.duration_ms(100, 5_000),
     ),
-    "comeback": lambda gen: (gen.duration_ms(1_200, 2_500),),
-    "swizzle": lambda gen: (gen.targets(), gen.duration_ms(100, 2_000)),
-    "weather": lambda gen: (
+    "reelect_leader": lambda gen: (gen.duration_ms(1_200, 2_500),),
+    "rolling_partition": lambda gen: (gen.targets(), gen.duration_ms(100, 2_000)),
+    "degrade_network": lambda gen: (
         gen.rng.choice((0.0, gen.rng.uniform(0, 0.3))),
         gen.rng.choice((0.0, gen.rng.uniform(0, 0.5))),
         gen.delays(),
         gen.duration_ms(1_000, 12_000),
     ),
     "slow_disk": lambda gen: (
-        gen.who(),
+        gen.target(),
         (1_000, gen.duration_ms(2_000, 1_000_000)),
         gen.duration_ms(500, 6_000),
     ),
     "failing_sync": lambda gen: (
-        gen.who(),
+        gen.target(),
         gen.rng.choice(("log", "log", "state", "watermark")),
         gen.rng.random() < 0.5,
         gen.duration_ms(200, 3_000),
     ),
-    "full_disk": lambda gen: (gen.who(), gen.duration_ms(200, 3_000)),
+    "full_disk": lambda gen: (gen.target(), gen.duration_ms(200, 3_000)),
     "low_space": lambda gen: (gen.targets(), gen.rng.choice((1, 2)), gen.duration_ms(200, 4_000)),
-    "older_files": lambda gen: (
-        gen.who(),
+    "roll_back_file": lambda gen: (
+        gen.target(),
         gen.rng.choice(("log", "state", "watermark")),
         gen.duration_ms(200, 5_000),
     ),
-    "corrupt": lambda gen: (gen.who(), gen.rng.choice(ROTS), gen.rng.random() < 0.5),
-    "wipe": lambda gen: (gen.who(),),
+    "corrupt": lambda gen: (gen.target(), gen.rng.choice(CORRUPTION_KINDS), gen.rng.random() < 0.5),
+    "wipe": lambda gen: (gen.target(),),
 }

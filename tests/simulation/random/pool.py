@@ -26,7 +26,7 @@ def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Fail
         gc.collect(0 if seed % 100 else 2)  # Nearly all garbage is in the youngest generation.
 
 
-def cores() -> int:
+def count_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 

@@ -13,14 +13,14 @@ MUST_OCCUR = (
     "truncations",
     "retries",
     "snapshot_installs",
-    "refusals",
+    "fatal_exits",
     "compactions",
-    "lists_ended",
+    "aborted_listings",
 )
 # For each event that the oracle checks, the minimum fraction of seeds in which it must occur.
 MUST_BE_CHECKED = {
     **dict.fromkeys(("transactions", "events", "renewals", "locks"), 0.9),
-    **dict.fromkeys(("transactions_refused", "expiries", "locks_awaited", "client_faults"), 0.5),
+    **dict.fromkeys(("transactions_rejected", "expiries", "locks_awaited", "client_faults"), 0.5),
     **dict.fromkeys(("revisions_split", "watches_resumed", "leases_lost"), 0.3),
     **dict.fromkeys(
         ("watches_compacted", "watches_reset", "writes_fenced", "upgrades"), MIN_FRACTION
@@ -41,9 +41,9 @@ class Report(NamedTuple):
     truncations: int
     retries: int  # Requests that a session deduplicated.
     snapshot_installs: int
-    refusals: int  # Fatal errors at startup or while running.
+    fatal_exits: int  # Fatal errors at startup or while running.
     compactions: int  # Acknowledged compactions.
-    lists_ended: int  # Listings that a compaction aborted.
+    aborted_listings: int  # Listings that a compaction aborted.
     faults: dict[str, int]
     exits: dict[str, int]  # The fatal exits, by exit code.
     trace: str

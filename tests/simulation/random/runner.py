@@ -16,10 +16,10 @@ from dkv.messages.address import Local
 from dkv.messages.entries import pack_request
 from dkv.messages.messages import Propose
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
-from tests.simulation.random.applications import KINDS
+from tests.simulation.random.applications import APPLICATION_TYPES
 from tests.simulation.random.applications.application import Application
-from tests.simulation.random.checks.referee import Referee
-from tests.simulation.random.clients import Client, patience_us
+from tests.simulation.random.checks.oracle import Oracle
+from tests.simulation.random.clients import Client, max_call_duration_us
 from tests.simulation.random.faults import Faults
 from tests.simulation.random.history_check import ClientHistory
 from tests.simulation.random.plan import Plan, Step
@@ -27,7 +27,7 @@ from tests.simulation.random.report import Report
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 
-LIVE_WITHIN_US = 10 * SECOND
+LIVENESS_TIMEOUT_US = 10 * SECOND
 MIN_OPERATIONS_PER_SECOND = 10
 MAX_SECONDS_PER_FAULT = 6
 # An application that has reached its session limit waits 60 s for a new session.
@@ -61,13 +61,13 @@ class SeedRun:
             Client(self.world, self.history, i, Random(f"client {plan.seed} {i}"), plan.compacts)
             for i in range(plan.clients)
         ]
-        self.referee = Referee(self.world)
+        self.oracle = Oracle(self.world)
         self.applications: list[Application] = []
-        self.began_us = 0
+        self.started_us = 0
         self._min_operations = plan.seconds * MIN_OPERATIONS_PER_SECOND if plan.clients else 0
         self._min_faults = plan.seconds // MAX_SECONDS_PER_FAULT
 
-    def _hold(self, condition: bool, *message_parts: object) -> None:
+    def _require(self, condition: bool, *message_parts: object) -> None:
         if not condition:
             __tracebackhide__ = True
             raise AssertionError(f"seed {self.plan.seed}: {' '.join(map(str, message_parts))}")
@@ -75,7 +75,7 @@ class SeedRun:
     @property
     def _completed(self) -> int:
         """The number of operations and transactions with a definite outcome."""
-        return self.history.completed + self.referee.counts["transactions"]
+        return self.history.completed + self.oracle.counts["transactions"]
 
     def run(self) -> Report:
         try:
@@ -102,9 +102,9 @@ class SeedRun:
             client.start()
         if self.plan.upgrades:
             self._upgrade()
-        self.began_us = world.now_us
+        self.started_us = world.now_us
         for number, kind in enumerate(self.plan.applications):
-            self.applications.append(KINDS[kind](self.referee, f"{kind}{number}"))
+            self.applications.append(APPLICATION_TYPES[kind](self.oracle, f"{kind}{number}"))
 
     def _upgrade(self) -> None:
         """Propose a level 4 operation early, bypassing the gateway, then upgrade the old node."""
@@ -113,18 +113,18 @@ class SeedRun:
         world.deliver("n1", Local.CONSENSUS, Propose(FIRST_ADMIN_BATCH, 1_000, 0, True, (request,)))
         world.run(SECOND)
         world.reinstall("n1", CURRENT_RELEASE)
-        world.run_until(lambda: self.referee.model.level == CURRENT_RELEASE.level)
+        world.run_until(lambda: self.oracle.model.level == CURRENT_RELEASE.level)
         world.run(200 * MS)  # Let all nodes learn the new feature level.
-        self.referee.counts["upgrades"] += 1
+        self.oracle.counts["upgrades"] += 1
 
     # -- safety ----------------------------------------------------------------------------------
     def _inject_faults(self) -> None:
         world = self.world
         for step in self.plan.steps:
-            world.run(max(self.began_us + step.at_ms * MS - world.now_us, 0))
+            world.run(max(self.started_us + step.at_ms * MS - world.now_us, 0))
             self._inject(step)
-        world.run(max(self.began_us + self.plan.seconds * SECOND - world.now_us, 0))
-        while sum(self.faults.counted.values()) < self._min_faults:
+        world.run(max(self.started_us + self.plan.seconds * SECOND - world.now_us, 0))
+        while sum(self.faults.counts.values()) < self._min_faults:
             self._inject(Step(0, "crash", (self.rng.randrange(self.plan.size), 500)))
             world.run(SECOND)
 
@@ -135,10 +135,10 @@ class SeedRun:
     @property
     def healthy_members(self) -> list[str]:
         """The members whose disks are intact and match the configuration."""
-        lost = self.faults.lost
+        lost_disks = self.faults.lost_disks
         if not self.plan.churns:
-            return [name for name in self.world.names if name not in lost]
-        return [name for name in self.faults.churn.present() if name not in lost]
+            return [name for name in self.world.names if name not in lost_disks]
+        return [name for name in self.faults.churn.current_members() if name not in lost_disks]
 
     def _heal_majority(self) -> list[str]:
         """Heal a majority and return it. The other nodes stay down or partitioned."""
@@ -169,7 +169,7 @@ class SeedRun:
             if world.nodes[name].paused:
                 world.resume(name)
             self.faults.start(name)
-        world.run_until(lambda: not self.faults.churn.busy, LIVE_WITHIN_US)
+        world.run_until(lambda: not self.faults.churn.busy, LIVENESS_TIMEOUT_US)
 
         def is_stable() -> bool:
             """Return whether no promotion is pending and all nodes have the configuration."""
@@ -186,7 +186,7 @@ class SeedRun:
             leader = world.leader()
             return leader is not None and not is_promoting and config_indexes == {config.index}
 
-        world.run_until(is_stable, LIVE_WITHIN_US)
+        world.run_until(is_stable, LIVENESS_TIMEOUT_US)
 
     def _route_clients_to(self, names: list[str]) -> None:
         for client in self.clients:
@@ -199,12 +199,12 @@ class SeedRun:
                 self.world.start(name)
             elif node.paused:
                 self.world.resume(name)
-            self._hold(node.actors is not None, name, "does not start:", node.exit_error)
+            self._require(node.actors is not None, name, "does not start:", node.exit_error)
 
     def _check_liveness(self, names: list[str]) -> None:
         """Check that these nodes commit and apply a new entry before the liveness timeout."""
         world = self.world
-        deadline_us = world.now_us + LIVE_WITHIN_US
+        deadline_us = world.now_us + LIVENESS_TIMEOUT_US
 
         def remaining_us() -> int:
             return max(deadline_us - world.now_us, 1)
@@ -232,13 +232,13 @@ class SeedRun:
         self._bring_up(self.healthy_members)
         self._check_liveness(self.healthy_members)
         for name in self.world.names:
-            if name in self.faults.lost and world.nodes[name].exit_error is None:
+            if name in self.faults.lost_disks and world.nodes[name].exit_error is None:
                 # The node must detect its data loss, or learn of it from its peers.
                 world.restart(name)
         self._route_clients_to(self.healthy_members)
-        self.referee.leases.mark_stable()
+        self.oracle.leases.mark_stable()
         for application in self.applications:
-            application.is_calm = True
+            application.is_finishing = True
         deadline_us = world.now_us + MAX_EXTRA_TIME_US
         while self._completed < self._min_operations and world.now_us < deadline_us:
             world.run(SECOND)
@@ -248,41 +248,46 @@ class SeedRun:
         world = self.world
         for client in self.clients:
             client.stopping = True
-        world.run_until(lambda: all(client.is_idle for client in self.clients), patience_us())
+        world.run_until(
+            lambda: all(client.is_idle for client in self.clients), max_call_duration_us()
+        )
         self._finish_applications()
         self._check_liveness(self.healthy_members)
         world.run(SECOND)
         for name in self.healthy_members:
             reply = world.call(name, "list")
-            self._hold(reply.ok, name, "cannot be read:", reply.error)
-        world.run_until(self._has_converged, LIVE_WITHIN_US)  # An entry may still be in flight.
+            self._require(reply.ok, name, "cannot be read:", reply.error)
+        world.run_until(
+            self._has_converged, LIVENESS_TIMEOUT_US
+        )  # An entry may still be in flight.
         self._compare_replicas()
         for name, disk in self.faults.rolled_back.items():
             node = world.nodes[name]
             # A removed node receives no messages, so it cannot detect the rollback.
             is_member = name in self.faults.churn.config().names
             # A disk that has been replaced needs no check either.
-            if is_member and name in self.faults.lost and node.disk is disk:
-                self._hold(node.exit_error is not None, name, "was rolled back but still runs")
+            if is_member and name in self.faults.lost_disks and node.disk is disk:
+                self._require(node.exit_error is not None, name, "was rolled back but still runs")
         for name, exit_code in world.exits:
             is_expected = (
-                exit_code == ExitCode.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
+                exit_code == ExitCode.DISK_UNWRITABLE.name.lower()
+                and name in self.faults.write_failures
             )
-            is_expected |= exit_code in LOST_DISK_EXITS and name in self.faults.lost
+            is_expected |= exit_code in LOST_DISK_EXITS and name in self.faults.lost_disks
             is_expected |= self._was_replaced(name, exit_code)
-            self._hold(is_expected, name, "exited unexpectedly:", exit_code)
+            self._require(is_expected, name, "exited unexpectedly:", exit_code)
         self.history.check(world.nodes[self.healthy_members[0]].disk)
-        self.referee.finish()
+        self.oracle.finish()
 
     def _finish_applications(self) -> None:
         """Wait until each application has succeeded once more and all leases have expired."""
         world = self.world
         end_us = self.world.now_us + FINISH_TIMEOUT_US
         while (
-            busy := [app.name for app in self.applications if not app.has_ended]
-        ) or self.referee.model.ttls:
-            self._hold(world.now_us < end_us, "timed out waiting for", busy or "the leases")
-            self.referee.leases.check_late()
+            busy := [app.name for app in self.applications if not app.is_done]
+        ) or self.oracle.model.ttls:
+            self._require(world.now_us < end_us, "timed out waiting for", busy or "the leases")
+            self.oracle.leases.check_late()
             world.run(100 * MS)
 
     def _was_replaced(self, name: str, exit_code: str) -> bool:
@@ -314,21 +319,23 @@ class SeedRun:
                     sum(checksum for _version, checksum in node.disk.versions.values()),
                     len(state.key_index),
                 )
-        self._hold(len(set(states.values())) == 1, "replicas differ:", states)
+        self._require(len(set(states.values())) == 1, "replicas differ:", states)
 
     def _report(self) -> Report:
         world = self.world
         counters = world.counters.copy()
         for name in world.running():
             counters.update(world.nodes[name].actors.consensus.counters.as_dict())  # type: ignore[union-attr]
-        seconds = (world.now_us - self.began_us) / SECOND
-        faults = dict(self.faults.counted)
+        seconds = (world.now_us - self.started_us) / SECOND
+        faults = dict(self.faults.counts)
         exits: dict[str, int] = {}
         for _name, exit_code in world.exits:
             exits[exit_code] = exits.get(exit_code, 0) + 1
-        self._hold(self._completed >= self._min_operations, "only", self._completed, "operations")
-        self._hold(sum(faults.values()) >= self._min_faults, "only these faults:", faults)
-        self._hold(seconds >= self.plan.seconds, "only", seconds, "virtual seconds")
+        self._require(
+            self._completed >= self._min_operations, "only", self._completed, "operations"
+        )
+        self._require(sum(faults.values()) >= self._min_faults, "only these faults:", faults)
+        self._require(seconds >= self.plan.seconds, "only", seconds, "virtual seconds")
         return Report(
             seed=self.plan.seed,
             size=self.plan.size,
@@ -339,12 +346,12 @@ class SeedRun:
             truncations=counters["truncations"],
             retries=world.invariants.retry_count,
             snapshot_installs=counters["snapshots_installed"],
-            refusals=len(world.exits),
+            fatal_exits=len(world.exits),
             compactions=self.history.compactions,
-            lists_ended=self.history.lists_ended,
+            aborted_listings=self.history.aborted_listings,
             faults=faults,
             exits=exits,
             trace=world.trace,
-            changes=dict(self.faults.churn.made),
-            checked=dict(self.referee.counts),
+            changes=dict(self.faults.churn.completed_changes),
+            checked=dict(self.oracle.counts),
         )

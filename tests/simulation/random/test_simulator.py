@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv.linearizability import Operation
-from tests.simulation.random import draw, run_seed
+from tests.simulation.random import generate_plan, run_seed
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.simulation.random.pool import Failure, run_one
 from tests.simulation.random.report import MUST_BE_CHECKED, MUST_OCCUR, Report, Totals
@@ -50,12 +50,12 @@ def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
 
 @pytest.mark.slow
 def test_a_plan_can_run_with_fewer_steps() -> None:
-    steps = draw(3).steps[:4]
+    steps = generate_plan(3).steps[:4]
     assert run_seed(3, steps, traced=True).trace != REPORT.trace
 
 
 def test_seeds_generate_varied_fault_mixes() -> None:
-    plans = [draw(seed) for seed in range(1, 301)]
+    plans = [generate_plan(seed) for seed in range(1, 301)]
     kinds = [frozenset(step.fault for step in plan.steps) for plan in plans]
     assert len(set(kinds)) > 200
     assert {plan.size for plan in plans} == {1, 2, 3, 5, 7}
@@ -74,11 +74,11 @@ def _create_totals(checked: dict[str, int] = CHECKED, **counts: int) -> Totals:
 
 
 def test_a_run_reports_events_that_were_too_rare() -> None:
-    counts = {**dict.fromkeys(MUST_OCCUR, 1), "refusals": 0}
-    assert _create_totals(**counts).missing() == ["refusals"]
+    counts = {**dict.fromkeys(MUST_OCCUR, 1), "fatal_exits": 0}
+    assert _create_totals(**counts).missing() == ["fatal_exits"]
     totals = _create_totals(**counts)
-    totals.add(REPORT._replace(refusals=1))
-    assert totals.missing() == ["refusals"]  # One seed of 201 is below the required 1%.
+    totals.add(REPORT._replace(fatal_exits=1))
+    assert totals.missing() == ["fatal_exits"]  # One seed of 201 is below the required 1%.
     assert _create_totals(**dict.fromkeys(MUST_OCCUR, 1)).missing() == []
 
 
@@ -137,9 +137,9 @@ def test_anomaly_is_detected(anomaly: str) -> None:
         case "missing":
             del disk.versions[max(disk.versions)]
         case "rejected":
-            history.refused.add(b"2")
+            history.rejected_values.add(b"2")
         case "partial":
-            history.together.append([b"2", b"never"])
+            history.atomic_batches.append([b"2", b"never"])
         case "read":
             history.serializable_reads.append(SerializableRead(b"k", b"1", first, first + 1))
         # A read after the second put returns the first value.

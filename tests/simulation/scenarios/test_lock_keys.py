@@ -8,7 +8,7 @@ import pytest
 
 from dkv.client import Do, LeaseLost
 from dkv.limits import MS, SECOND
-from tests.simulation.mutants.profiles import MEDDLING
+from tests.simulation.mutants.profiles import LOCK_TAMPERING
 from tests.simulation.random.runner import SeedRun
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.seeds import seeds
@@ -51,7 +51,7 @@ def scene() -> Iterator[Scene]:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_whatever_is_written_one_fence_holds_a_loser_is_told_and_a_waiter_wakes(seed: int) -> None:
-    assert SeedRun(MEDDLING.plan(seed)).run().checked["locks"]
+    assert SeedRun(LOCK_TAMPERING.plan(seed)).run().checked["locks"]
 
 
 def test_a_put_without_the_lease_passes_the_lock_on_and_leaves_no_key(scene: Scene) -> None:

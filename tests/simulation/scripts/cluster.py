@@ -17,10 +17,10 @@ from dkv.protocol.schema import RawOp
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import HeldFrame, World
 
-KINDS = {name: kind for name, kind in vars(messages).items() if isinstance(kind, type)}
+MESSAGE_TYPES = {name: kind for name, kind in vars(messages).items() if isinstance(kind, type)}
 
 
-class Spoken(NamedTuple):
+class SentMessage(NamedTuple):
     sender: str
     receiver: str
     msg: Any
@@ -37,7 +37,7 @@ class Rule(NamedTuple):
     senders: frozenset[str]
     receivers: frozenset[str]
 
-    def meets(self, sender: str, receiver: str, msg: Any) -> bool:
+    def matches(self, sender: str, receiver: str, msg: Any) -> bool:
         return (
             (not self.kinds or isinstance(msg, self.kinds))
             and (not self.senders or sender in self.senders)
@@ -45,25 +45,25 @@ class Rule(NamedTuple):
         )
 
 
-class Asked(NamedTuple):
+class ClientRequest(NamedTuple):
     """A client request. `first` is its first sequence number; without a session, it is 0."""
 
     id: int
-    called_us: int
+    sent_us: int
     ops: tuple[RawOp, ...]
     session: int
     first: int
 
     @property
-    def unit(self) -> tuple[Any, ...]:
+    def retry_key(self) -> tuple[Any, ...]:
         """A key that is equal for all retries of this request."""
         return (self.session, self.first, self.ops) if self.session else (0, self.id)
 
 
-class Answered(NamedTuple):
+class CompletedOp(NamedTuple):
     """An operation with its outcome and the time of the response."""
 
-    request: Asked
+    request: ClientRequest
     op: RawOp
     outcome: Outcome
     when_us: int
@@ -82,7 +82,7 @@ class TimedOutcomes(dict[tuple[int, int | None], Outcome]):
         self.arrival_us.setdefault(key, self.world.now_us)
 
 
-class WatchedWorld(World):
+class ScriptWorld(World):
     """A `World` that also checks that a leader's match index for a member never decreases."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -118,7 +118,7 @@ class ScriptCluster:
         sizes: StepSizes = STEP_SIZES,
         append_bytes: int = MAX_APPEND_BYTES,
     ) -> None:
-        self.world = WatchedWorld(
+        self.world = ScriptWorld(
             seed,
             names,
             timing=timing,
@@ -130,40 +130,40 @@ class ScriptCluster:
         self.world.peer_filter = self._filter_peer_message
         self.world.message_filter = self._filter_actor_message
         self.rules: list[Rule] = []
-        self.spoken: list[Spoken] = []
+        self.sent_messages: list[SentMessage] = []
         self.candidates: frozenset[str] = frozenset(names)  # The nodes that may campaign.
         # The messages that are withheld from each node's log actor.
         self.log_backlogs: dict[str, list[Any]] = {}
-        self.asked: dict[str, Asked] = {}
-        self.questions: dict[str, int] = {}  # Request ids, by label.
+        self.requests: dict[str, ClientRequest] = {}
+        self.admin_requests: dict[str, int] = {}  # Request ids, by label.
         # The node properties that the `baseline` command has recorded.
-        self.before: dict[str, dict[str, Any]] = {}
-        self.damaged: set[str] = set()  # Nodes that may exit because of a disk fault.
-        self.must_refuse: set[str] = set()  # Nodes that have lost durable data.
+        self.baseline: dict[str, dict[str, Any]] = {}
+        self.faulty_disks: set[str] = set()  # Nodes that may exit because of a disk fault.
+        self.must_exit: set[str] = set()  # Nodes that have lost durable data.
         # The revision and keys of each completed listing.
-        self.walks: list[tuple[int, list[bytes]]] = []
-        self._dropped: list[Spoken] = []
+        self.listings: list[tuple[int, list[bytes]]] = []
+        self._dropped: list[SentMessage] = []
         self._is_releasing = False
 
-    def answered(self) -> Iterator[Answered]:
+    def completed_ops(self) -> Iterator[CompletedOp]:
         """Yield every operation that has an outcome, including those of rejected requests."""
         outcomes: Any = self.world.replies
-        for request in self.asked.values():
+        for request in self.requests.values():
             for index, op in enumerate(request.ops):
                 key = (request.id, index)
                 key = key if key in outcomes else (request.id, None)
                 if key in outcomes:
-                    yield Answered(request, op, outcomes[key], outcomes.arrival_us[key])
+                    yield CompletedOp(request, op, outcomes[key], outcomes.arrival_us[key])
 
     # -- messages between nodes --------------------------------------------------------------------
     def _filter_peer_message(self, sender: str, receiver: str, msg: Any) -> bool:
-        record = Spoken(sender, receiver, msg)
-        self.spoken.append(record)
+        record = SentMessage(sender, receiver, msg)
+        self.sent_messages.append(record)
         if isinstance(msg, PreVote) and sender not in self.candidates:
             self._dropped.append(record)
             return False
         for rule in self.rules:
-            if rule.meets(*record):
+            if rule.matches(*record):
                 if not rule.holds:
                     self._dropped.append(record)
                 return False
@@ -177,15 +177,15 @@ class ScriptCluster:
             envelope, decoded_messages = decode_frame(frame)
             for msg in decoded_messages:
                 held_frame = HeldFrame(sender, receiver, encode_frame(envelope, [msg]))
-                if Spoken(sender, receiver, msg) in self._dropped:
+                if SentMessage(sender, receiver, msg) in self._dropped:
                     continue
-                (matching if rule.meets(sender, receiver, msg) else remaining).append(held_frame)
+                (matching if rule.matches(sender, receiver, msg) else remaining).append(held_frame)
         self.world.held_frames[:] = remaining
         self._dropped.clear()
         return matching
 
-    def release_held_frames(self, frames: list[HeldFrame]) -> None:
-        """Deliver these frames now, in this order, even across a cut."""
+    def deliver(self, frames: list[HeldFrame]) -> None:
+        """Deliver these frames now, in this order, even across a partition."""
         for sender, receiver, frame in frames:
             self.world.receive(sender, receiver, frame)
 
@@ -197,11 +197,11 @@ class ScriptCluster:
         backlog.append(msg)
         return False
 
-    def stick(self, name: str) -> None:
+    def stall_log(self, name: str) -> None:
         """Withhold all messages from this node's log actor."""
         self.log_backlogs.setdefault(name, [])
 
-    def loosen(self, name: str, writes: int | None) -> None:
+    def resume_log(self, name: str, writes: int | None) -> None:
         """Deliver withheld messages through the first `writes` Persist messages.
 
         If `writes` is None, deliver all of them and stop withholding.
@@ -217,11 +217,11 @@ class ScriptCluster:
         if writes is None:
             self.log_backlogs.pop(name, None)
 
-    def forget_stuck(self, name: str) -> None:
+    def discard_log_backlog(self, name: str) -> None:
         self.log_backlogs.get(name, []).clear()
 
     # -- time ------------------------------------------------------------------------------------
-    def turn_now(self, name: str) -> None:
+    def wake_consensus(self, name: str) -> None:
         node = self.world.nodes[name]
         if node.actors is not None:
             self.world._wake(node, node.runners[Local.CONSENSUS], self.world.now_us)
@@ -233,7 +233,7 @@ class ScriptCluster:
         return condition()
 
     # -- names -----------------------------------------------------------------------------------
-    def name_of_disk(self, disk_id: int) -> str:
+    def find_disk_owner(self, disk_id: int) -> str:
         if not disk_id:
             return "none"
         for name, node in self.world.nodes.items():

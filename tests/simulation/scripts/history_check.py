@@ -18,12 +18,12 @@ from typing import Any
 from dkv.errors import ExitCode
 from dkv.kv.version import Version
 from dkv.protocol.ops import Get, Put
-from tests.simulation.scripts.cluster import Answered, Asked, ScriptCluster
+from tests.simulation.scripts.cluster import ClientRequest, CompletedOp, ScriptCluster
 
 _MAX_EXPIRY_DELAY_MS = 1_000
 
 
-def objections(cluster: ScriptCluster) -> Iterator[str]:
+def find_violations(cluster: ScriptCluster) -> Iterator[str]:
     """Yield a description of every violation. The cluster must be idle."""
     yield from _check_exits(cluster)
     serving = [n for n in cluster.world.running() if cluster.world.is_serving(n)]
@@ -32,7 +32,7 @@ def objections(cluster: ScriptCluster) -> Iterator[str]:
         return
     yield from _check_replicas(cluster, serving)
     yield from _check_session_expiry(cluster)
-    trusted = [n for n in serving if n not in cluster.damaged] or serving
+    trusted = [n for n in serving if n not in cluster.faulty_disks] or serving
     disk = cluster.world.nodes[trusted[0]].disk
     history = [*disk.all_versions.values()]  # Includes compacted versions.
     for key, version_id in {
@@ -51,11 +51,11 @@ def _check_exits(cluster: ScriptCluster) -> Iterator[str]:
     for name, node in cluster.world.nodes.items():
         if (
             node.exit_error is not None
-            and name not in cluster.damaged
+            and name not in cluster.faulty_disks
             and not _was_removed(cluster, node)
         ):
             yield f"{name} exited: {node.exit_error}"
-        if node.exit_error is None and name in cluster.must_refuse:
+        if node.exit_error is None and name in cluster.must_exit:
             yield f"{name} still runs although it has lost durable data"
 
 
@@ -102,18 +102,18 @@ def _check_writes(cluster: ScriptCluster, history: list[Version]) -> Iterator[st
         by_revision[version.revision] = version
         if version.value is not None:
             by_value.setdefault(version.value, []).append(version.revision)
-    for completed_op in cluster.answered():
+    for completed_op in cluster.completed_ops():
         if completed_op.outcome.ok:
             yield from _check_durable(completed_op, by_revision)
     yield from _check_rejected(cluster, by_value)
     yield from _check_at_most_once(cluster, by_value)
     for request in {
-        request.unit: request for request in cluster.asked.values() if request.session
+        request.retry_key: request for request in cluster.requests.values() if request.session
     }.values():
         yield from _check_atomic(request, by_value)
 
 
-def _check_durable(completed_op: Answered, by_revision: dict[int, Version]) -> Iterator[str]:
+def _check_durable(completed_op: CompletedOp, by_revision: dict[int, Version]) -> Iterator[str]:
     revision = completed_op.outcome.result
     match completed_op.op:
         case ("put", key, value, *_expected):
@@ -131,10 +131,10 @@ def _check_durable(completed_op: Answered, by_revision: dict[int, Version]) -> I
 def _check_rejected(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) -> Iterator[str]:
     """Report values that were stored although every attempt to put them was rejected."""
     attempts: dict[bytes, int] = {}
-    for request in cluster.asked.values():
+    for request in cluster.requests.values():
         for value in _get_put_values(request):
             attempts[value] = attempts.get(value, 0) + 1
-    for _request, op, outcome, _when in cluster.answered():
+    for _request, op, outcome, _when in cluster.completed_ops():
         if op[0] == "put" and outcome.applied == "no":
             attempts[Put.from_wire(op).value] -= 1
     for value, unrejected_count in attempts.items():
@@ -142,11 +142,11 @@ def _check_rejected(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) ->
             yield f"{value!r} was rejected but executed"
 
 
-def _get_put_values(request: Asked) -> list[bytes]:
+def _get_put_values(request: ClientRequest) -> list[bytes]:
     return [Put.from_wire(op).value for op in request.ops if op[0] == "put"]
 
 
-def _check_atomic(request: Asked, by_value: dict[bytes, list[int]]) -> Iterator[str]:
+def _check_atomic(request: ClientRequest, by_value: dict[bytes, list[int]]) -> Iterator[str]:
     """Check that the puts of one session request are atomic and consecutive."""
     all_puts = [Put.from_wire(op) for op in request.ops if op[0] == "put"]
     puts = [put.value for put in all_puts if put.expected is None]
@@ -163,7 +163,7 @@ def _check_atomic(request: Asked, by_value: dict[bytes, list[int]]) -> Iterator[
 def _check_at_most_once(cluster: ScriptCluster, by_value: dict[bytes, list[int]]) -> Iterator[str]:
     """Check that each sequence number of a session was executed at most once."""
     executed: dict[tuple[int, int], set[bytes]] = {}
-    for request in cluster.asked.values():
+    for request in cluster.requests.values():
         for sequence, op in enumerate(request.ops if request.session else (), request.first):
             if op[0] != "put":
                 continue
@@ -181,7 +181,7 @@ def _check_reads(cluster: ScriptCluster, history: list[Version]) -> Iterator[str
     by_key: dict[bytes, list[Version]] = {}
     for version in history:
         by_key.setdefault(version.key, []).append(version)
-    for _request, op, outcome, _when in cluster.answered():
+    for _request, op, outcome, _when in cluster.completed_ops():
         if op[0] == "get" and outcome.ok:
             key = Get.from_wire(op).key
             versions = [v for v in by_key.get(key, []) if v.revision <= outcome.revision]
@@ -195,7 +195,7 @@ def _check_reads(cluster: ScriptCluster, history: list[Version]) -> Iterator[str
 
 
 def _check_listings(cluster: ScriptCluster, history: list[Version]) -> Iterator[str]:
-    for revision, keys in cluster.walks:
+    for revision, keys in cluster.listings:
         store_view = {v.key: v.value for v in history if v.revision <= revision}
         expected_keys = sorted(key for key, value in store_view.items() if value is not None)
         if keys != expected_keys:
@@ -205,12 +205,12 @@ def _check_listings(cluster: ScriptCluster, history: list[Version]) -> Iterator[
 def _check_real_time_order(cluster: ScriptCluster) -> Iterator[str]:
     """Check that the order of revisions respects real time, which implies linearizability."""
     first_sent_us: dict[tuple[Any, ...], int] = {}
-    for request in cluster.asked.values():
-        first_sent_us[request.unit] = min(
-            request.called_us, first_sent_us.get(request.unit, request.called_us)
+    for request in cluster.requests.values():
+        first_sent_us[request.retry_key] = min(
+            request.sent_us, first_sent_us.get(request.retry_key, request.sent_us)
         )
     events = []
-    for request, op, outcome, when_us in cluster.answered():
+    for request, op, outcome, when_us in cluster.completed_ops():
         match op:
             case ("put" | "delete", *_) if outcome.ok:
                 is_write = outcome.result > 0  # Deleting an absent key returns 0.
@@ -220,7 +220,7 @@ def _check_real_time_order(cluster: ScriptCluster) -> Iterator[str]:
             case _:
                 continue
         revision = outcome.result if is_write else outcome.revision
-        events.append((first_sent_us[request.unit], 1, revision, is_write))
+        events.append((first_sent_us[request.retry_key], 1, revision, is_write))
         events.append((when_us, 0, revision, is_write))
     newest = 0
     for when_us, is_call, revision, is_write in sorted(events):

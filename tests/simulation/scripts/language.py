@@ -14,31 +14,31 @@ from typing import NamedTuple
 
 class Line(NamedTuple):
     number: int
-    is_fact: bool
+    is_assertion: bool
     text: str
 
 
 class Script(NamedTuple):
-    sentence: str
+    summary: str
     lines: tuple[Line, ...]
 
 
-def read(text: str) -> Script:
-    sentence, _end, _rest = text.partition("\n")
-    assert sentence.endswith("."), "a script must begin with a summary sentence"
+def parse_script(text: str) -> Script:
+    summary, _end, _rest = text.partition("\n")
+    assert summary.endswith("."), "a script must begin with a summary sentence"
     lines = tuple(
         Line(number, line[0] == "=", line[2:].strip())
         for number, line in enumerate(text.splitlines(), 1)
         if line.startswith(("> ", "= "))
     )
-    assert any(line.is_fact for line in lines), "a script must contain an assertion"
-    return Script(sentence, lines)
+    assert any(line.is_assertion for line in lines), "a script must contain an assertion"
+    return Script(summary, lines)
 
 
-def microseconds(text: str) -> int:
+def parse_duration(text: str) -> int:
     """Convert a duration such as `30us`, `500ms` or `2s` to microseconds."""
-    for unit, factor in (("us", 1), ("ms", 1_000), ("s", 1_000_000)):
-        number = text.removesuffix(unit)
+    for retry_key, factor in (("us", 1), ("ms", 1_000), ("s", 1_000_000)):
+        number = text.removesuffix(retry_key)
         if number != text and number.lstrip("-").isdigit():
             return int(number) * factor
     raise ValueError(f"{text!r} is not a duration: write 30us, 500ms or 2s")

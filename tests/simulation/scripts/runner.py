@@ -1,13 +1,13 @@
 """Runs the commands and assertions of a script, and reports the line that fails."""
 
-from tests.simulation.random import draw
-from tests.simulation.scripts.facts import objection
-from tests.simulation.scripts.language import Line, read
-from tests.simulation.scripts.seeds import complaint_of
-from tests.simulation.scripts.verbs import Interpreter
+from tests.simulation.random import generate_plan
+from tests.simulation.scripts.assertions import check_assertion
+from tests.simulation.scripts.commands import Interpreter
+from tests.simulation.scripts.language import Line, parse_script
+from tests.simulation.scripts.seeds import run_plan
 
 
-class Untrue(AssertionError):
+class ScriptAssertionError(AssertionError):
     """An assertion of a script is false."""
 
 
@@ -15,30 +15,32 @@ def run_script(text: str) -> Interpreter:
     """Run a script. Any exception gets a note with the failing line."""
     interpreter = Interpreter()
     after_assertion = True
-    for line in read(text).lines:
-        if after_assertion and not line.is_fact and interpreter.cluster:
-            interpreter.cluster.spoken.clear()  # A new block begins.
+    for line in parse_script(text).lines:
+        if after_assertion and not line.is_assertion and interpreter.cluster:
+            interpreter.cluster.sent_messages.clear()  # A new block begins.
         try:
             _run_line(interpreter, line)
         except Exception as error:
-            mark = "=" if line.is_fact else ">"
+            mark = "=" if line.is_assertion else ">"
             error.add_note(f"line {line.number}: {mark} {line.text}")
             raise
-        after_assertion = line.is_fact
+        after_assertion = line.is_assertion
     return interpreter
 
 
 def _run_line(interpreter: Interpreter, line: Line) -> None:
-    if not line.is_fact:
+    if not line.is_assertion:
         interpreter.execute(line.text)
         return
     failure = _check(interpreter, line.text)
     if failure is not None:
-        raise Untrue(failure)
+        raise ScriptAssertionError(failure)
 
 
 def _check(interpreter: Interpreter, text: str) -> str | None:
-    if text == "seed: holds":
-        return complaint_of(draw(interpreter.seed_number)._replace(steps=tuple(interpreter.faults)))
-    failure = objection(interpreter.cluster, text)
+    if text == "seed: passes":
+        return run_plan(
+            generate_plan(interpreter.seed_number)._replace(steps=tuple(interpreter.faults))
+        )
+    failure = check_assertion(interpreter.cluster, text)
     return failure and f"{failure}; {interpreter.cluster.world.describe()}"

@@ -13,13 +13,13 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from tests.simulation.random import Step, draw
+from tests.simulation.random import Step, generate_plan
 from tests.simulation.random.plan import Plan
 from tests.simulation.random.runner import SeedRun
-from tests.simulation.scripts.shrink import kind_of, shrink
+from tests.simulation.scripts.shrink import normalize_failure, shrink
 
 
-def complaint_of(plan: Plan) -> str | None:
+def run_plan(plan: Plan) -> str | None:
     """Run a plan, and return its failure message, or None if it passes."""
     try:
         SeedRun(plan).run()
@@ -28,7 +28,7 @@ def complaint_of(plan: Plan) -> str | None:
     return None
 
 
-def read_step(when: str, fault: str, arguments: str) -> Step:
+def parse_step(when: str, fault: str, arguments: str) -> Step:
     return Step(int(when.removesuffix("ms")), fault, _lists_to_tuples(json.loads(arguments)))
 
 
@@ -36,26 +36,28 @@ def _lists_to_tuples(value: Any) -> Any:
     return tuple(map(_lists_to_tuples, value)) if isinstance(value, list) else value
 
 
-def script_of(seed: int, steps: Sequence[Step], sentence: str) -> str:
-    lines = [sentence, "", f"> seed {seed}"]
+def format_seed_script(seed: int, steps: Sequence[Step], summary: str) -> str:
+    lines = [summary, "", f"> seed {seed}"]
     for at_ms, fault, arguments in steps:
         packed = json.dumps(arguments, separators=(",", ":"))
         lines.append(f"> at {at_ms}ms {fault} {packed}")
-    return "\n".join([*lines, "= seed: holds", ""])
+    return "\n".join([*lines, "= seed: passes", ""])
 
 
-def explain_seed(seed: int, tries_max: int = 60) -> str:
+def explain_seed(seed: int, max_attempts: int = 60) -> str:
     """Shrink a failing seed to a short script. Each attempt takes seconds."""
-    steps = draw(seed).steps
-    original_failure = complaint_of(draw(seed))
+    steps = generate_plan(seed).steps
+    original_failure = run_plan(generate_plan(seed))
     assert original_failure is not None, f"seed {seed} does not fail"
-    kind = kind_of(original_failure.replace(f"seed {seed}: ", ""))
+    kind = normalize_failure(original_failure.replace(f"seed {seed}: ", ""))
 
     def fails(subset: Sequence[Step]) -> bool:
-        failure = complaint_of(draw(seed)._replace(steps=tuple(subset)))
-        return failure is not None and kind_of(failure.replace(f"seed {seed}: ", "")) == kind
+        failure = run_plan(generate_plan(seed)._replace(steps=tuple(subset)))
+        return (
+            failure is not None and normalize_failure(failure.replace(f"seed {seed}: ", "")) == kind
+        )
 
-    minimal = shrink(steps, fails, tries_max)
+    minimal = shrink(steps, fails, max_attempts)
     headline = original_failure.splitlines()[0][:300]
-    sentence = f"Seed {seed} fails; {len(minimal)} of {len(steps)} faults are left.\n\n{headline}"
-    return script_of(seed, minimal, sentence)
+    summary = f"Seed {seed} fails; {len(minimal)} of {len(steps)} faults are left.\n\n{headline}"
+    return format_seed_script(seed, minimal, summary)

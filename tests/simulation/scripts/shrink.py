@@ -8,7 +8,7 @@ T = TypeVar("T")
 
 
 def shrink(
-    steps: Sequence[T], fails: Callable[[Sequence[T]], bool], tries_max: int = 2_000
+    steps: Sequence[T], fails: Callable[[Sequence[T]], bool], max_attempts: int = 2_000
 ) -> tuple[T, ...]:
     """Return a failing subsequence from which no single step can be removed.
 
@@ -17,7 +17,7 @@ def shrink(
     remaining = tuple(steps)
     chunks = 2
     attempts = 0
-    while remaining and attempts < tries_max:
+    while remaining and attempts < max_attempts:
         size = -(-len(remaining) // chunks)
         for start in range(0, len(remaining), size):
             attempts += 1
@@ -33,7 +33,7 @@ def shrink(
     return remaining
 
 
-def kind_of(message: str) -> str:
+def normalize_failure(message: str) -> str:
     """Strip the parts of a failure message that vary between runs."""
     first_line = message.splitlines()[0]
     return re.sub(r"b'[^']*'|\bn\d+\b|\d+|[\[{].*", "", first_line)[:80]

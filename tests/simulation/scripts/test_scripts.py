@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.scripts.runner import Untrue, run_script
+from tests.simulation.scripts.runner import ScriptAssertionError, run_script
 
 SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 
@@ -15,8 +15,8 @@ def test_script_passes(script: Path) -> None:
 
 
 def test_failed_assertion_reports_its_line() -> None:
-    text = "Two nodes cannot both lead.\n> world 2 nodes\n> start\n> until serving\n= all: leader"
-    with pytest.raises(Untrue, match="is follower") as failure:
+    text = "Two nodes cannot both lead.\n> create 2 nodes\n> start\n> until serving\n= all: leader"
+    with pytest.raises(ScriptAssertionError, match="is follower") as failure:
         run_script(text)
     assert failure.value.__notes__ == ["line 5: = all: leader"]
 

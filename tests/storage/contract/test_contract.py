@@ -16,7 +16,7 @@ from dkv.kv.version import Version
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.simulation.random.pool import cores
+from tests.simulation.random.pool import count_cores
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import PairFactory, check_seed
@@ -49,7 +49,7 @@ def test_the_number_of_steps_is_large_enough() -> None:
 @pytest.mark.parametrize("pair", [LogPair, StatePair], ids=["log and watermark", "state"])
 @pytest.mark.parametrize("seeds", seed_ranges(quick=48, slow=SEEDS, long=4_000))
 def test_in_memory_store_matches_real_store(pair: type[LogPair | StatePair], seeds: range) -> None:
-    with Pool(cores()) as pool:
+    with Pool(count_cores()) as pool:
         for report in pool.imap_unordered(partial(run_seed, pair), seeds, chunksize=8):
             assert report == ""
 

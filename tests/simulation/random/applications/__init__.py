@@ -13,6 +13,6 @@ from tests.simulation.random.applications.registrant import Registrant
 from tests.simulation.random.applications.transactor import Transactor
 from tests.simulation.random.applications.watcher import Watcher
 
-KINDS = {
+APPLICATION_TYPES = {
     kind.__name__.lower(): kind for kind in (Transactor, Watcher, Registrant, Contender, Meddler)
 }

@@ -9,17 +9,17 @@ from dkv.client import AsyncClient
 from dkv.client.calls import CallSpec
 from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import MS
-from tests.simulation.random.checks.referee import Referee
+from tests.simulation.random.checks.oracle import Oracle
 from tests.support.simulator.client_process import ClientProcess
 
-OUTAGES = Unavailable, Uncertain
+OUTAGE_ERRORS = Unavailable, Uncertain
 _PROCESS_FAULTS = ("block", "suspend", "partition", "drop_replies", "delay_then_partition", "kill")
 
 
 class CheckedClient(AsyncClient):
     """A client that reports every call and its result to the `Oracle`."""
 
-    referee: Referee
+    oracle: Oracle
 
     async def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
         # Small limits make some watch responses end in the middle of a revision.
@@ -28,17 +28,17 @@ class CheckedClient(AsyncClient):
         return await super().execute(op, *args, **kwargs)
 
     async def _call(self, request: CallSpec[Any]) -> Any:
-        referee = self.referee
-        call = self.referee.asks(request.op)
+        oracle = self.oracle
+        call = self.oracle.record_call(request.op)
         # Run the checks as simulator events, because the library may swallow an exception that is
         # raised in one of its tasks.
         try:
             response = await super()._call(request._replace(parse=lambda response: response))
         except RequestError as error:
-            referee.world.at(0, referee.answered, call, error)
+            oracle.world.at(0, oracle.check_result, call, error)
             raise
         result, *_metadata = response
-        referee.world.at(0, referee.answered, call, result)
+        oracle.world.at(0, oracle.check_result, call, result)
         return request.parse(response)
 
 
@@ -51,14 +51,14 @@ class Application:
 
     tasks = 1
 
-    def __init__(self, referee: Referee, name: str) -> None:
-        self.referee = referee
-        self.world = referee.world
-        self.model = referee.model
-        self.counts = referee.counts
+    def __init__(self, oracle: Oracle, name: str) -> None:
+        self.oracle = oracle
+        self.world = oracle.world
+        self.model = oracle.model
+        self.counts = oracle.counts
         self.name = name
         self.rng = Random(f"{name} {self.world.seed}")
-        self.is_calm = False
+        self.is_finishing = False
         self._start_count = 0
         self._value_count = 0
         self._start()
@@ -68,15 +68,15 @@ class Application:
         """Run one iteration, and return whether it succeeded."""
         raise NotImplementedError
 
-    async def rest(self, max_seconds: float) -> None:
-        await asyncio.sleep(self.rng.uniform(0, 0.05 if self.is_calm else max_seconds))
+    async def random_sleep(self, max_seconds: float) -> None:
+        await asyncio.sleep(self.rng.uniform(0, 0.05 if self.is_finishing else max_seconds))
 
-    def unique(self) -> bytes:
+    def unique_value(self) -> bytes:
         self._value_count += 1
         return f"{self.name}/{self._value_count}".encode()
 
     @property
-    def has_ended(self) -> bool:
+    def is_done(self) -> bool:
         return all(task.done() for task in self._tasks)
 
     def _start(self) -> None:
@@ -91,9 +91,9 @@ class Application:
             clock_rate=rate,
         )
         self.kv = self.process.kv
-        self.kv.referee = self.referee
+        self.kv.oracle = self.oracle
         self.kv.timeout = self.rng.choice((2.0, 5.0))
-        self.referee.leases.clients.append(self.kv)
+        self.oracle.leases.clients.append(self.kv)
         self._tasks = [self.process.start(self._repeat()) for _ in range(self.tasks)]
         for task in self._tasks:
             # Re-raise a task's exception, so that it fails the simulation.
@@ -101,13 +101,13 @@ class Application:
 
     async def _repeat(self) -> None:
         while True:
-            await self.rest(0.2)
-            with suppress(*OUTAGES):
-                if await self.work() and self.is_calm:
+            await self.random_sleep(0.2)
+            with suppress(*OUTAGE_ERRORS):
+                if await self.work() and self.is_finishing:
                     return
 
     def _inject_fault(self) -> None:
-        if self.is_calm:
+        if self.is_finishing:
             return
         process = self.process
         duration_us = self.rng.randint(100, 4_000) * MS

@@ -16,24 +16,24 @@ from tests.simulation.random.checks.locks import LOCK, RESOURCE
 class Contender(Application):
     async def work(self) -> bool:
         rng = self.rng
-        check = self.referee.locks
-        await self.rest(3.0)
+        check = self.oracle.locks
+        await self.random_sleep(3.0)
         if rng.random() < 0.1:
             await meddle(self)
         lock = self.kv.election(LOCK, ttl=rng.choice((2, 3)))
         is_taken = bool(check.queue())
-        timeout = None if self.is_calm else rng.choice((None, None, 0, 0.5, 1.5))
+        timeout = None if self.is_finishing else rng.choice((None, None, 0, 0.5, 1.5))
         token = await lock.campaign(b"", timeout)
         if not token:
             return False
         check.acquired(lock, token)
         self.counts.update(locks=1, locks_awaited=int(is_taken))
         try:
-            await self.rest(2.0)
+            await self.random_sleep(2.0)
             with suppress(LeaseLost):
                 while rng.random() < 0.2:
-                    await lock.proclaim(self.unique())
-            put = Do.put(RESOURCE, b"%d %b" % (token, self.unique()))
+                    await lock.proclaim(self.unique_value())
+            put = Do.put(RESOURCE, b"%d %b" % (token, self.unique_value()))
             if not await self.kv.txn([lock.held], [put]):
                 self.counts["writes_fenced"] += 1
             if token not in check.queue():

@@ -12,7 +12,7 @@ _SCRATCH_KEY = b"app/meddled"
 
 class Meddler(Application):
     async def work(self) -> bool:
-        await self.rest(1.0)
+        await self.random_sleep(1.0)
         await meddle(self)
         return True
 
@@ -20,15 +20,15 @@ class Meddler(Application):
 async def meddle(app: Application) -> None:
     """Apply a random sequence of transactions to the key of the lock's holder or of a waiter."""
     rng = app.rng
-    keys = app.referee.locks.keys()
+    keys = app.oracle.locks.keys()
     leased_items = sorted((item for item in keys if item.lease), key=lambda item: item.created)
-    if app.is_calm or not leased_items:
+    if app.is_finishing or not leased_items:
         return
     victim = rng.choice((leased_items[0], rng.choice(leased_items)))
     other_lease = generate_lease_id(rng)
     key = victim.key
     lease = victim.lease
-    value = app.unique()
+    value = app.unique_value()
     copy_key = _COPY_PREFIX + key.removeprefix(_QUEUE_PREFIX)
     restore = Do.put(key, value, lease=lease)
     foreign_key = _QUEUE_PREFIX + rng.choice(
@@ -62,7 +62,7 @@ async def meddle(app: Application) -> None:
     for index, step in enumerate(rng.choice(sequences)):
         try:
             # The first write makes the transaction unique.
-            await app.kv.txn(then=[Do.put(_SCRATCH_KEY, app.unique()), *step])
+            await app.kv.txn(then=[Do.put(_SCRATCH_KEY, app.unique_value()), *step])
         except Rejected:
             # A disk is full, or the lease or key has been deleted in the meantime.
             if not index:
@@ -71,4 +71,4 @@ async def meddle(app: Application) -> None:
                 return
         if rng.random() < 0.25:
             return
-        await app.rest(rng.choice((0.0, 0.3)))
+        await app.random_sleep(rng.choice((0.0, 0.3)))

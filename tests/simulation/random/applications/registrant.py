@@ -18,7 +18,7 @@ class Registrant(Application):
             async with self.kv.lease(rng.choice((2, 3)), on_lost=lost_leases.append) as lease:
                 await self._register(lease.id)
                 deadline = self.kv._clock() + rng.uniform(1, 12)
-                while lease.remaining and self.kv._clock() < deadline and not self.is_calm:
+                while lease.remaining and self.kv._clock() < deadline and not self.is_finishing:
                     await asyncio.sleep(0.3)
                 if lease.remaining:
                     return True
@@ -33,9 +33,9 @@ class Registrant(Application):
     async def _register(self, lease: int) -> None:
         keys = self.rng.sample(_KEYS, self.rng.choice((1, 3, 12)))
         try:
-            await self.kv.txn(then=[Do.put(key, self.unique(), lease=lease) for key in keys])
+            await self.kv.txn(then=[Do.put(key, self.unique_value(), lease=lease) for key in keys])
         except Rejected as error:
             if error.code is not Code.NO_SUCH_LEASE:
                 raise
         if self.rng.random() < 0.3:
-            await self.kv.put(keys[0], self.unique())  # Detaches the key from the lease.
+            await self.kv.put(keys[0], self.unique_value())  # Detaches the key from the lease.

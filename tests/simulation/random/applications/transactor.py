@@ -11,12 +11,12 @@ class Transactor(Application):
     tasks = 2
 
     async def work(self) -> bool:
-        await self.rest(0.7)
+        await self.random_sleep(0.7)
         generator = TxnGenerator(self.rng, self.model)
         roll = self.rng.random()
         with suppress(Rejected):
             if roll < 0.65:
-                await self.kv.execute("txn", generator.body(tag=self.unique()))
+                await self.kv.execute("txn", generator.body(tag=self.unique_value()))
                 return True
             if roll < 0.8:
                 await self.kv.execute("read", generator.body(writes=False))

@@ -12,7 +12,7 @@ from dkv.errors import Compacted
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ranges import end_of_prefix
 from tests.simulation.random.applications.application import Application
-from tests.simulation.random.checks.watches import WatchCheck, row_before
+from tests.simulation.random.checks.watches import WatchCheck, last_id_before
 from tests.support.model.generator import KEYS, PREFIXES, ROOT
 
 _PREFIXES = (b"app/", b"app/service/", ROOT, ROOT, PREFIXES[0], b"k/1", b"")
@@ -37,8 +37,8 @@ class Watcher(Application):
         with suppress(Compacted):
             watch, check = await self._open_watch(options)
             await self._consume(watch, check)
-            while self.rng.random() < 0.5 and not self.is_calm:
-                await self.rest(1.0)
+            while self.rng.random() < 0.5 and not self.is_finishing:
+                await self.random_sleep(1.0)
                 watch = self.kv.watch(cursor=watch.cursor, **options)
                 await self._consume(watch, check)
                 self.counts["watches_resumed"] += 1
@@ -56,7 +56,7 @@ class Watcher(Application):
         watch = await self.kv.watch(revision=revision, **options)
         if not options["initial"]:
             check.position = (
-                row_before(revision) if revision else read_cursor(watch.cursor).version_id
+                last_id_before(revision) if revision else read_cursor(watch.cursor).version_id
             )
         # A cursor at this point means that there are no initial keys.
         elif watch.cursor:
@@ -70,11 +70,11 @@ class Watcher(Application):
         deadline = clock() + self.rng.uniform(0.5, 6)
         async with watch:
             while check.position is None or (
-                check.next_change() if self.is_calm else clock() < deadline
+                check.next_change() if self.is_finishing else clock() < deadline
             ):
                 if event := await watch.next(timeout=0.5):
                     check.check_event(event, watch.cursor)
                     self.counts["events"] += event.kind in ("put", "delete")
                     self.counts["watches_reset"] += event.kind == "reset"
                     if not watch._events:
-                        await self.rest(pause)
+                        await self.random_sleep(pause)

@@ -15,7 +15,7 @@ import msgpack
 
 from dkv.limits import MS, SECOND
 from dkv.messages.entries import Entry
-from tests.simulation.random.checks.transactions import Asked
+from tests.simulation.random.checks.transactions import CallRecord
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.model.store import ModelStore
 
@@ -40,16 +40,16 @@ class LeaseCheck:
         self._counts = counts
         self.clients: list[Any] = []
         # Leases whose holders have no way to know that they have lost the lease or lock.
-        self.excused: set[int] = set()
+        self.exempt_leases: set[int] = set()
         # The last acknowledged grant or renewal of each lease, with its TTL in milliseconds.
-        self._acknowledged: dict[int, tuple[Asked, int]] = {}
+        self._acknowledged: dict[int, tuple[CallRecord, int]] = {}
         self._expired_at: dict[int, float] = {}  # By lease, on the fastest clock.
         self._elected_at: dict[int, float] = {}  # By term, on the fastest clock.
         self._renewals: dict[int, _Renewal] = {}
         # Since when there has been neither a fault nor an election.
         self._stable_since_us: int | None = None
 
-    def elected(self, term: int) -> None:
+    def on_election(self, term: int) -> None:
         self._elected_at[term] = self._world.fastest_us
         if self._stable_since_us is not None:
             self.mark_stable()
@@ -57,7 +57,7 @@ class LeaseCheck:
     def mark_stable(self) -> None:
         self._stable_since_us = self._world.now_us
 
-    def answered(self, call: Asked, result: Any) -> None:
+    def check_result(self, call: CallRecord, result: Any) -> None:
         name, *arguments = call.op
         ttl_ms = result
         if name == "txn":
@@ -109,7 +109,7 @@ class LeaseCheck:
             call, ttl_ms = self._acknowledged[lease]
             drift_us = (world.fastest_us - call.fastest_us) - (world.now_us - call.started_us)
             if drift_us > ttl_ms * MS * (1 - 1 / _MAX_CLOCK_RATE):
-                self.excused.add(lease)
+                self.exempt_leases.add(lease)
                 return
         remaining = self._get_remaining(lease)
         assert not remaining, (

@@ -31,9 +31,9 @@ def _is_contender(item: Item) -> bool:
 
 
 class LockCheck:
-    def __init__(self, model: ModelStore, excused: set[int]) -> None:
+    def __init__(self, model: ModelStore, exempt_leases: set[int]) -> None:
         self._model = model
-        self._exempt_leases = excused
+        self._exempt_leases = exempt_leases
         self._holders: list[_Holder] = []
         # The first version of each key that has been in the queue ever since.
         self._queued: dict[bytes, Item] = {}
@@ -67,7 +67,7 @@ class LockCheck:
         revision = self._checked_revision
         for _lock, held, key_item in self._holders[:-1]:
             if key_item.key in self._model.snapshots[revision]:
-                _name, body = transact(Do.txn([held])).op
+                _name, body, *_options = transact(Do.txn([held])).op
                 holds, *_ = self._model.read(body, revision)
                 latest_token = self._holders[-1].key_item.created
                 assert not holds, (

@@ -17,7 +17,7 @@ from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 
 
-class Asked(NamedTuple):
+class CallRecord(NamedTuple):
     """A call and when it started.
 
     Attributes:
@@ -39,20 +39,20 @@ class TransactionCheck:
         self._counts = counts
         # The commit time and result of each execution of an operation.
         self._executions: dict[RawOp, list[tuple[int, Any]]] = defaultdict(list)
-        self._not_applied: list[Asked] = []
+        self._not_applied: list[CallRecord] = []
 
     def record_executions(self, executions: list[tuple[RawOp, Any]], now_us: int) -> None:
         for op, result in executions:
             assert op[0] != "txn" or not self._executions[op], f"executed twice: {op}"
             self._executions[op].append((now_us, result))
 
-    def _results(self, call: Asked) -> list[Any]:
+    def _results(self, call: CallRecord) -> list[Any]:
         return [result for at_us, result in self._executions[call.op] if at_us >= call.started_us]
 
-    def answered(self, call: Asked, actual: Any) -> None:
+    def check_result(self, call: CallRecord, actual: Any) -> None:
         name = call.op[0]
         if name == "read":
-            _name, body = call.op
+            _name, body, *_options = call.op
             _succeeded, _results, revision, _change_count = actual
             assert revision >= call.revision, f"stale read: {actual} after {call}"
             results = [self._model.read(body, revision)]
@@ -64,7 +64,7 @@ class TransactionCheck:
         assert is_match, f"the client got {actual}, the model returns {results}: {call}"
         self._counts["transactions"] += name in ("txn", "read")
 
-    def check_error(self, call: Asked, error: RequestError) -> None:
+    def check_error(self, call: CallRecord, error: RequestError) -> None:
         if call.op[0] != "txn" or error.applied == "unknown":
             return
         results = self._results(call)
@@ -79,7 +79,7 @@ class TransactionCheck:
                 for result in results
             )
             assert is_match, f"the client got {error!r}, the model returns {results}: {call}"
-            self._counts["transactions_refused"] += 1
+            self._counts["transactions_rejected"] += 1
 
     def finish(self) -> None:
         for call in self._not_applied:

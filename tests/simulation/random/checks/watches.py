@@ -14,7 +14,7 @@ from dkv.errors import Compacted, RequestError
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ops import named_arguments
-from tests.simulation.random.checks.transactions import Asked
+from tests.simulation.random.checks.transactions import CallRecord
 from tests.support.model.interpreter import Item, is_within, items_within
 from tests.support.model.store import ModelStore
 
@@ -35,7 +35,7 @@ def changes_after(
                 yield version_id, item, previous if fields["previous"] else None
 
 
-def row_before(revision: int) -> int:
+def last_id_before(revision: int) -> int:
     return revision * MAX_SUB_REVISIONS - 1
 
 
@@ -43,13 +43,13 @@ def _event_to_item(event: Event) -> Item:
     return Item(**{field: getattr(event, field) for field in Item._fields})
 
 
-def check_poll(model: ModelStore, call: Asked, result: Any, counts: Counter[str]) -> None:
+def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter[str]) -> None:
     """Check the raw result or error of one watch request."""
     fields = named_arguments(call.op)
     cursor = fields["cursor"]
     revision = fields["revision"]
     after_id = (
-        read_cursor(cursor).version_id if cursor else row_before(revision or call.revision + 1)
+        read_cursor(cursor).version_id if cursor else last_id_before(revision or call.revision + 1)
     )
     if isinstance(result, Compacted) and cursor != RESET_CURSOR:
         oldest_revision = model.compacted + fields["previous"]
@@ -61,7 +61,7 @@ def check_poll(model: ModelStore, call: Asked, result: Any, counts: Counter[str]
         return
     events, next_cursor, through, is_revision_complete = result
     end_id = read_cursor(next_cursor).version_id
-    newest_id = max(after_id, row_before(model.revision + 1))
+    newest_id = max(after_id, last_id_before(model.revision + 1))
     assert after_id <= end_id <= newest_id, (
         f"a cursor at {end_id} is not within {after_id} to {newest_id}"
     )
@@ -111,7 +111,7 @@ class WatchCheck:
                 self.end_initial(cursor)
         elif event.kind == "progress":
             missing = self.next_change()
-            version_id = row_before(event.revision + 1)
+            version_id = last_id_before(event.revision + 1)
             assert not missing or missing.revision > event.revision, f"progress skips {missing}"
             assert version_id >= self.position, f"progress goes back to {event.revision}"
             self.position = version_id

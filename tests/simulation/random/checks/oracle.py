@@ -9,14 +9,14 @@ from dkv.messages.entries import Entry
 from dkv.protocol.schema import RawOp
 from tests.simulation.random.checks.leases import LeaseCheck
 from tests.simulation.random.checks.locks import LockCheck
-from tests.simulation.random.checks.transactions import Asked, TransactionCheck
+from tests.simulation.random.checks.transactions import CallRecord, TransactionCheck
 from tests.simulation.random.checks.watches import check_poll
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.model.comparison import Comparison
 from tests.support.replica import Replica
 
 
-class Referee:
+class Oracle:
     """Feeds each committed entry to the model before any node applies it, and runs the checks.
 
     `counts` records how often each kind of event was checked, for the coverage report.
@@ -30,9 +30,9 @@ class Referee:
         self.counts: Counter[str] = Counter()
         self.transactions = TransactionCheck(self.model, self.counts)
         self.leases = LeaseCheck(world, self.model, self.counts)
-        self.locks = LockCheck(self.model, self.leases.excused)
+        self.locks = LockCheck(self.model, self.leases.exempt_leases)
         world.invariants.on_commit = self._on_commit
-        world.invariants.on_election = self.leases.elected
+        world.invariants.on_election = self.leases.on_election
 
     def _on_commit(self, entry: Entry) -> None:
         self._comparison.check_entry(
@@ -42,18 +42,18 @@ class Referee:
         self.leases.on_commit(entry, self._comparison.expired)
         self.locks.on_commit()
 
-    def asks(self, op: RawOp) -> Asked:
-        return Asked(op, self.world.now_us, self.world.fastest_us, self.model.revision)
+    def record_call(self, op: RawOp) -> CallRecord:
+        return CallRecord(op, self.world.now_us, self.world.fastest_us, self.model.revision)
 
-    def answered(self, call: Asked, result: Any) -> None:
+    def check_result(self, call: CallRecord, result: Any) -> None:
         """Check a call's raw result, or its error."""
         if call.op[0] == "watch":
             check_poll(self.model, call, result, self.counts)
         elif isinstance(result, RequestError):
             self.transactions.check_error(call, result)
         else:
-            self.transactions.answered(call, result)
-            self.leases.answered(call, result)
+            self.transactions.check_result(call, result)
+            self.leases.check_result(call, result)
 
     def finish(self) -> None:
         assert self.world.all_versions == self._replica.disk.all_versions, (

@@ -22,9 +22,9 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
-from tests.simulation.scripts.cluster import KINDS, Rule, ScriptCluster
-from tests.simulation.scripts.history_check import objections
-from tests.simulation.scripts.prepare import terms_of
+from tests.simulation.scripts.cluster import MESSAGE_TYPES, Rule, ScriptCluster
+from tests.simulation.scripts.history_check import find_violations
+from tests.simulation.scripts.predefined_logs import list_terms
 
 ROLES = {
     Leader: "leader",
@@ -41,7 +41,7 @@ COMPARE: dict[str, Callable[[Any, Any], bool]] = {
 }
 
 
-def objection(cluster: ScriptCluster, text: str) -> str | None:
+def check_assertion(cluster: ScriptCluster, text: str) -> str | None:
     """Return why the assertion `text` is false, or None if it is true."""
     subject, _colon, rest = text.partition(":")
     tokens = subject.split()
@@ -50,17 +50,17 @@ def objection(cluster: ScriptCluster, text: str) -> str | None:
     if tokens[0] == "equal":
         return _check_equal(cluster, _resolve_names(cluster, tokens[1:]))
     if tokens[0] == "history":
-        return next(objections(cluster), None)
+        return next(find_violations(cluster), None)
     if tokens[0] == "log":
-        actual = terms_of(cluster.world.nodes[tokens[1]].disk.entries)
+        actual = list_terms(cluster.world.nodes[tokens[1]].disk.entries)
         return (
             None
             if actual == [int(term) for term in rest.split()]
             else f"log {tokens[1]} is {actual}"
         )
-    if tokens[0] in cluster.questions:
+    if tokens[0] in cluster.admin_requests:
         return _check_admin_response(cluster, tokens[0], rest.strip())
-    if tokens[0] in cluster.asked:
+    if tokens[0] in cluster.requests:
         return _check_client_response(cluster, tokens[0], rest.strip())
     for name in _resolve_names(cluster, tokens):
         for part in rest.split(","):
@@ -78,7 +78,7 @@ def _resolve_names(cluster: ScriptCluster, tokens: list[str]) -> list[str]:
 
 
 # -- nodes ---------------------------------------------------------------------------------------
-def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
+def inspect_node(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     """Return the properties of a node that assertions can refer to."""
     node = cluster.world.nodes[name]
     if node.actors is None or getattr(node.raft, "role", None) is None:
@@ -89,7 +89,7 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     return {
         "role": ROLES[type(role)],
         "term": raft.term,
-        "vote": cluster.name_of_disk(raft.voted_for),
+        "vote": cluster.find_disk_owner(raft.voted_for),
         "leader": role.leader.name if role.leader else "none",
         "last": f"{raft.tail.last.index}/{raft.tail.last.term}",
         "last-index": raft.tail.last.index,
@@ -109,7 +109,7 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
 
 
 def _check_node(cluster: ScriptCluster, name: str, tokens: list[str]) -> str | None:
-    properties = look(cluster, name)
+    properties = inspect_node(cluster, name)
     key = tokens[0]
     expected = tokens[1:]
     if key in ("leader", "follower", "candidate", "pre-candidate", "down", "exited", "no"):
@@ -123,7 +123,7 @@ def _check_node(cluster: ScriptCluster, name: str, tokens: list[str]) -> str | N
     if key not in properties:
         return f"is {properties['role']}, there is no {key!r}"
     actual = properties[key]
-    baseline = cluster.before.get(name, {}).get(key)
+    baseline = cluster.baseline.get(name, {}).get(key)
     if isinstance(actual, dict):
         member, *expected = expected
         actual = actual.get(member)
@@ -145,7 +145,7 @@ def _compare(actual: Any, expected: list[str], baseline: Any) -> bool:
 
 
 # -- messages --------------------------------------------------------------------------------------
-def rule_of(cluster: ScriptCluster, tokens: list[str], *, holds: bool = True) -> Rule:
+def parse_rule(cluster: ScriptCluster, tokens: list[str], *, holds: bool = True) -> Rule:
     """Parse `KIND,KIND from A,B to C`, of which each part is optional."""
     clauses: dict[str, list[str]] = {"": [], "from": [], "to": []}
     part = ""
@@ -154,7 +154,7 @@ def rule_of(cluster: ScriptCluster, tokens: list[str], *, holds: bool = True) ->
             part = token
         else:
             clauses[part] += token.split(",")
-    kinds = tuple(KINDS[kind] for kind in clauses[""] if kind != "all")
+    kinds = tuple(MESSAGE_TYPES[kind] for kind in clauses[""] if kind != "all")
     for names in (clauses["from"], clauses["to"]):
         _resolve_names(cluster, names)
     return Rule(holds, kinds, frozenset(clauses["from"]), frozenset(clauses["to"]))
@@ -163,9 +163,10 @@ def rule_of(cluster: ScriptCluster, tokens: list[str], *, holds: bool = True) ->
 def _check_messages(cluster: ScriptCluster, tokens: list[str], expected: str) -> str | None:
     has_qualifier = tokens[0] in ("granted", "empty", "nonempty")
     qualifier = tokens.pop(0) if has_qualifier else ""
-    rule = rule_of(cluster, tokens)
+    rule = parse_rule(cluster, tokens)
     count = sum(
-        rule.meets(*record) and _has_qualifier(qualifier, record.msg) for record in cluster.spoken
+        rule.matches(*record) and _has_qualifier(qualifier, record.msg)
+        for record in cluster.sent_messages
     )
     if expected in ("yes", "no"):
         is_satisfied = (count > 0) is (expected == "yes")
@@ -188,7 +189,7 @@ def _has_qualifier(qualifier: str, msg: Any) -> bool:
 # -- clients -------------------------------------------------------------------------------------
 def _check_client_response(cluster: ScriptCluster, name: str, expected: str) -> str | None:
     """Check the outcome of a client request's first operation."""
-    request = cluster.asked[name]
+    request = cluster.requests[name]
     reply = cluster.world.get_outcome(request.id)
     if reply is None:
         return None if expected == "pending" else "is pending"
@@ -202,7 +203,7 @@ def _check_client_response(cluster: ScriptCluster, name: str, expected: str) -> 
 
 
 def _check_admin_response(cluster: ScriptCluster, name: str, expected: str) -> str | None:
-    response = cluster.world.admin_responses.get(cluster.questions[name])
+    response = cluster.world.admin_responses.get(cluster.admin_requests[name])
     actual = "pending" if response is None else Code(response.code).name.lower()
     return None if actual == expected else f"returned {actual}"
 

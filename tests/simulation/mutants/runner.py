@@ -5,12 +5,12 @@ import traceback
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.simulation.mutants import Mutant, with_bug
+from tests.simulation.mutants import Mutant, apply_mutant
 from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.storm import Storm
-from tests.simulation.random import draw
+from tests.simulation.mutants.generator import ScheduleGenerator
+from tests.simulation.random import generate_plan
 from tests.simulation.random.runner import SeedRun
-from tests.simulation.scripts.steps import replay
+from tests.simulation.scripts.schedule import replay
 
 _STALE_EDIT_ERRORS = re.compile(r"\b(Type|Name|Attribute|UnboundLocal|Import)Error\b")
 
@@ -29,25 +29,25 @@ class Failure(NamedTuple):
     message: str
 
     @property
-    def is_accident(self) -> bool:
+    def is_stale_edit(self) -> bool:
         """Whether this looks like an error caused by an outdated edit, which proves nothing."""
         return _STALE_EDIT_ERRORS.search(self.message) is not None
 
     def matches(self, expected_reason: str | None) -> bool:
         """Return whether this detects a mutant. None accepts any reason but a stale edit."""
-        return not self.is_accident and expected_reason in (None, self.reason)
+        return not self.is_stale_edit and expected_reason in (None, self.reason)
 
 
-def hunt(mutant: Mutant, seed: int) -> Failure | None:
+def run_mutant(mutant: Mutant, seed: int) -> Failure | None:
     """Return the failure that the mutant causes with this seed, or None if there is none."""
-    with with_bug(mutant):
+    with apply_mutant(mutant):
         return run_profile(mutant, seed)
 
 
-def hunt_wide(mutant: Mutant, seed: int) -> Failure | None:
+def run_mutant_wide(mutant: Mutant, seed: int) -> Failure | None:
     """Like `run_mutant`, but use the general randomized simulation instead of the profile."""
-    with with_bug(mutant):
-        return _capture_failure(lambda: SeedRun(draw(seed)).run())
+    with apply_mutant(mutant):
+        return _capture_failure(lambda: SeedRun(generate_plan(seed)).run())
 
 
 def run_profile(mutant: Mutant, seed: int) -> Failure | None:
@@ -57,7 +57,7 @@ def run_profile(mutant: Mutant, seed: int) -> Failure | None:
         return _capture_failure(lambda: profile(seed))
     if isinstance(profile, Focus):
         return _capture_failure(lambda: SeedRun(profile.plan(seed)).run())
-    return _capture_failure(lambda: replay(Storm(profile, seed).story()))
+    return _capture_failure(lambda: replay(ScheduleGenerator(profile, seed).schedule()))
 
 
 def _capture_failure(simulate: Callable[[], object]) -> Failure | None:

@@ -2,17 +2,17 @@
 
 import pytest
 
-from tests.simulation.mutants import with_bug
+from tests.simulation.mutants import apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME
-from tests.simulation.mutants.storm import Storm
-from tests.simulation.random import draw
-from tests.simulation.scripts.explain import complaint, explain
-from tests.simulation.scripts.language import read
+from tests.simulation.mutants.generator import ScheduleGenerator
+from tests.simulation.random import generate_plan
+from tests.simulation.scripts.commands import Interpreter
+from tests.simulation.scripts.explain import explain, run_schedule
+from tests.simulation.scripts.language import parse_script
 from tests.simulation.scripts.runner import run_script
-from tests.simulation.scripts.seeds import explain_seed, script_of
-from tests.simulation.scripts.shrink import kind_of, shrink
-from tests.simulation.scripts.steps import Step, Story, as_script, replay
-from tests.simulation.scripts.verbs import Interpreter
+from tests.simulation.scripts.schedule import Schedule, Step, as_script, replay
+from tests.simulation.scripts.seeds import explain_seed, format_seed_script
+from tests.simulation.scripts.shrink import normalize_failure, shrink
 
 
 def test_shrinking_keeps_exactly_the_steps_that_fail() -> None:
@@ -30,8 +30,8 @@ def test_shrinking_leaves_no_steps_if_every_subsequence_fails() -> None:
     assert shrink(range(10), lambda _steps: True) == ()
 
 
-SCHEDULE = Story(
-    ("world 3 nodes seed=3", "start", "until serving"),
+SCHEDULE = Schedule(
+    ("create 3 nodes seed=3", "start", "until serving"),
     (
         Step(0, "open", ("n1", "as", "s0")),
         Step(90_000, "put", ("n1", "k", "v1", "session", "s0", "1")),
@@ -53,9 +53,9 @@ def test_schedule_and_its_script_have_the_same_trace() -> None:
 
 
 def test_failing_schedule_shrinks_to_a_reproducing_script() -> None:
-    assert complaint(SCHEDULE) is None
-    with with_bug(BY_NAME["last_answer_only"]):
-        failure = complaint(SCHEDULE)
+    assert run_schedule(SCHEDULE) is None
+    with apply_mutant(BY_NAME["only_last_response_cached"]):
+        failure = run_schedule(SCHEDULE)
         assert failure is not None
         text = explain(SCHEDULE)
         with pytest.raises(AssertionError, match="executed 2 times"):
@@ -67,31 +67,31 @@ def test_failing_schedule_shrinks_to_a_reproducing_script() -> None:
 
 
 def test_normalized_failures_ignore_numbers_and_values() -> None:
-    assert kind_of("Broken: b'v7' was executed 2 times: [1]") == kind_of(
-        "Broken: b'v19' was executed 3 times: [4, 5]"
+    assert normalize_failure("HistoryError: b'v7' was executed 2 times: [1]") == normalize_failure(
+        "HistoryError: b'v19' was executed 3 times: [4, 5]"
     )
-    assert kind_of("n1 exited: x") != kind_of("n2: match of n1 fell")
+    assert normalize_failure("n1 exited: x") != normalize_failure("n2: match of n1 fell")
 
 
 def test_schedule_generation_is_deterministic() -> None:
-    profile = BY_NAME["two_votes_a_term"].profile
-    assert Storm(profile, 5).story() == Storm(profile, 5).story()
-    assert Storm(profile, 5).story() != Storm(profile, 6).story()
+    profile = BY_NAME["two_votes_per_term"].profile
+    assert ScheduleGenerator(profile, 5).schedule() == ScheduleGenerator(profile, 5).schedule()
+    assert ScheduleGenerator(profile, 5).schedule() != ScheduleGenerator(profile, 6).schedule()
 
 
 # -- seeds of the simulator ----------------------------------------------------------------------
 def test_a_seed_and_its_script_have_the_same_faults() -> None:
-    plan = draw(7)
-    text = script_of(7, plan.steps, "All of seed 7.")
+    plan = generate_plan(7)
+    text = format_seed_script(7, plan.steps, "All of seed 7.")
     interpreter = Interpreter()
-    for line in read(text).lines[:-1]:
+    for line in parse_script(text).lines[:-1]:
         interpreter.execute(line.text)
     assert (interpreter.seed_number, tuple(interpreter.faults)) == (7, plan.steps)
 
 
 def test_a_failing_seed_prints_a_script_without_needless_steps() -> None:
-    with with_bug(BY_NAME["applied_before_saved"]):
-        text = explain_seed(7, tries_max=8)
+    with apply_mutant(BY_NAME["applied_before_persisted"]):
+        text = explain_seed(7, max_attempts=8)
         with pytest.raises(AssertionError, match="has not persisted"):
             run_script(text)
     assert text.startswith("Seed 7 fails; 0 of ")

@@ -27,7 +27,7 @@ from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
 
 
-def prepare(world: World, logs: dict[str, list[int]], current_terms: dict[str, int]) -> None:
+def write_logs(world: World, logs: dict[str, list[int]], current_terms: dict[str, int]) -> None:
     """Write the logs to the nodes' disks, with each node's current term."""
     disk_ids = {name: generate_id(world.rng) for name in world.names}
     for name in world.names:
@@ -91,6 +91,6 @@ def _build_payload(index: int, term: int, disk_ids: dict[str, int]) -> tuple[Ent
     return EntryKind.COMMANDS, pack_batch("nobody", 1, index, (request,))
 
 
-def terms_of(entries: dict[int, Entry]) -> list[int]:
+def list_terms(entries: dict[int, Entry]) -> list[int]:
     """Return the terms of a log as a script writes them."""
     return [entries[i].term for i in sorted(entries) if i > 1]

@@ -23,18 +23,18 @@ from dkv.messages.messages import MAX_APPEND_BYTES
 from dkv.protocol.ops import operation
 from tests.simulation.random import Step
 from tests.simulation.random.churn import Churn
-from tests.simulation.scripts.cluster import Asked, ScriptCluster
-from tests.simulation.scripts.facts import look, objection, rule_of
-from tests.simulation.scripts.language import microseconds
-from tests.simulation.scripts.prepare import prepare
-from tests.simulation.scripts.seeds import read_step
+from tests.simulation.scripts.assertions import check_assertion, inspect_node, parse_rule
+from tests.simulation.scripts.cluster import ClientRequest, ScriptCluster
+from tests.simulation.scripts.language import parse_duration
+from tests.simulation.scripts.predefined_logs import write_logs
+from tests.simulation.scripts.seeds import parse_step
 from tests.support.outcome import Outcome
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.rollback import is_rollback_detectable
 from tests.support.stores import FaultInjector, SimDisk
 
 DEFAULT_TIMEOUT_US = 20 * SECOND
-LIVE_WITHIN_US = 10 * SECOND
+LIVENESS_TIMEOUT_US = 10 * SECOND
 
 
 class Interpreter:
@@ -75,7 +75,7 @@ class Interpreter:
 
     def at(self, when: str, fault: str, arguments: str) -> None:
         """Schedule a fault of the randomized simulation: `at 1200ms crash [0,500]`."""
-        self.faults.append(read_step(when, fault, arguments))
+        self.faults.append(parse_step(when, fault, arguments))
 
     # -- setup -------------------------------------------------------------------------------------
     def create(self, size: str, _nodes: str, *settings: str) -> None:
@@ -89,7 +89,7 @@ class Interpreter:
         if "no_step_down" in options:
             timing = timing._replace(step_down_us=3_600 * SECOND)
         if "session_ttl" in options:
-            limits = limits._replace(session_ttl_ms=microseconds(options["session_ttl"]) // MS)
+            limits = limits._replace(session_ttl_ms=parse_duration(options["session_ttl"]) // MS)
         if "state_hash_entries" in options:
             limits = limits._replace(state_hash_entries=int(options["state_hash_entries"]))
         log_entries = int(options.get("log_entries", RETENTION.entries))
@@ -127,56 +127,60 @@ class Interpreter:
         self._world.duplication = float(probability)
 
     def delay(self, minimum: str, maximum: str) -> None:
-        self._world.delay_us = (microseconds(minimum), microseconds(maximum))
+        self._world.delay_us = (parse_duration(minimum), parse_duration(maximum))
 
     def sync(self, name: str, minimum: str, maximum: str) -> None:
         """Set the range of a node's log sync latency."""
-        self._world.nodes[name].sync_us = (microseconds(minimum), microseconds(maximum))
+        self._world.nodes[name].sync_us = (parse_duration(minimum), parse_duration(maximum))
 
     def clock(self, name: str, rate: str) -> None:
         self._world.set_clock_rate(name, float(rate))
 
     # -- time ------------------------------------------------------------------------------------
     def run(self, time: str) -> None:
-        self._world.run(microseconds(time))
+        self._world.run(parse_duration(time))
 
     def until(self, *args: str) -> None:
         """Run until `serving n1 n2` or an assertion is true: `until n1: leader within 300ms`."""
         within_us = DEFAULT_TIMEOUT_US
         if "within" in args:
-            within_us = microseconds(args[-1])
+            within_us = parse_duration(args[-1])
             args = args[:-2]
         text = " ".join(args)
         if args[0] == "serving":
             is_reached = self.cluster.until(lambda: self._world.is_serving(*args[1:]), within_us)
         else:
             is_reached = self.cluster.until(
-                lambda: objection(self.cluster, text) is None, within_us
+                lambda: check_assertion(self.cluster, text) is None, within_us
             )
-        failure = objection(self.cluster, text) if args[0] != "serving" else "does not serve"
+        failure = check_assertion(self.cluster, text) if args[0] != "serving" else "does not serve"
         assert is_reached, (
             f"timed out after {within_us // MS} ms: {failure}; {self._world.describe()}"
         )
 
     def baseline(self) -> None:
         """Record the node properties with which `same` and `+1` in assertions compare."""
-        self.cluster.before = {name: look(self.cluster, name) for name in self._world.names}
+        self.cluster.baseline = {
+            name: inspect_node(self.cluster, name) for name in self._world.names
+        }
 
     # -- nodes -----------------------------------------------------------------------------------
     def start(self, *names: str) -> None:
         if self._logs:
-            prepare(self._world, self._logs, self._terms)
+            write_logs(self._world, self._logs, self._terms)
             self._logs = {}
         for name in names or self._world.names:
             node = self._world.nodes[name]
-            if node.actors is None and (node.exit_error is None or name in self.cluster.damaged):
+            if node.actors is None and (
+                node.exit_error is None or name in self.cluster.faulty_disks
+            ):
                 self._world.start_node(name)
 
     def crash(self, *names: str) -> None:
         """Kill the nodes and cut their power."""
         for name in names or self._world.names:
             self._world.crash(name)
-            self.cluster.forget_stuck(name)
+            self.cluster.discard_log_backlog(name)
 
     def pause(self, *names: str) -> None:
         for name in names:
@@ -197,7 +201,7 @@ class Interpreter:
             node = self._world.nodes[name]
             if node.actors is not None and hasattr(node.raft, "role") and not node.is_leader:
                 node.raft.role.deadline = node.raft.now.us
-            self.cluster.turn_now(name)
+            self.cluster.wake_consensus(name)
 
     def elect(self, name: str) -> None:
         """Let this node campaign until it leads. No other node may."""
@@ -219,10 +223,10 @@ class Interpreter:
 
     def hold(self, *args: str) -> None:
         """Hold messages back until `release`: `hold AppendEntries from n1 to n2,n3`."""
-        self.cluster.rules.append(rule_of(self.cluster, list(args)))
+        self.cluster.rules.append(parse_rule(self.cluster, list(args)))
 
     def drop(self, *args: str) -> None:
-        self.cluster.rules.append(rule_of(self.cluster, list(args), holds=False))
+        self.cluster.rules.append(parse_rule(self.cluster, list(args), holds=False))
 
     def clear_rules(self) -> None:
         """Remove all `hold` and `drop` rules. Messages that are already held stay held."""
@@ -231,23 +235,23 @@ class Interpreter:
     def release(self, *args: str) -> None:
         """Deliver held messages, even across a partition: `release from n1 reversed twice`."""
         selector = [w for w in args if w not in ("reversed", "twice")]
-        frames = self.cluster.take_held(rule_of(self.cluster, selector))
+        frames = self.cluster.take_held(parse_rule(self.cluster, selector))
         if "reversed" in args:
             frames.reverse()
-        self.cluster.release(frames * (2 if "twice" in args else 1))
+        self.cluster.deliver(frames * (2 if "twice" in args else 1))
 
     # -- disks -----------------------------------------------------------------------------------
     def hold_writes(self, *names: str) -> None:
         """Stall the log actors of these nodes, as during a long sync."""
         for name in names:
-            self.cluster.stick(name)
+            self.cluster.stall_log(name)
 
     def finish_writes(self, name: str, count: str = "") -> None:
         """Complete `count` stalled writes, or end the stall."""
-        self.cluster.loosen(name, int(count) if count else None)
+        self.cluster.resume_log(name, int(count) if count else None)
 
     def crash_at_step(self, name: str, steps: str, when: str) -> None:
-        """Cut the node's power `before` or `after` the disk write that is `steps` from now."""
+        """Cut the node's power `baseline` or `after` the disk write that is `steps` from now."""
         injector: FaultInjector = self._world.nodes[name].disk.injector
         injector.crash_at = len(injector.steps) + int(steps)
         injector.crash_after = when == "after"
@@ -259,7 +263,7 @@ class Interpreter:
     def fail_disk(self, name: str, step: str) -> None:
         """Fail the named write step of the node's disk, as a full disk would."""
         self._world.nodes[name].disk.injector.fail_next = step
-        self.cluster.damaged.add(name)  # The node may exit and be restarted.
+        self.cluster.faulty_disks.add(name)  # The node may exit and be restarted.
 
     def repair_disk(self, name: str) -> None:
         """Repair the node's disk."""
@@ -280,7 +284,7 @@ class Interpreter:
             if watermark_index in disk.entries:
                 for index in [i for i in disk.entries if i >= watermark_index]:
                     del disk.entries[index]
-                self.cluster.must_refuse.add(name)
+                self.cluster.must_exit.add(name)
 
     def corrupt_entry(self, name: str, position: str) -> None:
         """Flip a bit in the `last` log entry, or in the entry at the `watermark` position."""
@@ -294,7 +298,7 @@ class Interpreter:
                 disk.entries[index] = structs.replace(
                     entry, payload=flipped, wall_ms=entry.wall_ms ^ 1
                 )
-                self.cluster.must_refuse.add(name)
+                self.cluster.must_exit.add(name)
 
     def copy_disk(self, name: str) -> None:
         """Copy the node's whole directory, as a power cut would leave it."""
@@ -309,14 +313,14 @@ class Interpreter:
         if self._try_mark_faulty(name):
             self.crash(name)
             world.nodes[name].disk.roll_back(image)
-            self.cluster.must_refuse.add(name)
+            self.cluster.must_exit.add(name)
 
     def _try_mark_faulty(self, name: str) -> bool:
         """Mark a disk as faulty, unless it already is or healthy disks would lose the majority."""
-        faulty = self.cluster.damaged | {name}
-        if name in self.cluster.damaged or 2 * len(faulty) >= len(self._world.names):
+        faulty = self.cluster.faulty_disks | {name}
+        if name in self.cluster.faulty_disks or 2 * len(faulty) >= len(self._world.names):
             return False
-        self.cluster.damaged.add(name)
+        self.cluster.faulty_disks.add(name)
         self._world.invariants.tampered_nodes.add(name)
         return True
 
@@ -344,14 +348,14 @@ class Interpreter:
         operation_name = {"transfer": "leader_transfer", "join": "join"}.get(op, f"member_{op}")
         request_id = self._world.submit_admin(node, operation_name, **fields)
         if "as" in args:
-            self.cluster.questions[args[-1]] = request_id
+            self.cluster.admin_requests[args[-1]] = request_id
 
-    def change(self, kind: str, who: str) -> None:
+    def change(self, kind: str, target: str) -> None:
         """Start a membership change of `tests.simulation.random.churn`: `change grow 3`."""
         if self._churn is None:
             world = self._world
-            self._churn = Churn(world, Random(f"churn {world.seed}"), self.cluster.damaged)
-        self._churn.start_change(kind, int(who))
+            self._churn = Churn(world, Random(f"churn {world.seed}"), self.cluster.faulty_disks)
+        self._churn.start_change(kind, int(target))
 
     # -- recovery ----------------------------------------------------------------------------------
     def stop_faults(self) -> None:
@@ -361,7 +365,7 @@ class Interpreter:
         self.clear_rules()
         self.cancel_crashes()
         self.candidates("all")
-        self.cluster.release(self.cluster.take_held(rule_of(self.cluster, [])))
+        self.cluster.deliver(self.cluster.take_held(parse_rule(self.cluster, [])))
         world.loss = 0.0
         world.duplication = 0.0
         world.delay_us = (30, 300)
@@ -369,11 +373,11 @@ class Interpreter:
             node.sync_us = (200, 3_000)
             world.set_clock_rate(name, 1.0)
             node.disk.injector.fail_next = ""
-            self.cluster.loosen(name, None)
+            self.cluster.resume_log(name, None)
         self.resume()
         self.start()
         if self._churn is not None:
-            self._churn.over = True
+            self._churn.is_stopped = True
 
     def check_recovery(self) -> None:
         """Check that within ten seconds the cluster serves and replicates a write."""
@@ -385,23 +389,23 @@ class Interpreter:
         # Recompute the members each time: an exited leader may have been the only node that knew of
         # its own removal.
         def healthy_members() -> list[str]:
-            return [n for n in self._members() if n not in self.cluster.damaged]
+            return [n for n in self._members() if n not in self.cluster.faulty_disks]
 
-        world.run_until(lambda: world.is_serving(*healthy_members()), LIVE_WITHIN_US)
+        world.run_until(lambda: world.is_serving(*healthy_members()), LIVENESS_TIMEOUT_US)
         request_id = world.submit(
             world.leader(), "put", {"ttl_ms": 10_000}, key=b"alive", value=b"alive"
         )
-        assert world.wait_for_outcome(request_id, LIVE_WITHIN_US).ok, world.describe()
+        assert world.wait_for_outcome(request_id, LIVENESS_TIMEOUT_US).ok, world.describe()
         commit = world.nodes[world.leader()].raft.commit_index
         world.run_until(
             lambda: all(world.nodes[n].state.applied_index >= commit for n in healthy_members()),
-            LIVE_WITHIN_US,
+            LIVENESS_TIMEOUT_US,
         )
         world.run(3 * SECOND)
 
     def _members(self) -> list[str]:
         churn = self._churn or Churn(self._world, Random(0), set())
-        return churn.present() if churn.config().is_formed else list(self._world.names)
+        return churn.current_members() if churn.config().is_formed else list(self._world.names)
 
     # -- clients ---------------------------------------------------------------------------------
     def put(self, node: str, key: str, value: str, *args: str) -> None:
@@ -419,7 +423,7 @@ class Interpreter:
 
     def list_pages(self, node: str, pause: str) -> None:
         """List all keys, two per page, with a pause between the pages."""
-        self._list_page(node, microseconds(pause), b"", [])
+        self._list_page(node, parse_duration(pause), b"", [])
 
     def _list_page(self, node: str, pause_us: int, token: bytes, earlier_keys: list[bytes]) -> None:
         request = self._world.submit(node, "list", {"ttl_ms": 500}, limit=2, token=token)
@@ -435,7 +439,7 @@ class Interpreter:
                     pause_us, lambda: self._list_page(node, pause_us, next_token, keys)
                 )
             else:
-                self.cluster.walks.append((page.revision, keys))
+                self.cluster.listings.append((page.revision, keys))
 
         self._world.on_outcomes(request, 1, on_page)
 
@@ -454,7 +458,7 @@ class Interpreter:
         header = {"ttl_ms": DEFAULT_REQUEST_TTL_MS}
         ops = [fields]
         rest = list(args)
-        name = f"request {len(self.cluster.asked) + 1}"
+        name = f"request {len(self.cluster.requests) + 1}"
         while rest:
             match rest.pop(0):
                 case "and":
@@ -464,7 +468,7 @@ class Interpreter:
                 case "as":
                     name = rest.pop(0)
                 case "ttl":
-                    header["ttl_ms"] = microseconds(rest.pop(0)) // MS
+                    header["ttl_ms"] = parse_duration(rest.pop(0)) // MS
                 case "session":
                     header["session"] = self._session(rest.pop(0))
                     header["first"] = int(rest.pop(0))
@@ -481,7 +485,7 @@ class Interpreter:
         if header.get("session", 1):
             message = tuple(operation(op, **op_fields) for op_fields in ops)
             request_id = self._world.send(node, *message, **header)
-            self.cluster.asked[name] = Asked(
+            self.cluster.requests[name] = ClientRequest(
                 request_id,
                 self._world.now_us,
                 message,
@@ -491,7 +495,7 @@ class Interpreter:
 
     def _session(self, name: str) -> int:
         """Return the id of the session with this label, or 0 if it was never opened."""
-        request = self.cluster.asked.get(name)
+        request = self.cluster.requests.get(name)
         reply = self._world.get_outcome(request.id) if request else None
         return int(reply.result[0]) if reply is not None and reply.ok else 0
 

@@ -12,7 +12,7 @@ from tests.simulation.permissions.test_no_leak import check_no_leak
 from tests.simulation.permissions.workload import run_workload
 from tests.simulation.scenarios.test_revoked_nodes import check_revoked_key_cannot_join
 
-RIGHTS = (
+PERMISSIONS = (
     Mutant(
         "inner_transaction_unchecked",
         "The permission check skips nested transactions.",

@@ -8,8 +8,8 @@ Example:
 
 from typing import NamedTuple
 
-from tests.simulation.scripts.facts import objection
-from tests.simulation.scripts.verbs import Interpreter
+from tests.simulation.scripts.assertions import check_assertion
+from tests.simulation.scripts.commands import Interpreter
 
 FINAL_COMMANDS = ("stop-faults", "check-recovery")
 
@@ -24,40 +24,40 @@ class Step(NamedTuple):
         return " ".join((self.verb, *self.arguments))
 
 
-class Story(NamedTuple):
-    opening: tuple[str, ...]  # The commands that create and start the cluster.
+class Schedule(NamedTuple):
+    setup: tuple[str, ...]  # The commands that create and start the cluster.
     steps: tuple[Step, ...]
 
 
-class Broken(AssertionError):
+class HistoryError(AssertionError):
     """The history check at the end of a schedule has failed."""
 
 
-def replay(story: Story) -> Interpreter:
+def replay(schedule: Schedule) -> Interpreter:
     """Run a schedule, checking invariants after every event and the history at the end."""
     interpreter = Interpreter()
-    for command in story.opening:
+    for command in schedule.setup:
         interpreter.execute(command)
     world = interpreter.cluster.world
-    began_us = world.now_us
-    for step in sorted(story.steps, key=lambda step: step.when_us):
-        world.run(max(began_us + step.when_us - world.now_us, 0))
+    started_us = world.now_us
+    for step in sorted(schedule.steps, key=lambda step: step.when_us):
+        world.run(max(started_us + step.when_us - world.now_us, 0))
         interpreter.execute(step.command)
     for command in FINAL_COMMANDS:
         interpreter.execute(command)
-    failure = objection(interpreter.cluster, "history: holds")
+    failure = check_assertion(interpreter.cluster, "history: valid")
     if failure is not None:
-        raise Broken(failure)
+        raise HistoryError(failure)
     return interpreter
 
 
-def as_script(story: Story, sentence: str) -> str:
-    lines = [sentence, "", *(f"> {command}" for command in story.opening)]
+def as_script(schedule: Schedule, summary: str) -> str:
+    lines = [summary, "", *(f"> {command}" for command in schedule.setup)]
     now_us = 0
-    for step in sorted(story.steps, key=lambda step: step.when_us):
+    for step in sorted(schedule.steps, key=lambda step: step.when_us):
         if step.when_us > now_us:
             lines.append(f"> run {step.when_us - now_us}us")
             now_us = step.when_us
         lines.append(f"> {step.command}")
-    lines += [*(f"> {command}" for command in FINAL_COMMANDS), "= history: holds", ""]
+    lines += [*(f"> {command}" for command in FINAL_COMMANDS), "= history: valid", ""]
     return "\n".join(lines)

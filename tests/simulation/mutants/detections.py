@@ -1,10 +1,10 @@
-"""Reads and writes found.json: the seed that detects each mutant, and the expected failure."""
+"""Reads and writes detections.json: the seed that detects each mutant, and the expected failure."""
 
 import json
 from pathlib import Path
 from typing import NamedTuple
 
-PATH = Path(__file__).parent / "found.json"
+PATH = Path(__file__).parent / "detections.json"
 
 
 class Detection(NamedTuple):
@@ -14,11 +14,11 @@ class Detection(NamedTuple):
     reason: str
 
 
-def read_found() -> dict[str, Detection]:
+def read_detections() -> dict[str, Detection]:
     return {name: Detection(**fields) for name, fields in json.loads(PATH.read_text()).items()}
 
 
-def write_found(detections: dict[str, Detection]) -> None:
+def write_detections(detections: dict[str, Detection]) -> None:
     PATH.write_text(as_text(detections))
 
 

@@ -13,11 +13,11 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.recreated_cluster import check_recreated_cluster
 
 
-def _mutant(name: str, sentence: str, edit: Edit) -> Mutant:
-    return Mutant(name, sentence, check_recreated_cluster, (edit,))
+def _mutant(name: str, description: str, edit: Edit) -> Mutant:
+    return Mutant(name, description, check_recreated_cluster, (edit,))
 
 
-MADE_ANEW = (
+RECREATED_CLUSTER = (
     _mutant(
         "sessions_count_from_one",
         "Session ids start at the same value in every cluster, so two clients share a session.",
